@@ -1,4 +1,5 @@
-//! Runs a seeded random fault schedule against a site under load, then checks invariants and recovery.
+//! Runs a seeded random fault schedule against a site under load, then checks invariants and
+//! recovery.
 //!
 //! ```text
 //! seed ─▶ schedule ─▶ injector ─▶ cluster: kills, freezes, network faults, admin actions
@@ -8,8 +9,9 @@
 //!                        └──▶ invariants: failures that no fault explains ──▶ report
 //! ```
 //!
-//! The seed determines the schedule, and each fault is logged with its time. Runs are not fully reproducible:
-//! which member is the leader, and which byte is in flight at a cut, depend on timing.
+//! The seed determines the schedule, and each fault is logged with its time. Runs are not fully
+//! reproducible: which member is the leader, and which byte is in flight at a cut, depend on
+//! timing.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +59,8 @@ pub struct Options {
     pub uplink: Option<LossyUplink>,
 }
 
-/// An emulated link that every tunnel crosses twice: from the agent to its relay, and on to the gateway.
+/// An emulated link that every tunnel crosses twice: from the agent to its relay, and on to the
+/// gateway.
 #[derive(Debug, Clone, Copy)]
 pub struct LossyUplink {
     pub link: LinkProfile,
@@ -104,9 +107,11 @@ impl Options {
     }
 }
 
-/// Performs a chaos run and passes each event to `log`. After a panic, the site's directories are kept.
+/// Performs a chaos run and passes each event to `log`. After a panic, the site's directories are
+/// kept.
 pub fn run(options: &Options, log: impl FnMut(&str) + Send) -> Report {
-    // Warren makes itself non-dumpable, so only root can count its file descriptors to detect leaks.
+    // Warren makes itself non-dumpable, so only root can count its file descriptors to detect
+    // leaks.
     require(&[Requirement::Root]);
     match options.uplink {
         Some(_) => run_isolated(|| run_schedule(options, log)),

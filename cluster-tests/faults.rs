@@ -1,9 +1,9 @@
 //! The fault catalog: how each fault is injected, the expected behavior, and the measured results.
 //!
-//! Most cases are implemented in this module and produce measurements. Short cases run once as part of the
-//! test suite, and `e2e faults` runs any case repeatedly and keeps the worst value. The remaining cases list
-//! the tests that cover them. The table in `FAULTS.md` is generated from this catalog and `faults/seen.json`,
-//! and a test checks that it is current.
+//! Most cases are implemented in this module and produce measurements. Short cases run once as part
+//! of the test suite, and `e2e faults` runs any case repeatedly and keeps the worst value. The
+//! remaining cases list the tests that cover them. The table in `FAULTS.md` is generated from this
+//! catalog and `faults/seen.json`, and a test checks that it is current.
 
 use std::{
     any::Any,
@@ -109,8 +109,8 @@ impl Recorder {
         self.random.below(end)
     }
 
-    /// Records a duration with its documented `limit`. Panics only above `hard_limit`, which must hold even
-    /// on a busy machine.
+    /// Records a duration with its documented `limit`. Panics only above `hard_limit`, which must
+    /// hold even on a busy machine.
     pub fn check_duration(
         &mut self,
         name: &'static str,
@@ -156,7 +156,8 @@ impl Recorder {
         );
     }
 
-    /// Stores a measurement. Call this before asserting, so that a failed run still reports the value.
+    /// Stores a measurement. Call this before asserting, so that a failed run still reports the
+    /// value.
     fn record(&mut self, name: &'static str, unit: Unit, value: f64, limit: Option<f64>) {
         self.measurements.push(Measurement {
             name,

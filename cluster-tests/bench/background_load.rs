@@ -1,5 +1,5 @@
-//! Measures CPU use by unrelated processes. Results from a busy machine are unreliable, so the report
-//! includes this.
+//! Measures CPU use by unrelated processes. Results from a busy machine are unreliable, so the
+//! report includes this.
 
 use std::{
     fs, process,
@@ -55,8 +55,8 @@ fn background_cpu_seconds() -> f64 {
     all - usage::process_tree_usage(&[process::id()]).cpu_seconds
 }
 
-/// Sums user, nice, system, irq, softirq and steal from a `/proc/stat` line. Guest time is already included
-/// in user.
+/// Sums user, nice, system, irq, softirq and steal from a `/proc/stat` line. Guest time is already
+/// included in user.
 fn busy_ticks(line: &str) -> u64 {
     let ticks: Vec<u64> = line
         .split_whitespace()

@@ -1,5 +1,5 @@
-//! Child processes: the tunnels under test and the benchmark's own helpers. Dropping a handle kills the
-//! process and its descendants.
+//! Child processes: the tunnels under test and the benchmark's own helpers. Dropping a handle kills
+//! the process and its descendants.
 
 use std::{
     env,
@@ -73,8 +73,8 @@ impl Drop for ChildProcess {
     }
 }
 
-/// A `bench target` or `bench relay` process. It exits when its stdin closes, so it never outlives the
-/// benchmark.
+/// A `bench target` or `bench relay` process. It exits when its stdin closes, so it never outlives
+/// the benchmark.
 #[derive(Debug)]
 pub(crate) struct HelperProcess {
     process: Process,
@@ -147,7 +147,8 @@ impl LoadProcess {
 
     /// Waits until the idle load has opened all of its sessions.
     pub(crate) fn wait_until_open(&mut self) -> Result<()> {
-        // No timeout is needed: the load times out each of its own steps, so we get either the line or EOF.
+        // No timeout is needed: the load times out each of its own steps, so we get either the line
+        // or EOF.
         let mut line = String::new();
         self.stdout.read_line(&mut line)?;
         ensure!(

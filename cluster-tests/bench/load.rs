@@ -1,4 +1,5 @@
-//! Load generators. Each opens sessions to an address, takes measurements, and prints one JSON object.
+//! Load generators. Each opens sessions to an address, takes measurements, and prints one JSON
+//! object.
 
 mod bulk;
 mod idle;
@@ -161,7 +162,8 @@ async fn open_session(address: SocketAddr, request: SessionRequest) -> io::Resul
     .await
 }
 
-/// Opens an echo session, sends the first message right after the request, and waits for the answer.
+/// Opens an echo session, sends the first message right after the request, and waits for the
+/// answer.
 async fn open_and_echo(address: SocketAddr) -> io::Result<TcpStream> {
     with_timeout("opening an echo session", async {
         let mut socket = TcpStream::connect(address).await?;

@@ -1,5 +1,5 @@
-//! Compares Warren with other tunnels on this machine in one run. See `bench --help`, and README.md for the
-//! method.
+//! Compares Warren with other tunnels on this machine in one run. See `bench --help`, and README.md
+//! for the method.
 
 #![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
@@ -60,13 +60,14 @@ enum BenchCommand {
 
 #[derive(Args, Debug)]
 struct BenchArgs {
-    /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http postgres [default: all]
+    /// What to measure, of bulk1 bulk16 rr1 rr64 opens busy paced slow idle far http postgres
+    /// [default: all]
     rows: Vec<String>,
     /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Comma-separated tunnels to measure, from warren warren-before rathole chisel ssh stunnel wstunnel frp
-    /// frp-nomux direct [default: all]
+    /// Comma-separated tunnels to measure, from warren warren-before rathole chisel ssh stunnel
+    /// wstunnel frp frp-nomux direct [default: all]
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     peers: Vec<String>,
     /// Directory to search for peer binaries before the PATH (repeatable)
@@ -86,8 +87,8 @@ struct BenchArgs {
     quick: bool,
 }
 
-/// Helpers that run as separate processes, so that callers and targets share nothing with the tunnel under
-/// test.
+/// Helpers that run as separate processes, so that callers and targets share nothing with the
+/// tunnel under test.
 #[derive(Subcommand, Debug)]
 enum HelperCommand {
     /// The target behind a tunnel
@@ -226,8 +227,8 @@ fn select_by_name<T>(
     Ok(all.into_iter().filter(is_selected).collect())
 }
 
-/// Raises the soft file descriptor limit to the hard limit. Peers inherit it, and not all of them raise it
-/// themselves.
+/// Raises the soft file descriptor limit to the hard limit. Peers inherit it, and not all of them
+/// raise it themselves.
 fn raise_fd_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = setrlimit(

@@ -1,4 +1,5 @@
-//! One function per metric group. Each runs its loads and extracts the group's values from their output.
+//! One function per metric group. Each runs its loads and extracts the group's values from their
+//! output.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +27,8 @@ const BUSY_STREAMS: usize = 4;
 /// Interactive messages per second while bulk streams are running.
 const BUSY_RATE: f64 = 500.0;
 const PACED_RATE: u64 = 100_000_000;
-/// Fraction of its target rate that a paced bulk load must reach for the latency result to be valid.
+/// Fraction of its target rate that a paced bulk load must reach for the latency result to be
+/// valid.
 const MIN_PACED_FRACTION: f64 = 0.9;
 const CALLERS: usize = 100;
 /// Total messages per second across the `CALLERS` callers.
@@ -57,7 +59,8 @@ pub(crate) struct LoadScale {
     pub(crate) idle_settle: Duration,
 }
 
-/// The result of one measurement: a value for each metric of the group, in order, and the raw load output.
+/// The result of one measurement: a value for each metric of the group, in order, and the raw load
+/// output.
 #[derive(Debug)]
 pub(crate) struct Sample {
     pub(crate) values: Vec<f64>,
@@ -102,7 +105,8 @@ impl LoadScale {
     }
 }
 
-/// Caps `requested` at the number of sessions that any peer can hold within the file descriptor limit.
+/// Caps `requested` at the number of sessions that any peer can hold within the file descriptor
+/// limit.
 fn cap_sessions_to_fd_limit(requested: usize) -> usize {
     let fds = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let max_sessions = fds.saturating_sub(RESERVED_FDS) / FDS_PER_SESSION;

@@ -67,8 +67,8 @@ pub(crate) struct PeerBinaries {
     pub(crate) version: String,
 }
 
-/// The environment that a peer runs in: a target, optional latency between the tunnel's ends, and a temporary
-/// directory.
+/// The environment that a peer runs in: a target, optional latency between the tunnel's ends, and a
+/// temporary directory.
 pub(crate) struct BenchEnv {
     pub(crate) dir: TempDir,
     pub(crate) openssl: Option<PathBuf>,
@@ -124,8 +124,8 @@ impl BenchEnv {
         self.dir.path()
     }
 
-    /// Returns the address to dial to reach `server`. If a delay is configured, starts a relay and returns
-    /// its address.
+    /// Returns the address to dial to reach `server`. If a delay is configured, starts a relay and
+    /// returns its address.
     pub(crate) fn route_to(&self, server: SocketAddr) -> Result<SocketAddr> {
         let Some(delay) = self.delay else {
             return Ok(server);
@@ -168,7 +168,8 @@ impl BenchEnv {
 }
 
 impl RunningPeer {
-    /// Wraps a server process and a client process, and waits until a session through them succeeds.
+    /// Wraps a server process and a client process, and waits until a session through them
+    /// succeeds.
     fn from_processes(
         env: &BenchEnv,
         listen_addr: SocketAddr,

@@ -1,4 +1,5 @@
-//! The benchmark's metrics, grouped by the measurement that produces them, and Warren's goal for each.
+//! The benchmark's metrics, grouped by the measurement that produces them, and Warren's goal for
+//! each.
 
 use std::time::Duration;
 
@@ -259,8 +260,8 @@ impl Metric {
         }
     }
 
-    /// Returns whether the value `warren` meets the goal, or `None` if there is no goal or no peer to compare
-    /// with.
+    /// Returns whether the value `warren` meets the goal, or `None` if there is no goal or no peer
+    /// to compare with.
     pub(crate) fn meets_goal(
         &self,
         warren: f64,

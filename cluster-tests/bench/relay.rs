@@ -1,7 +1,7 @@
 //! A TCP relay that adds latency between the two ends of a tunnel.
 //!
-//! The relay terminates TCP on both sides, so the delay affects a tunnel's own flow control and round trips,
-//! but not the kernel's.
+//! The relay terminates TCP on both sides, so the delay affects a tunnel's own flow control and
+//! round trips, but not the kernel's.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,7 +21,8 @@ const MAX_BYTES_IN_FLIGHT: usize = 64 << 20;
 /// Bounds the queue when chunks are small. Further data waits in the socket buffer.
 const MAX_QUEUED_CHUNKS: usize = 64 << 10;
 
-/// Listens on a free loopback port, passes its address to `on_listening`, and relays connections to `to`.
+/// Listens on a free loopback port, passes its address to `on_listening`, and relays connections to
+/// `to`.
 pub(crate) async fn serve(
     to: SocketAddr,
     delay: Duration,

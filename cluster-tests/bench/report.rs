@@ -1,4 +1,5 @@
-//! Renders the results as a table and as JSON: medians, the best peer for each metric, and Warren's goals.
+//! Renders the results as a table and as JSON: medians, the best peer for each metric, and Warren's
+//! goals.
 
 use std::{collections::BTreeMap, fmt::Write, fs, thread};
 
@@ -236,8 +237,8 @@ fn format_compact(value: f64) -> String {
     }
 }
 
-/// Makes columns as wide as their widest cell. Numbers are aligned to the right, the first two and the last
-/// two columns to the left.
+/// Makes columns as wide as their widest cell. Numbers are aligned to the right, the first two and
+/// the last two columns to the left.
 fn align_columns(lines: &[Vec<String>]) -> String {
     let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {

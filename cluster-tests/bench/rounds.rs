@@ -1,5 +1,5 @@
-//! Runs the selected measurements in rounds. Every round includes all peers, so that background load affects
-//! them equally.
+//! Runs the selected measurements in rounds. Every round includes all peers, so that background
+//! load affects them equally.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,8 @@ pub(crate) struct Contender {
     pub(crate) tool: PeerBinaries,
 }
 
-/// Results of all rounds: values by metric and peer, failures by group and peer, and the raw output.
+/// Results of all rounds: values by metric and peer, failures by group and peer, and the raw
+/// output.
 #[derive(Debug, Default)]
 pub(crate) struct BenchResults {
     pub(crate) values: BTreeMap<(&'static str, &'static str), Vec<f64>>,
@@ -69,7 +70,8 @@ impl BenchRun<'_> {
         results
     }
 
-    /// Measures all groups that use this topology. The peer is started once, and restarted after a failure.
+    /// Measures all groups that use this topology. The peer is started once, and restarted after a
+    /// failure.
     fn run_topology(
         &self,
         round: usize,
@@ -124,8 +126,8 @@ impl BenchRun<'_> {
         Ok((running, env))
     }
 
-    /// Measures until the machine is quiet or time runs out. Returns the least disturbed sample and its
-    /// background load.
+    /// Measures until the machine is quiet or time runs out. Returns the least disturbed sample and
+    /// its background load.
     fn measure(&self, group: &MetricGroup, (peer, env): &StartedPeer) -> Result<(Sample, f64)> {
         let deadline = Instant::now() + self.wait_quiet;
         let mut best: Option<(Sample, f64)> = None;

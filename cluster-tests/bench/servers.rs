@@ -1,5 +1,5 @@
-//! Real servers (nginx, PostgreSQL) as targets, and their clients. Every hop uses TLS: other tunnels pass it
-//! through, while Warren terminates and re-originates it.
+//! Real servers (nginx, PostgreSQL) as targets, and their clients. Every hop uses TLS: other
+//! tunnels pass it through, while Warren terminates and re-originates it.
 
 use std::{
     net::SocketAddr,
@@ -51,8 +51,8 @@ impl TargetServer {
         }
     }
 
-    /// Runs `clients` concurrent clients that each download `chunks` chunks. Both curl and psql fail on a
-    /// truncated response.
+    /// Runs `clients` concurrent clients that each download `chunks` chunks. Both curl and psql
+    /// fail on a truncated response.
     pub(crate) fn fetch(
         &self,
         address: SocketAddr,
@@ -77,7 +77,8 @@ impl TargetServer {
                     "-o",
                     "/dev/null",
                 ]);
-                // curl repeats the request for each value in the range, and does not send the fragment.
+                // curl repeats the request for each value in the range, and does not send the
+                // fragment.
                 client.arg(format!("https://{address}/portion#[1-{chunks}]"))
             }
             ServerProcess::Postgres(postgres) => {

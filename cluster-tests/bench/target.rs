@@ -70,7 +70,8 @@ async fn echo(mut socket: TcpStream) -> io::Result<()> {
     }
 }
 
-/// Waits for the caller to close first, because some tunnels truncate the stream if the target closes early.
+/// Waits for the caller to close first, because some tunnels truncate the stream if the target
+/// closes early.
 async fn wait_for_close(mut socket: TcpStream) -> io::Result<()> {
     while socket.read(&mut [0; 64]).await? > 0 {}
     Ok(())

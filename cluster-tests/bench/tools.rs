@@ -51,8 +51,8 @@ impl ToolFinder {
         found.with_context(|| format!("no {program} on the PATH or in a --bin-dir"))
     }
 
-    /// Returns the program's path. If it is missing, first installs it with the command that `build` returns
-    /// for the install root.
+    /// Returns the program's path. If it is missing, first installs it with the command that
+    /// `build` returns for the install root.
     pub(crate) fn find_or_build(
         &self,
         program: &str,

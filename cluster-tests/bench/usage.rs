@@ -57,7 +57,8 @@ impl ProcStat {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// Parses `/proc/PID/stat`. The second field, the process name, may contain spaces and parentheses.
+    /// Parses `/proc/PID/stat`. The second field, the process name, may contain spaces and
+    /// parentheses.
     fn parse(line: &str) -> Option<Self> {
         let (_, fields) = line.rsplit_once(") ")?;
         let fields: Vec<&str> = fields.split(' ').collect();

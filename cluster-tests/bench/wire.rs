@@ -1,8 +1,8 @@
 //! The protocol between the bench's callers and its target.
 //!
-//! A session starts with one request of fixed size. Bulk data is sent in numbered blocks, and the last one is
-//! marked. So the protocol does not depend on a half-close, and a lost, repeated or swapped piece fails the
-//! measurement.
+//! A session starts with one request of fixed size. Bulk data is sent in numbered blocks, and the
+//! last one is marked. So the protocol does not depend on a half-close, and a lost, repeated or
+//! swapped piece fails the measurement.
 
 use std::{io, time::Duration};
 
@@ -13,7 +13,8 @@ use tokio::{
 };
 
 pub(crate) const REQUEST_SIZE: usize = 13;
-/// Sent by the target once it has read the request, so that session setup is excluded from bulk measurements.
+/// Sent by the target once it has read the request, so that session setup is excluded from bulk
+/// measurements.
 pub(crate) const READY: u8 = b'r';
 /// Sent by the caller to start a download.
 pub(crate) const GO: u8 = b'g';
@@ -32,11 +33,11 @@ const RECEIVE_BUFFER_BLOCKS: usize = 8;
 pub(crate) enum SessionRequest {
     /// The target sends back what it receives.
     Echo,
-    /// The target sends READY, the caller sends blocks, and the target answers with the number of received
-    /// bytes.
+    /// The target sends READY, the caller sends blocks, and the target answers with the number of
+    /// received bytes.
     Upload,
-    /// The target sends READY, the caller sends GO, and the target sends blocks for `millis` at `rate` bytes
-    /// per second at most (0: no limit).
+    /// The target sends READY, the caller sends GO, and the target sends blocks for `millis` at
+    /// `rate` bytes per second at most (0: no limit).
     Download { millis: u32, rate: u64 },
 }
 
@@ -67,7 +68,8 @@ impl SessionRequest {
     }
 }
 
-/// Sends blocks for `time` at `rate` bytes per second at most (0: no limit). Returns the number of bytes.
+/// Sends blocks for `time` at `rate` bytes per second at most (0: no limit). Returns the number of
+/// bytes.
 pub(crate) async fn send_blocks(
     socket: &mut TcpStream,
     duration: Duration,

@@ -1,5 +1,5 @@
-//! Executes admin actions in order on a separate thread, because an admin call blocks while the group has no
-//! quorum.
+//! Executes admin actions in order on a separate thread, because an admin call blocks while the
+//! group has no quorum.
 
 use std::{
     sync::mpsc::{Receiver, Sender, channel},

@@ -1,4 +1,5 @@
-//! The traffic of a chaos run: one-shot, interactive, bulk and forbidden sessions. Every result is recorded.
+//! The traffic of a chaos run: one-shot, interactive, bulk and forbidden sessions. Every result is
+//! recorded.
 
 use std::{
     io::ErrorKind,

@@ -1,5 +1,5 @@
-//! The cluster under test in a chaos run. Each agent has one relay for its tunnels and one for connections
-//! from its peers.
+//! The cluster under test in a chaos run. Each agent has one relay for its tunnels and one for
+//! connections from its peers.
 
 use std::{
     fs,
@@ -103,8 +103,8 @@ impl ChaosCluster {
             tokens.push(token);
         }
         site.wait_for_members(members);
-        // This must be done before such a resource exists, because members probe each resource that they
-        // know.
+        // This must be done before such a resource exists, because members probe each resource that
+        // they know.
         deny_in_group_config(&site);
         let denied_connections = Arc::new(AtomicUsize::new(0));
         let forbidden = [("vetoed", EGRESS_DENIED_IP), ("ruled-out", GROUP_DENIED_IP)].map(
@@ -197,8 +197,8 @@ impl ChaosCluster {
         self.denied_connections.load(SeqCst)
     }
 
-    /// Returns the index of the initial member whose metrics say that it is the leader. Skips `unresponsive`
-    /// members.
+    /// Returns the index of the initial member whose metrics say that it is the leader. Skips
+    /// `unresponsive` members.
     pub(super) fn leader(&mut self, unresponsive: &[usize]) -> Option<usize> {
         let leads = |agent: &mut AgentProcess| {
             let is_running = agent.process.exit_status().is_none() && agent.process.is_ready();

@@ -71,15 +71,16 @@ impl Evidence {
         )
     }
 
-    /// Returns the member that served the session, according to the gateway. Bulk sessions have no record.
+    /// Returns the member that served the session, according to the gateway. Bulk sessions have no
+    /// record.
     pub(super) fn member_of(record: Option<&SessionRecord>) -> Option<&str> {
         record
             .map(|record| &*record.member)
             .filter(|member| !member.is_empty())
     }
 
-    /// Returns whether the gateway had a fault at or shortly before `at`, so that its view of the group may
-    /// be stale.
+    /// Returns whether the gateway had a fault at or shortly before `at`, so that its view of the
+    /// group may be stale.
     pub(super) fn gateway_recently_restarted(&self, at: Duration) -> bool {
         const SYNC_TIME: Duration = Duration::from_secs(3);
         let gateways = self

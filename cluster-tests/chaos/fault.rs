@@ -38,7 +38,8 @@ pub(super) enum Fault {
     /// Cuts the peers' connections to the agent.
     PeerCut(Victim, CloseMode),
     PeerDelay(Victim, Duration),
-    /// Black-holes all direct connections between members, so that they must use the gateway's relay.
+    /// Black-holes all direct connections between members, so that they must use the gateway's
+    /// relay.
     PeerPartition,
     /// Black-holes the agent's tunnels and all direct connections between members.
     Isolate(Victim),
@@ -74,7 +75,8 @@ pub(super) enum BlockedDirections {
     ToAgent,
 }
 
-/// How long a member is left alone after a fault, so that its sessions recover before the next fault.
+/// How long a member is left alone after a fault, so that its sessions recover before the next
+/// fault.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl BlockedDirections {
@@ -141,7 +143,8 @@ impl Fault {
             )
     }
 
-    /// Returns whether another member must serve new sessions, if only until the victim has reconnected.
+    /// Returns whether another member must serve new sessions, if only until the victim has
+    /// reconnected.
     pub(super) const fn interrupts_service(self) -> bool {
         self.blocks_new_sessions() || matches!(self, Self::Cut(..))
     }

@@ -51,8 +51,8 @@ pub(super) struct SessionRecord {
     pub(super) detail: String,
 }
 
-/// The members' state at one time, as the gateway saw it: which members had a tunnel, and which ones an admin
-/// had drained or disabled.
+/// The members' state at one time, as the gateway saw it: which members had a tunnel, and which
+/// ones an admin had drained or disabled.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MemberSnapshot {
     pub(super) at: Duration,
@@ -229,8 +229,8 @@ fn now_unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the time from the caller's connection to the last attempt. An unfinished attempt is not in
-/// `attempts`, and began after all of them.
+/// Returns the time from the caller's connection to the last attempt. An unfinished attempt is not
+/// in `attempts`, and began after all of them.
 fn last_attempt_offset(member: &str, attempts: &[Attempt]) -> Duration {
     let Some(last) = attempts.last() else {
         return Duration::ZERO;

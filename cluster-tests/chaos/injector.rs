@@ -32,7 +32,8 @@ pub(super) struct FaultInjector<'a> {
     counts: FaultCounts,
 }
 
-/// How many faults were started, and how many were skipped because they conflicted with active ones.
+/// How many faults were started, and how many were skipped because they conflicted with active
+/// ones.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct FaultCounts {
     pub(super) started: usize,

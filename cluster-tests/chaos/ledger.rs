@@ -1,4 +1,5 @@
-//! Records each fault with its victims and times, and decides which session failures a fault explains.
+//! Records each fault with its victims and times, and decides which session failures a fault
+//! explains.
 
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use super::fault::{BlockedDirections, Fault};
 const TOLERANCE: Duration = Duration::from_millis(200);
 /// A silent member gets no new session after 4 s, plus the interval of that check.
 const SUSPECT_TIMEOUT: Duration = Duration::from_millis(5_500);
-/// A member that can send but not receive closes its tunnels after 8 s. Until then, the gateway considers it
-/// alive.
+/// A member that can send but not receive closes its tunnels after 8 s. Until then, the gateway
+/// considers it alive.
 const DEAD_TUNNEL_TIMEOUT: Duration = Duration::from_millis(9_500);
 /// How long members may take to reconnect to a restarted gateway.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
@@ -19,8 +20,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(36);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A revoked agent is cut off within this time.
 pub(super) const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A session may be lost if its tunnels were down for this much of the resume timeout. A single freeze or
-/// black hole (at most 12 s) and its reconnect stay below this.
+/// A session may be lost if its tunnels were down for this much of the resume timeout. A single
+/// freeze or black hole (at most 12 s) and its reconnect stay below this.
 const MIN_FATAL_OUTAGE: Duration = Duration::from_secs(24);
 
 /// Longer than any run.
@@ -42,7 +43,8 @@ pub(super) struct LedgerEntry {
 pub(super) struct FaultLedger {
     entries: Vec<LedgerEntry>,
     pub(super) revocations: Vec<Revocation>,
-    /// When each request to drain or disable an agent ended. One that failed may still have taken effect.
+    /// When each request to drain or disable an agent ended. One that failed may still have taken
+    /// effect.
     pub(super) admin_state_requests: Vec<Duration>,
 }
 
@@ -106,8 +108,8 @@ impl FaultLedger {
         self.entries.iter()
     }
 
-    /// Returns whether a fault explains a failure to open a session. `member` is the last one tried, if
-    /// known.
+    /// Returns whether a fault explains a failure to open a session. `member` is the last one
+    /// tried, if known.
     pub(super) fn explains_failed_open(
         &self,
         member: Option<&str>,
@@ -131,19 +133,20 @@ impl FaultLedger {
                 Fault::Duplicate(_) => {
                     entry.affects(member) && overlaps(entry.from, entry.end_time() + TOLERANCE)
                 }
-                // Data was in flight when the member died. It may have reached the target, so the gateway
-                // cannot retry on another member.
+                // Data was in flight when the member died. It may have reached the target, so the
+                // gateway cannot retry on another member.
                 fault if fault.kills_members() => {
                     entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
                 }
-                // The open was in progress when the member was stopped, and was not finished within the drain
-                // time. The member refuses later opens.
+                // The open was in progress when the member was stopped, and was not finished within
+                // the drain time. The member refuses later opens.
                 Fault::Terminate(_) => {
                     entry.affects(member)
                         && started <= entry.from + TOLERANCE
                         && overlaps(entry.from, entry.from + DRAIN_TIMEOUT + TOLERANCE)
                 }
-                // Opens can fail until the gateway detects the silence, including those already in progress.
+                // Opens can fail until the gateway detects the silence, including those already in
+                // progress.
                 Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Isolate(_) => {
                     let one_way =
                         matches!(entry.fault, Fault::BlackHole(_, BlockedDirections::ToAgent));
@@ -155,8 +158,8 @@ impl FaultLedger {
                         };
                     entry.affects(member) && overlaps(entry.from, noticed)
                 }
-                // The response to an open in progress arrives only after the reconnect, which may be too
-                // late.
+                // The response to an open in progress arrives only after the reconnect, which may
+                // be too late.
                 Fault::Refuse(_) => {
                     entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
                 }
@@ -200,8 +203,8 @@ impl FaultLedger {
             || self.outage_duration(member, at) >= MIN_FATAL_OUTAGE
     }
 
-    /// Returns how long the member was unreachable during the resume timeout before `at`. If the member is
-    /// unknown, faults on any member count.
+    /// Returns how long the member was unreachable during the resume timeout before `at`. If the
+    /// member is unknown, faults on any member count.
     fn outage_duration(&self, member: Option<&str>, at: Duration) -> Duration {
         let since = at.saturating_sub(RESUME_TIMEOUT);
         let mut spans: Vec<(Duration, Duration)> = self

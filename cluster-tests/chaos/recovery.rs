@@ -23,8 +23,8 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until all members are active, have the same revision and receive new sessions, and one is the
-/// leader. On timeout, returns the condition that is not met.
+/// Waits until all members are active, have the same revision and receive new sessions, and one is
+/// the leader. On timeout, returns the condition that is not met.
 pub(super) fn wait_for_recovery(
     cluster: &mut ChaosCluster,
     records: &GatewayPoller,
@@ -48,7 +48,8 @@ pub(super) fn wait_for_recovery(
         })
         .ok_or_else(|| format!("{} cannot be enabled", agent.name))?;
     }
-    // A cloned agent serves, but is degraded until an admin has looked into it. Other agents must not be flagged.
+    // A cloned agent serves, but is degraded until an admin has looked into it. Other agents must
+    // not be flagged.
     for agent in &cluster.cloned {
         let request = ClearAgentCloneRequest {
             agent: agent.clone(),

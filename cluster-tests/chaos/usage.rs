@@ -11,8 +11,8 @@ use super::cluster::ChaosCluster;
 
 /// How soon the processes must release what they used during the faults.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision history) and
-/// memory that the allocator retains.
+/// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision
+/// history) and memory that the allocator retains.
 const RESIDENT_SLACK: u64 = 12 << 20;
 const FILES_SLACK: usize = 12;
 
@@ -80,7 +80,8 @@ impl ProcessUsage {
     }
 }
 
-/// Waits, still under load, until usage returns to the baseline. Returns the usage and any remaining excess.
+/// Waits, still under load, until usage returns to the baseline. Returns the usage and any
+/// remaining excess.
 pub(super) fn wait_for_baseline(
     cluster: &mut ChaosCluster,
     before: &ClusterUsage,

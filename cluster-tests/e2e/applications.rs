@@ -1,7 +1,8 @@
-//! Benchmarks an HTTP application through Warren and through an nginx reverse proxy over a pair of stunnels.
+//! Benchmarks an HTTP application through Warren and through an nginx reverse proxy over a pair of
+//! stunnels.
 //!
-//! Requires Debian's nginx, stunnel4 and wrk, and an otherwise idle machine. Set `WARREN_BEFORE` to the path
-//! of an earlier build to include it in the comparison.
+//! Requires Debian's nginx, stunnel4 and wrk, and an otherwise idle machine. Set `WARREN_BEFORE` to
+//! the path of an earlier build to include it in the comparison.
 
 use std::{
     env, fs,
@@ -128,8 +129,9 @@ fn format_result(
     format!("{per_second:>8.0} requests/s, p99 {p99_ms:>6.1} ms, {cpu_us:>5.0} us of CPU each")
 }
 
-/// Starts nginx as a TLS reverse proxy that reaches the application through two stunnels. The first address
-/// uses an upstream connection pool. The second opens a connection per request, which is nginx's default.
+/// Starts nginx as a TLS reverse proxy that reaches the application through two stunnels. The first
+/// address uses an upstream connection pool. The second opens a connection per request, which is
+/// nginx's default.
 fn start_reverse_proxy(
     dir: &Path,
     application: SocketAddr,
@@ -158,8 +160,8 @@ fn start_reverse_proxy(
         near,
         &format!("client = yes\nconnect = {far}\nCAfile = {certificate}\nverifyChain = yes\n"),
     );
-    // Force TLS 1.3 to match Warren. Before 1.23.4, nginx defaults to TLS 1.2, which resumes without a key
-    // exchange.
+    // Force TLS 1.3 to match Warren. Before 1.23.4, nginx defaults to TLS 1.2, which resumes
+    // without a key exchange.
     let proxy = format!(
         "upstream web {{ server {near}; keepalive 64; }}
          ssl_protocols TLSv1.3; ssl_certificate {certificate}; ssl_certificate_key {key}; keepalive_requests 1000000;
@@ -178,8 +180,8 @@ fn start_reverse_proxy(
     )
 }
 
-/// Starts nginx as a single process. This matches the one thread that a gateway or agent uses on two CPUs,
-/// and leaves no worker behind when the process is killed.
+/// Starts nginx as a single process. This matches the one thread that a gateway or agent uses on
+/// two CPUs, and leaves no worker behind when the process is killed.
 fn start_nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> ServerProcess {
     let config = format!(
         "daemon off; master_process off; pid {0}/{name}.pid; error_log {0}/{name}.log;\n\

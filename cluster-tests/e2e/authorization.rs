@@ -110,8 +110,8 @@ fn create_random_caller(site: &Site, number: usize, random: &mut SeededRng) -> T
     TestCaller { token, allowed }
 }
 
-/// Tries every resource through one gateway and asserts that the caller's permissions decide the result.
-/// Returns the number of allowed resources.
+/// Tries every resource through one gateway and asserts that the caller's permissions decide the
+/// result. Returns the number of allowed resources.
 fn check_all_resources(site: &Site, url: &str, caller: &TestCaller) -> usize {
     let ca = site.ca_path();
     let args = [

@@ -1,5 +1,5 @@
-//! Checks that sessions survive kernel-level network faults: dropped packets, killed sockets and firewall
-//! resets.
+//! Checks that sessions survive kernel-level network faults: dropped packets, killed sockets and
+//! firewall resets.
 
 use std::{
     net::SocketAddr,

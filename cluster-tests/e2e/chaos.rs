@@ -30,7 +30,8 @@ struct ChaosArgs {
     /// No fault lasts longer
     #[arg(long, default_value = "70s", value_parser = parse_duration)]
     hold: Duration,
-    /// Send the tunnels over an emulated link that loses this percentage of packets, and add bulk traffic
+    /// Send the tunnels over an emulated link that loses this percentage of packets, and add bulk
+    /// traffic
     #[arg(long, value_name = "PERCENT")]
     loss: Option<f64>,
     /// Make BBR unavailable on that link
@@ -64,7 +65,8 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
             Bbr::Available
         };
         options.uplink = Some(LossyUplink { link, bbr });
-        // Enough to fill a congestion window, so that bulk connections are in use when faults strike.
+        // Enough to fill a congestion window, so that bulk connections are in use when faults
+        // strike.
         options.load.bulk_sessions = 3;
         options.load.bulk_rate = 256 << 10;
     }

@@ -1,5 +1,5 @@
-//! Measures how soon a new resource is usable through every agent, and how soon config can be changed after
-//! the leader is killed.
+//! Measures how soon a new resource is usable through every agent, and how soon config can be
+//! changed after the leader is killed.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,6 @@
-//! Compares the ways in: a resource's own port, and `warren connect`. Callers are away from the gateway, as they are in
-//! practice: on one machine both would only compete for its processors. Needs root and iproute2.
+//! Compares the ways in: a resource's own port, and `warren connect`. Callers are away from the
+//! gateway, as they are in practice: on one machine both would only compete for its processors.
+//! Needs root and iproute2.
 
 use std::{
     io::{Read, Write},

@@ -178,8 +178,8 @@ impl FaultsArgs {
         runs
     }
 
-    /// Merges the row's measurements into the JSON file. Rereads the file first, because another process may
-    /// have changed it.
+    /// Merges the row's measurements into the JSON file. Rereads the file first, because another
+    /// process may have changed it.
     fn save_measurements(&self, row: u8, runs: &[FaultRun]) -> Result<FaultResults, String> {
         let mut measurements = self
             .json

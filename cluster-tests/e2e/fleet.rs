@@ -1,7 +1,7 @@
 //! `e2e fleet`: a scale test with many groups on one gateway.
 //!
-//! Measures API latency and console page loads while many sessions are open and callers open more. Set
-//! `WARREN_BIN` and `WARREN_HERD` to use prebuilt binaries.
+//! Measures API latency and console page loads while many sessions are open and callers open more.
+//! Set `WARREN_BIN` and `WARREN_HERD` to use prebuilt binaries.
 
 use std::{
     process::ExitCode,
@@ -52,7 +52,8 @@ struct FleetArgs {
     /// Sessions a second that callers open meanwhile
     #[arg(long, default_value_t = 5000)]
     opens: u32,
-    /// Callers and targets send their ends along with their bytes. That saves packets on a machine that cannot reach --opens otherwise
+    /// Callers and targets send their ends along with their bytes. That saves packets on a machine
+    /// that cannot reach --opens otherwise
     #[arg(long)]
     brief: bool,
     /// Groups that get these callers
@@ -145,8 +146,8 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::from(u8::from(!is_met))
 }
 
-/// Returns session opens per second without and with console load. The two are measured alternately, because
-/// the machine's speed varies.
+/// Returns session opens per second without and with console load. The two are measured
+/// alternately, because the machine's speed varies.
 fn compare_open_rates(
     site: &Site,
     args: &FleetArgs,

@@ -1,9 +1,9 @@
 //! Tests the Grafana dashboards and Prometheus alert rules against a running group.
 //!
-//! Prometheus scrapes a gateway and three agents under load while faults are injected and repaired in turn.
-//! Then every panel, annotation, variable and rule expression is evaluated. The test fails if an expression
-//! is invalid or returns no data, or if an alert does not fire and resolve with its fault. Set
-//! `GRAFANA_FRAMES=FILE` to save the panel data for `grafana/draw`.
+//! Prometheus scrapes a gateway and three agents under load while faults are injected and repaired
+//! in turn. Then every panel, annotation, variable and rule expression is evaluated. The test fails
+//! if an expression is invalid or returns no data, or if an alert does not fire and resolve with
+//! its fault. Set `GRAFANA_FRAMES=FILE` to save the panel data for `grafana/draw`.
 
 use std::{
     collections::BTreeMap,

@@ -1,6 +1,8 @@
-//! Compares Warren with HAProxy while one of three agents is faulty but not dead: `e2e gray_failures`.
+//! Compares Warren with HAProxy while one of three agents is faulty but not dead:
+//! `e2e gray_failures`.
 //!
-//! Each cell of the table has its own network, processes and target, so the cells of a row can run at the same time.
+//! Each cell of the table has its own network, processes and target, so the cells of a row can run
+//! at the same time.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -157,7 +159,8 @@ fn measure_cell(balancer: Balancer, fault: Fault, duration: Duration) -> Measure
 }
 
 impl Fault {
-    /// Sends requests until `end`. The result of a successful one is the address of the agent that served it.
+    /// Sends requests until `end`. The result of a successful one is the address of the agent that
+    /// served it.
     fn send_requests(self, entry: SocketAddr, end: Instant) -> Vec<Call<Option<IpAddr>>> {
         let rate = if self == Self::Uplink { 10.0 } else { 15.0 };
         let path = if self == Self::Uplink { "/large" } else { "/" };

@@ -32,7 +32,8 @@ pub(crate) struct Herd {
 }
 
 impl Herd {
-    /// Starts `agents` agents in as many processes as needed, with their data directories under `dir`.
+    /// Starts `agents` agents in as many processes as needed, with their data directories under
+    /// `dir`.
     pub(crate) fn start_all(
         gateway: &str,
         ca: &str,
@@ -134,7 +135,8 @@ impl HerdCounts {
     }
 }
 
-/// Returns the path of the herd binary: `WARREN_HERD` if set, or else a fresh build with the current profile.
+/// Returns the path of the herd binary: `WARREN_HERD` if set, or else a fresh build with the
+/// current profile.
 fn herd_binary() -> PathBuf {
     if let Some(path) = env::var_os("WARREN_HERD") {
         return path.into();

@@ -1,5 +1,5 @@
-//! Measures how long after a caller's expiry or deletion its dedicated port refuses connections and its sessions
-//! end, at two gateways that share PostgreSQL.
+//! Measures how long after a caller's expiry or deletion its dedicated port refuses connections and
+//! its sessions end, at two gateways that share PostgreSQL.
 //!
 //! Callers are deleted through the first gateway, and times count from when that request is sent.
 

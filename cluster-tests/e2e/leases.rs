@@ -1,4 +1,5 @@
-//! Compares leasing a dedicated port with creating a plain caller, and watches the gateway's memory meanwhile.
+//! Compares leasing a dedicated port with creating a plain caller, and watches the gateway's memory
+//! meanwhile.
 //!
 //! Both kinds run in alternating rounds, so that a change in the machine's load affects both. Set
 //! `WARREN_LEASES` for another number of leases than 100,000.

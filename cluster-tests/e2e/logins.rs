@@ -1,5 +1,5 @@
-//! Benchmarks database logins over a high-latency link: directly, through a TCP resource, and with a caller
-//! token.
+//! Benchmarks database logins over a high-latency link: directly, through a TCP resource, and with
+//! a caller token.
 //!
 //! Requires root, iproute2, nftables, iptables, and Debian's postgresql and mariadb-server.
 
@@ -33,8 +33,8 @@ struct DatabaseEndpoint {
     address: SocketAddr,
     user: &'static str,
     password: String,
-    /// Path of the CA file. Without one, MariaDB clients load all system roots on each login, which dominates
-    /// the time.
+    /// Path of the CA file. Without one, MariaDB clients load all system roots on each login, which
+    /// dominates the time.
     ca: String,
 }
 
@@ -133,7 +133,8 @@ fn create_accounts(postgres: &Postgres, mariadb: &MariaDb) {
     ));
 }
 
-/// Prints the median time to log in and run one query through each endpoint, alternating between them.
+/// Prints the median time to log in and run one query through each endpoint, alternating between
+/// them.
 fn compare_login_times(
     label: &str,
     endpoints: &[DatabaseEndpoint],

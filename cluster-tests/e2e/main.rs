@@ -1,19 +1,22 @@
 //! End-to-end tests and benchmarks with real servers and clients.
 //!
-//! They cover PostgreSQL under pgbench while agents are killed, nginx under wrk, SFTP, idle memory, leases,
-//! failover times, network faults under load, `warren connect`, and the dashboards and alerts.
+//! They cover PostgreSQL under pgbench while agents are killed, nginx under wrk, SFTP, idle memory,
+//! leases, failover times, network faults under load, `warren connect`, and the dashboards and
+//! alerts.
 //!
-//! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `connect_vs_port` also need root,
-//! iproute2 and nftables. `grafana` needs root, iproute2, nftables, postgresql, prometheus and strace.
+//! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `connect_vs_port`
+//! also need root, iproute2 and nftables. `grafana` needs root, iproute2, nftables, postgresql,
+//! prometheus and strace.
 //!
-//! `cargo run --release -p warren-cluster-tests -F tools --bin e2e -- postgres nginx sftp idle leases authorization config_latency resume black_hole slow_reader
-//! connect_vs_port grafana`
+//! `cargo run --release -p warren-cluster-tests -F tools --bin e2e -- postgres nginx sftp idle
+//! leases authorization config_latency resume black_hole slow_reader connect_vs_port grafana`
 //!
 //! `e2e fleet` measures the API and the console's pages with a thousand groups.
 //!
 //! `e2e faults` runs rows of the fault catalog repeatedly.
 //!
-//! `e2e gray_failures` and `e2e ejection_soak` measure load balancing. See `cluster-tests/bench/README.md`.
+//! `e2e gray_failures` and `e2e ejection_soak` measure load balancing. See
+//! `cluster-tests/bench/README.md`.
 
 #![expect(clippy::print_stdout, reason = "figures are what it is for")]
 

@@ -1,8 +1,8 @@
 //! Measures the latency of one customer's new sessions while another customer attacks the gateway.
 //!
-//! Each attack comes from a new customer with the default quotas, and is measured from its first request, so that it
-//! includes the bursts that quotas allow. The attacker holds sessions, opens new ones, and keeps API connections busy
-//! without ever backing off. Needs curl.
+//! Each attack comes from a new customer with the default quotas, and is measured from its first
+//! request, so that it includes the bursts that quotas allow. The attacker holds sessions, opens
+//! new ones, and keeps API connections busy without ever backing off. Needs curl.
 
 use std::{
     fs,
@@ -189,7 +189,8 @@ fn during_attack<T>(
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Ignores refusals. A deletion counts toward quotas of its own, so the attacker sends it either way.
+/// Ignores refusals. A deletion counts toward quotas of its own, so the attacker sends it either
+/// way.
 fn create_and_delete_caller(api: &RpcClient, name: String) {
     let create = CreateCallerRequest {
         name: name.clone(),

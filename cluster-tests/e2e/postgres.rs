@@ -104,7 +104,8 @@ fn pgbench_args<'a>(port: &'a str, extra_args: &[&'a str]) -> Vec<&'a str> {
     args
 }
 
-/// Runs pgbench for a minute. A member is killed at 20 s and restarted at 28 s, the leader is killed at 40 s.
+/// Runs pgbench for a minute. A member is killed at 20 s and restarted at 28 s, the leader is
+/// killed at 40 s.
 fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: &[&str]) {
     let mut site = Site::with_agents(3);
     let address = site.create_resource("db", target);

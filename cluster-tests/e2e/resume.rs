@@ -1,4 +1,5 @@
-//! Checks that bulk and interactive sessions resume when every tunnel's connection is cut every two seconds.
+//! Checks that bulk and interactive sessions resume when every tunnel's connection is cut every two
+//! seconds.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! `e2e thundering_herd --agents 1000`: restarts the gateway so that all agents reconnect at once (a thundering herd).
+//! `e2e thundering_herd --agents 1000`: restarts the gateway so that all agents reconnect at once
+//! (a thundering herd).
 //!
 //! Measures the reconnect time, failed sessions, and the gateway's CPU and memory use.
 
@@ -45,7 +46,8 @@ struct StormArgs {
     /// Storms of each kind
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Instead of storms: what one group at its limits costs the others, with and without it in turn
+    /// Instead of storms: what one group at its limits costs the others, with and without it in
+    /// turn
     #[arg(long)]
     greedy: bool,
     /// For how many seconds the gateway is away
@@ -257,8 +259,8 @@ impl ReconnectCurve {
 /// Returns a process's total user and system CPU time, in seconds.
 pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // utime and stime are fields 14 and 15, in hundredths of a second. Skip the name, which may contain
-    // spaces.
+    // utime and stime are fields 14 and 15, in hundredths of a second. Skip the name, which may
+    // contain spaces.
     let fields: Vec<&str> = stat
         .rsplit(')')
         .next()

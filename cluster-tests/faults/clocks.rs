@@ -67,8 +67,8 @@ pub(super) fn clock_jumps_on_one_member(recorder: &mut Recorder) {
     recorder.check_count("sessions lost", held.count_lost(), 0);
 }
 
-/// Returns how far the process's clock is ahead of ours, in hours modulo 24. Sends SIGHUP and reads the
-/// timestamp of the resulting log line.
+/// Returns how far the process's clock is ahead of ours, in hours modulo 24. Sends SIGHUP and reads
+/// the timestamp of the resulting log line.
 fn clock_offset_hours(process: &Process) -> u64 {
     let reload_times = || {
         let log = process.log();

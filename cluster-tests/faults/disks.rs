@@ -206,8 +206,8 @@ pub(super) fn log_is_corrupted(recorder: &mut Recorder) {
     );
 }
 
-/// Restarts an agent whose data directory is gone, waits until it is a voter with a new ID, and revokes the
-/// old ID.
+/// Restarts an agent whose data directory is gone, waits until it is a voter with a new ID, and
+/// revokes the old ID.
 fn reenroll_with_new_id(recorder: &mut Recorder, site: &mut Site, index: usize) {
     let agent = &mut site.agents[index];
     let old_id = agent.id.clone();

@@ -113,7 +113,8 @@ pub(super) fn leader_killed_during_membership_change(recorder: &mut Recorder) {
     eventually("the new member is a learner", WAIT_TIMEOUT, || {
         (site.member(&id)["role"] == "learner").then_some(())
     });
-    // The learner becomes a voter two seconds after it has caught up. The leader is killed around that time.
+    // The learner becomes a voter two seconds after it has caught up. The leader is killed around
+    // that time.
     let delay = Duration::from_millis(1_200 + recorder.random_below(1_000));
     warren_testkit::wait::sleep_until(Instant::now() + delay);
     let leader = site.leader_index();

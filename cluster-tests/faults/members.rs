@@ -42,8 +42,9 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
     let kill_started = Instant::now();
     site.agents[victim].process.kill();
     let killed_at = Instant::now();
-    // Measure with a new caller, because each background caller may be blocked on an open to the crashed
-    // agent. This caller sends nothing, so the gateway can retry it if it has not noticed the crash yet.
+    // Measure with a new caller, because each background caller may be blocked on an open to the
+    // crashed agent. This caller sends nothing, so the gateway can retry it if it has not noticed
+    // the crash yet.
     let next = caller::read_text(greeter).map(|_| killed_at.elapsed());
     let crash = Crash::wait_until_noticed(&site, &id, kill_started);
     eventually("sessions are opened", WAIT_TIMEOUT, || {
@@ -82,7 +83,8 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
         .collect::<Vec<_>>();
     let imbalance = (loads[0] - loads[1]).abs() * 100.0 / (loads[0] + loads[1]);
     recorder.check_percent("load imbalance among other agents", imbalance, 15.0, 100.0);
-    // The crashed agent's sessions wait until it restarts, because a crash looks the same as a broken tunnel.
+    // The crashed agent's sessions wait until it restarts, because a crash looks the same as a
+    // broken tunnel.
     let start = Instant::now();
     site.agents[victim].restart();
     let cut = held.wait_for_reset(&id, WAIT_TIMEOUT) - start;
@@ -308,8 +310,8 @@ impl Crash {
     }
 }
 
-/// Asserts that the only failed opens are those interrupted by a crash. These cannot be retried on another
-/// agent, because their data may have reached the target.
+/// Asserts that the only failed opens are those interrupted by a crash. These cannot be retried on
+/// another agent, because their data may have reached the target.
 pub(super) fn check_failed_opens(
     recorder: &mut Recorder,
     site: &Site,

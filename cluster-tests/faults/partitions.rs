@@ -1,4 +1,5 @@
-//! Network partitions between group members. Tunnels to the gateway stay up, and its relay is turned off.
+//! Network partitions between group members. Tunnels to the gateway stay up, and its relay is
+//! turned off.
 
 use std::time::{Duration, Instant};
 
@@ -174,7 +175,8 @@ pub(super) fn all_members_isolated(recorder: &mut Recorder) {
         );
         recorder.check_count("sessions lost", held.count_lost(), 0);
         site.wait_for_members(3);
-        // The rejected write may have been appended to a log already, so it may be applied, but at most once.
+        // The rejected write may have been appended to a log already, so it may be applied, but at
+        // most once.
         let names = resource_names(&site);
         assert!(
             names.iter().filter(|name| *name == "alone").count() <= 1,

@@ -5,8 +5,8 @@ use warren_testkit::{
     faults::netns::{Host, Lan},
 };
 
-/// A gateway, and agents on separate hosts of a new network. The relay is off, so that a partition between
-/// hosts separates the members.
+/// A gateway, and agents on separate hosts of a new network. The relay is off, so that a partition
+/// between hosts separates the members.
 pub(super) fn site_on_separate_hosts(count: usize) -> (Site, Vec<Host>) {
     let mut lan = Lan::new();
     let mut site = Site::builder().start();
@@ -30,7 +30,8 @@ pub(super) fn site_with_one_agent_behind_relay() -> (Site, Relay) {
     (add_two_agents(site), relay)
 }
 
-/// Starts three agents. The first bootstraps the group and runs in the environment that `setup` returns.
+/// Starts three agents. The first bootstraps the group and runs in the environment that `setup`
+/// returns.
 pub(super) fn site_with_custom_first_agent<T>(
     setup: impl FnOnce(&Site) -> (T, LaunchEnv),
 ) -> (Site, T) {

@@ -1,4 +1,5 @@
-//! Helpers for the fault tests: config writes, Raft metrics, log timestamps and long-lived sessions.
+//! Helpers for the fault tests: config writes, Raft metrics, log timestamps and long-lived
+//! sessions.
 
 use std::{
     collections::BTreeMap,
@@ -13,8 +14,8 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How quickly config writes must resume after the leader crashes or is partitioned.
 pub(super) const WRITE_RECOVERY_LIMIT: Duration = Duration::from_secs(1);
 
-/// Creates a resource, retrying until the write is acknowledged. Returns the elapsed time, including CLI
-/// startup.
+/// Creates a resource, retrying until the write is acknowledged. Returns the elapsed time,
+/// including CLI startup.
 pub(super) fn write_until_acknowledged(site: &Site, name: &str) -> Duration {
     // No caller uses this target.
     let create = [
@@ -124,7 +125,8 @@ impl Timestamp {
         }
     }
 
-    /// Returns the time from this timestamp to the first later log line that contains `pattern`, or zero.
+    /// Returns the time from this timestamp to the first later log line that contains `pattern`, or
+    /// zero.
     pub(super) fn time_to_first_match(&self, log: &str, pattern: &str) -> Duration {
         self.times_to_matches(log, pattern)
             .min()
@@ -220,8 +222,8 @@ impl HeldSessions {
         self.members.iter().filter(|item| *item == member).count()
     }
 
-    /// Waits until all of `member`'s sessions are closed and removes them. Returns the time that the last one
-    /// closed.
+    /// Waits until all of `member`'s sessions are closed and removes them. Returns the time that
+    /// the last one closed.
     pub(super) fn wait_for_reset(&mut self, member: &str, timeout: Duration) -> Instant {
         let (affected, remaining): (Vec<_>, Vec<_>) = self
             .sessions

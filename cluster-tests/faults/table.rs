@@ -6,8 +6,8 @@ use serde_json::{Value as Json, json};
 
 use super::{Coverage, FAULT_CASES, FaultCase, FaultRun, Measurement, RunOutcome, Unit};
 
-/// Aggregated results by fault number: the median and worst value of each measurement, the run count, and the
-/// date.
+/// Aggregated results by fault number: the median and worst value of each measurement, the run
+/// count, and the date.
 #[derive(Debug, Default)]
 pub struct FaultResults(BTreeMap<u8, CaseResults>);
 

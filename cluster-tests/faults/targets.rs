@@ -100,7 +100,8 @@ pub(super) fn target_does_not_respond(recorder: &mut Recorder) {
 pub(super) fn all_agents_report_target_down(recorder: &mut Recorder) {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
-    // The interval is long enough that no health check runs between the target's recovery and the opens.
+    // The interval is long enough that no health check runs between the target's recovery and the
+    // opens.
     std::fs::write(&file, "health_check: {interval: 5s}\n")
         .expect("the site's directory can be written");
     let file = file.to_str().expect("a temporary path is text");

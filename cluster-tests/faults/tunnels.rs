@@ -48,8 +48,8 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
     let echo = site.create_resource("echo", target::echo());
     let mut held = HeldSessions::open(&site, "echo", echo, 30);
     let agent_id = site.agents[0].id.clone();
-    // The gateway treats any traffic from an agent as proof of liveness, so an agent that can only send must
-    // detect the fault itself.
+    // The gateway treats any traffic from an agent as proof of liveness, so an agent that can only
+    // send must detect the fault itself.
     let is_send_only = *directions == [Direction::ToAgent];
     let (closed_label, last_routed_label) = match is_send_only {
         true => (
@@ -73,7 +73,8 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
         DEAD_TIMEOUT + Duration::from_secs(1),
         WAIT_TIMEOUT,
     );
-    // Sessions on other agents are unaffected. Those on the blackholed agent stall until it is back.
+    // Sessions on other agents are unaffected. Those on the blackholed agent stall until it is
+    // back.
     let (affected, unaffected): (Vec<_>, Vec<_>) = held
         .sessions
         .drain(..)
@@ -134,8 +135,8 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
     recorder.check_count("sessions lost on the agent", held.count_lost(), 0);
 }
 
-/// Returns, for each caller's address, whether its session was attempted on `member`. The kernel reuses source
-/// ports, and an address with several sessions counts only if all of them were.
+/// Returns, for each caller's address, whether its session was attempted on `member`. The kernel
+/// reuses source ports, and an address with several sessions counts only if all of them were.
 fn callers_routed_to(site: &Site, member: &str) -> BTreeMap<String, bool> {
     let mut tried = BTreeMap::new();
     for record in site.sessions("echo") {

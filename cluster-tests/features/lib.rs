@@ -1,13 +1,16 @@
-//! Enables the Cargo features that the tests need, so that `cargo test` reuses the libraries of `cargo run`.
+//! Enables the Cargo features that the tests need, so that `cargo test` reuses the libraries of
+//! `cargo run`.
 //!
-//! Cargo builds a crate again, with all of its dependents, if a command selects other features for it. This
-//! crate is a default member of the workspace and has no code. `--package warren` builds without it.
+//! Cargo builds a crate again, with all of its dependents, if a command selects other features for
+//! it. This crate is a default member of the workspace and has no code. `--package warren` builds
+//! without it.
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    /// Returns a line for each crate that the cargo arguments select, with its version and features.
+    /// Returns a line for each crate that the cargo arguments select, with its version and
+    /// features.
     fn list_crates(selection: &[&str]) -> BTreeSet<String> {
         let mut cargo = warren_testkit::cargo();
         cargo

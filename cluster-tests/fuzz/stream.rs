@@ -56,7 +56,8 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     RUNTIME.with(|runtime| runtime.block_on(unconstrained(Box::pin(future))))
 }
 
-/// Two connected sockets, for parsers that require a `TcpStream`. They are Unix sockets, which use no ports.
+/// Two connected sockets, for parsers that require a `TcpStream`. They are Unix sockets, which use
+/// no ports.
 pub(crate) fn socket_pair() -> (TcpStream, TcpStream) {
     let convert = |socket: UnixStream| {
         socket.set_nonblocking(true).expect("set nonblocking mode");
@@ -66,7 +67,8 @@ pub(crate) fn socket_pair() -> (TcpStream, TcpStream) {
     (convert(one), convert(other))
 }
 
-/// Sends `bytes` in writes of `write_size` bytes, and lets the other end run after each. Stops if the other end closes.
+/// Sends `bytes` in writes of `write_size` bytes, and lets the other end run after each. Stops if
+/// the other end closes.
 pub(crate) async fn send_split(socket: &mut TcpStream, bytes: &[u8], write_size: usize) {
     // Each write costs system calls, so a long input gets larger writes.
     for piece in bytes.chunks(write_size.max(bytes.len() / 32)) {
@@ -77,7 +79,8 @@ pub(crate) async fn send_split(socket: &mut TcpStream, bytes: &[u8], write_size:
     }
 }
 
-/// Sends `bytes` as [`send_split`] does, closes the sending side, and returns what the other end sends until it closes.
+/// Sends `bytes` as [`send_split`] does, closes the sending side, and returns what the other end
+/// sends until it closes.
 pub(crate) async fn send_and_read_reply(
     mut socket: TcpStream,
     bytes: &[u8],

@@ -1,4 +1,5 @@
-//! The list of targets. A target whose name ends in `_client` or `_server` is named after the peer that sends the input.
+//! The list of targets. A target whose name ends in `_client` or `_server` is named after the peer
+//! that sends the input.
 
 use crate::Target;
 

@@ -1,7 +1,7 @@
 //! Bandwidth limits of a group, a resource and an agent.
 //!
-//! This is a test binary of its own, so that no other test runs at the same time. A process that waits for a CPU
-//! for longer than the limiter's burst cannot reach its limit.
+//! This is a test binary of its own, so that no other test runs at the same time. A process that
+//! waits for a CPU for longer than the limiter's burst cannot reach its limit.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -64,7 +64,8 @@ impl Drop for Transfer {
     }
 }
 
-/// Waits until each transfer runs at its expected outbound and inbound rate, in Mbit/s of wire bytes.
+/// Waits until each transfer runs at its expected outbound and inbound rate, in Mbit/s of wire
+/// bytes.
 fn wait_for_rates(description: &str, expected: &[(&Transfer, [f64; 2])]) {
     let counters = || {
         expected

@@ -16,7 +16,8 @@ mod resources;
 mod routing;
 mod secrets;
 
-/// These tests need an earlier build, so `.ci/run` skips them by the module's name. `just release-check` runs them.
+/// These tests need an earlier build, so `.ci/run` skips them by the module's name.
+/// `just release-check` runs them.
 mod manual {
     mod hot_restart;
     mod mixed_versions;

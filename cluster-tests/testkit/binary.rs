@@ -26,7 +26,8 @@ const UNPREFIXED_ENV_VARS: [&str; 10] = [
     "no_proxy",
 ];
 
-/// The binary under test: `WARREN_BIN` if set, otherwise built from this workspace with the tests' profile.
+/// The binary under test: `WARREN_BIN` if set, otherwise built from this workspace with the tests'
+/// profile.
 pub fn warren_binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| env::var_os("WARREN_BIN").map_or_else(build_warren, PathBuf::from))
@@ -66,8 +67,9 @@ pub fn warren_in(launch_env: &LaunchEnv) -> Command {
 
 /// A command that runs cargo in this workspace, as from the user's shell.
 ///
-/// Cargo describes the package to each program that it runs, in variables. Some build scripts watch the same
-/// variables, so a cargo that inherited them would rebuild those crates and their dependents.
+/// Cargo describes the package to each program that it runs, in variables. Some build scripts watch
+/// the same variables, so a cargo that inherited them would rebuild those crates and their
+/// dependents.
 pub fn cargo() -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
@@ -82,8 +84,8 @@ pub fn cargo() -> Command {
     cargo
 }
 
-/// Builds the binary. `cargo test` builds a package's binary only for the tests of that package, so this
-/// package must do it.
+/// Builds the binary. `cargo test` builds a package's binary only for the tests of that package, so
+/// this package must do it.
 fn build_warren() -> PathBuf {
     let mut cargo = cargo();
     cargo.args(["build", "--quiet"]);
@@ -92,7 +94,8 @@ fn build_warren() -> PathBuf {
     }
     let status = cargo.status().expect("run cargo");
     assert!(status.success(), "cargo build of the warren binary failed");
-    // Test binaries are in <target>/<profile>/deps. This package's other binaries are in <target>/<profile>.
+    // Test binaries are in <target>/<profile>/deps. This package's other binaries are in
+    // <target>/<profile>.
     let executable = env::current_exe().expect("path of the test binary");
     let dir = executable.parent().expect("binary has a parent directory");
     let profile = if dir.ends_with("deps") {
@@ -109,7 +112,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks every build script, so that a new dependency that watches such a variable is caught too.
+    /// Checks every build script, so that a new dependency that watches such a variable is caught
+    /// too.
     #[test]
     fn nested_cargo_inherits_no_variable_that_triggers_rebuild() {
         let executable = env::current_exe().unwrap();

@@ -23,7 +23,8 @@ pub fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-/// Opens a session to an echo target and completes one round trip. Returns the socket and the elapsed time.
+/// Opens a session to an echo target and completes one round trip. Returns the socket and the
+/// elapsed time.
 ///
 /// # Errors
 ///
@@ -51,8 +52,8 @@ pub fn round_trip(socket: &mut (impl Read + Write), message: &[u8]) -> io::Resul
     }
 }
 
-/// Sends `length` bytes through an echo session, closes the sending side, and checks that exactly these bytes
-/// return.
+/// Sends `length` bytes through an echo session, closes the sending side, and checks that exactly
+/// these bytes return.
 ///
 /// # Errors
 ///
@@ -90,8 +91,8 @@ pub fn read_text(address: SocketAddr) -> io::Result<String> {
     io::read_to_string(connect(address)?)
 }
 
-/// Returns whether a new session is refused, closed or reset without any data, as expected when no target was
-/// reached.
+/// Returns whether a new session is refused, closed or reset without any data, as expected when no
+/// target was reached.
 pub fn closes_without_data(address: SocketAddr) -> bool {
     connect(address).map_or(true, |mut socket| {
         wait_for_close(&mut socket, IO_TIMEOUT).is_ok()

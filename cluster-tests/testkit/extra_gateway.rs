@@ -2,7 +2,8 @@
 
 use crate::{LaunchEnv, Process, Site};
 
-/// An additional gateway that shares a site's store. Its resource ports use a separate loopback address.
+/// An additional gateway that shares a site's store. Its resource ports use a separate loopback
+/// address.
 #[derive(Debug)]
 pub struct ExtraGateway {
     pub process: Process,
@@ -13,8 +14,8 @@ pub struct ExtraGateway {
 }
 
 impl ExtraGateway {
-    /// Starts a gateway whose resource ports are on `127.0.0.<number>`. `shared_args` are the flags common to
-    /// all gateways of the store.
+    /// Starts a gateway whose resource ports are on `127.0.0.<number>`. `shared_args` are the flags
+    /// common to all gateways of the store.
     pub fn start(site: &Site, number: u8, shared_args: &[&str]) -> Self {
         let name = format!("gateway-{number}");
         let dir = site.path(&name);

@@ -1,12 +1,14 @@
-//! Records concurrent reads and writes of a group's config, and checks that the history is linearizable.
+//! Records concurrent reads and writes of a group's config, and checks that the history is
+//! linearizable.
 //!
-//! The config is one document with a revision number. A [`Write`](Op::Write) may name the revision that it
-//! expects, and is applied, rejected or indeterminate. The history is consistent if one order of the writes
-//! explains all responses, with each call taking effect between its invocation and its response
-//! ([`RecordedHistory::check`]). An indeterminate write may take effect at any time after its invocation, or never.
+//! The config is one document with a revision number. A [`Write`](Op::Write) may name the revision
+//! that it expects, and is applied, rejected or indeterminate. The history is consistent if one
+//! order of the writes explains all responses, with each call taking effect between its invocation
+//! and its response ([`RecordedHistory::check`]). An indeterminate write may take effect at any
+//! time after its invocation, or never.
 //!
-//! This implies that no acknowledged write is lost, no write is applied twice, no rejected write is ever
-//! visible, and no read is stale.
+//! This implies that no acknowledged write is lost, no write is applied twice, no rejected write is
+//! ever visible, and no read is stale.
 
 use std::{
     sync::{Mutex, PoisonError},

@@ -1,4 +1,5 @@
-//! A minimal HTTP client for metrics and health endpoints, and helpers for the Prometheus text format.
+//! A minimal HTTP client for metrics and health endpoints, and helpers for the Prometheus text
+//! format.
 
 use std::{
     io::{self, Read, Write},

@@ -9,8 +9,8 @@ use crate::timers::SHORT_TIMERS_VARIABLE;
 
 pub(crate) const PIN_GATEWAYS_VARIABLE: &str = "WARREN_PIN_GATEWAYS";
 
-/// How to launch a process: a wrapper command such as `nsenter`, environment variables, the listen address,
-/// and the binary.
+/// How to launch a process: a wrapper command such as `nsenter`, environment variables, the listen
+/// address, and the binary.
 #[derive(Debug, Clone)]
 pub struct LaunchEnv {
     pub(crate) prefix: Vec<String>,
@@ -72,7 +72,8 @@ impl LaunchEnv {
         }
     }
 
-    /// Returns an environment in which SIGINT and SIGHUP are not ignored, even if the tests run in the background.
+    /// Returns an environment in which SIGINT and SIGHUP are not ignored, even if the tests run in
+    /// the background.
     pub fn interruptible() -> Self {
         Self {
             prefix: ["env", "--default-signal=INT,HUP"]
@@ -82,7 +83,8 @@ impl LaunchEnv {
         }
     }
 
-    /// Returns an environment that ignores the terminal's signals, like `nohup COMMAND &` in a script.
+    /// Returns an environment that ignores the terminal's signals, like `nohup COMMAND &` in a
+    /// script.
     pub fn background_job() -> Self {
         let prefix = ["env", "--ignore-signal=INT,QUIT,HUP"];
         Self {

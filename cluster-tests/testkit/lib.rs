@@ -1,13 +1,14 @@
-//! A black-box test harness that runs the `warren` binary as real processes, with real TLS and disks.
+//! A black-box test harness that runs the `warren` binary as real processes, with real TLS and
+//! disks.
 //!
-//! A test creates a [`Site`] (a gateway, a group and its agents) and points it at in-process [`target`]s. It
-//! injects faults through [`Process`] and through a [`Relay`] between the agents and the gateway, and checks
-//! the results with a [`caller`] or a verifying [`load`]. Tests of misbehaving peers use [`tls`] and
-//! [`tunnel`] to speak the protocols directly.
+//! A test creates a [`Site`] (a gateway, a group and its agents) and points it at in-process
+//! [`target`]s. It injects faults through [`Process`] and through a [`Relay`] between the agents
+//! and the gateway, and checks the results with a [`caller`] or a verifying [`load`]. Tests of
+//! misbehaving peers use [`tls`] and [`tunnel`] to speak the protocols directly.
 //!
-//! The harness is blocking and does not use the product's runtime, which could hide a bug. Tests wait by
-//! polling a condition with a timeout ([`eventually`]). Logs are kept when a test fails, and all processes
-//! exit with the test.
+//! The harness is blocking and does not use the product's runtime, which could hide a bug. Tests
+//! wait by polling a condition with a timeout ([`eventually`]). Logs are kept when a test fails,
+//! and all processes exit with the test.
 
 mod binary;
 pub mod caller;

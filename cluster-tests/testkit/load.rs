@@ -1,7 +1,9 @@
-//! Load generators that verify every byte, to detect loss, duplication, reordering and mixed-up sessions.
+//! Load generators that verify every byte, to detect loss, duplication, reordering and mixed-up
+//! sessions.
 //!
-//! [`BulkSession`] transfers data in both directions at once. [`InteractiveLoad`] sends small requests at a steady rate.
-//! Both use one thread per session and in-process targets. A session's data is derived from its [`seed_from_env`].
+//! [`BulkSession`] transfers data in both directions at once. [`InteractiveLoad`] sends small
+//! requests at a steady rate. Both use one thread per session and in-process targets. A session's
+//! data is derived from its [`seed_from_env`].
 
 use std::{env, time::Duration};
 

@@ -1,8 +1,9 @@
 //! Ports for servers that start later or restart.
 //!
-//! A port that a test binds and closes can be assigned to a concurrent test before the server binds it again.
-//! These ports stay bound, without listening, until the test process exits. The kernel assigns them to no
-//! other socket, connections to them are refused, and a server that sets `SO_REUSEADDR` can listen on them.
+//! A port that a test binds and closes can be assigned to a concurrent test before the server binds
+//! it again. These ports stay bound, without listening, until the test process exits. The kernel
+//! assigns them to no other socket, connections to them are refused, and a server that sets
+//! `SO_REUSEADDR` can listen on them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

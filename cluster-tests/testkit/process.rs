@@ -21,7 +21,8 @@ use crate::{
     poll_until,
 };
 
-/// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a second.
+/// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a
+/// second.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// One process of the real binary, with its own directory, log and ready file. Killed when dropped.
@@ -38,8 +39,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `warren ARGS… --ready-file F` in `dir`. Appends to the log, so that a restart keeps the earlier
-    /// lines.
+    /// Starts `warren ARGS… --ready-file F` in `dir`. Appends to the log, so that a restart keeps
+    /// the earlier lines.
     pub fn start(name: &str, dir: &Path, args: &[String], launch_env: &LaunchEnv) -> Self {
         fs::create_dir_all(dir).expect("the test's directory can be written");
         let ready_file = dir.join("ready.json");
@@ -51,7 +52,8 @@ impl Process {
             .open(&log)
             .expect("a log can be written");
         let mut command = warren_in(launch_env);
-        // Tests put an agent on one of several gateways, or behind a relay, and rely on it staying there.
+        // Tests put an agent on one of several gateways, or behind a relay, and rely on it staying
+        // there.
         if launch_env
             .env
             .iter()
@@ -84,7 +86,8 @@ impl Process {
         }
     }
 
-    /// Waits for the ready file and returns its contents. Panics if the process exits first or times out.
+    /// Waits for the ready file and returns its contents. Panics if the process exits first or
+    /// times out.
     pub fn wait_ready(&mut self) -> Value {
         let (ready, _) = eventually(&format!("{} is ready", self.name), READY_TIMEOUT, || {
             if let Some(status) = self.exit_status() {
@@ -132,7 +135,8 @@ impl Process {
     }
 
     /// Runs `warren agent upgrade` or `warren gateway upgrade`. From then on, signals go to all
-    /// [`Self::generations`], as they do in a systemd unit, and the process counts as running while any of them is.
+    /// [`Self::generations`], as they do in a systemd unit, and the process counts as running while
+    /// any of them is.
     ///
     /// # Errors
     ///
@@ -156,7 +160,8 @@ impl Process {
         self.signal(Signal::USR2);
     }
 
-    /// Returns the IDs of the running processes that hot restarts have left or started, including the first.
+    /// Returns the IDs of the running processes that hot restarts have left or started, including
+    /// the first.
     pub fn generations(&self) -> Vec<u32> {
         let own_argument = self.ready_file.as_os_str().as_encoded_bytes();
         let has_argument = |pid: &u32| {
@@ -221,8 +226,8 @@ impl Process {
         self.signal(Signal::HUP);
     }
 
-    /// Returns the contents of all writable memory mappings, for tests that search for secrets. Requires
-    /// root.
+    /// Returns the contents of all writable memory mappings, for tests that search for secrets.
+    /// Requires root.
     pub fn dump_writable_memory(&self) -> Vec<u8> {
         let maps =
             fs::read_to_string(format!("/proc/{}/maps", self.pid())).expect("a process has maps");

@@ -1,7 +1,7 @@
 //! Checks that the machine has the programs and privileges that a test needs.
 //!
-//! A test with such a requirement is marked `#[ignore = "needs ..."]`. When it runs without the requirement,
-//! it fails. It never returns early.
+//! A test with such a requirement is marked `#[ignore = "needs ..."]`. When it runs without the
+//! requirement, it fails. It never returns early.
 
 use std::{
     env,

@@ -1,7 +1,7 @@
 //! A blocking gRPC client for the admin API and the peer API.
 //!
-//! The messages are written by hand from `proto/`, with only the fields that tests need, so that the
-//! product's generated code cannot hide a bug. A background thread drives the connection.
+//! The messages are written by hand from `proto/`, with only the fields that tests need, so that
+//! the product's generated code cannot hide a bug. A background thread drives the connection.
 
 use std::{error::Error, fmt, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 

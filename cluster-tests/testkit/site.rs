@@ -83,8 +83,8 @@ impl SiteBuilder {
         self
     }
 
-    /// Starts the gateway and one agent whose tunnels all pass through a relay. `agent_config` is the content
-    /// of the agent's config file.
+    /// Starts the gateway and one agent whose tunnels all pass through a relay. `agent_config` is
+    /// the content of the agent's config file.
     pub fn start_behind_relay(self, tunnels: usize, agent_config: &str) -> (Site, Relay) {
         let mut site = self.start();
         let relay = Relay::start(site.listen_addr());
@@ -115,8 +115,8 @@ impl SiteBuilder {
         let home = dir.path().join("gateway");
         let launch_env = self.gateway_env.unwrap_or_else(local_env);
         let metrics = any_port(&launch_env);
-        // The port must stay reserved while the gateway restarts. Other addresses are in a network namespace
-        // that no other test uses.
+        // The port must stay reserved while the gateway restarts. Other addresses are in a network
+        // namespace that no other test uses.
         let listen = if launch_env.address == Ipv4Addr::LOCALHOST {
             crate::ports::reserve().to_string()
         } else {
@@ -184,7 +184,8 @@ impl Site {
         site
     }
 
-    /// Waits until the first agent has `count` verified tunnels, and the relay has no other connections.
+    /// Waits until the first agent has `count` verified tunnels, and the relay has no other
+    /// connections.
     pub fn wait_for_tunnels(&self, relay: &Relay, count: usize) {
         eventually(
             &format!("{count} tunnels through the relay"),
@@ -419,8 +420,9 @@ impl Site {
             .to_owned()
     }
 
-    /// The gateway's records of a resource's sessions, open and ended, newest first. Omits `port_closed` records, which
-    /// are not sessions and can appear whenever a resource is briefly unreachable.
+    /// The gateway's records of a resource's sessions, open and ended, newest first. Omits
+    /// `port_closed` records, which are not sessions and can appear whenever a resource is briefly
+    /// unreachable.
     pub fn sessions(&self, resource: &str) -> Vec<Value> {
         let list = [
             "sessions",
@@ -455,7 +457,8 @@ impl Site {
         counts
     }
 
-    /// Waits until the group shows `count` active members that are all voters and know the same revision.
+    /// Waits until the group shows `count` active members that are all voters and know the same
+    /// revision.
     pub fn wait_for_members(&self, count: usize) {
         eventually(
             &format!("{count} active members"),
@@ -563,7 +566,8 @@ impl Site {
         path.display().to_string()
     }
 
-    /// Runs `secrets set` with [`Self::site_key`], which an agent must have loaded. `policy` holds flags such as `--for`.
+    /// Runs `secrets set` with [`Self::site_key`], which an agent must have loaded. `policy` holds
+    /// flags such as `--for`.
     pub fn set_secret(&self, name: &str, value: &str, policy: &[&str]) -> CliOutput {
         let file = self.path("secret-value").display().to_string();
         let key = self.site_key();
@@ -636,7 +640,8 @@ impl AgentProcess {
         self.process = Process::start(&self.name, &self.dir, &self.args, &self.launch_env);
     }
 
-    /// Kills the agent and restarts it with the same data in `launch_env`. Does not wait until it is ready.
+    /// Kills the agent and restarts it with the same data in `launch_env`. Does not wait until it
+    /// is ready.
     pub fn restart_in(&mut self, launch_env: LaunchEnv) {
         self.launch_env = launch_env;
         self.restart();
@@ -659,8 +664,8 @@ impl CliOutput {
         self
     }
 
-    /// Returns whether the resource exists after `resources create`. An earlier attempt may have created it
-    /// and lost the response.
+    /// Returns whether the resource exists after `resources create`. An earlier attempt may have
+    /// created it and lost the response.
     pub fn resource_exists(&self) -> bool {
         self.code == 0 || self.stderr.contains("resource_exists")
     }
@@ -696,7 +701,8 @@ impl Drop for Site {
     }
 }
 
-/// Concurrent tests hold thousands of sockets in this process, and a user's soft limit is usually 1,024.
+/// Concurrent tests hold thousands of sockets in this process, and a user's soft limit is usually
+/// 1,024.
 fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // macOS refuses an unlimited soft limit.

@@ -21,8 +21,8 @@ const BACKLOG_FULL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Connections that can wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// Accepts connections until one sends data, and returns it with one byte consumed. This skips health checks,
-/// which send nothing.
+/// Accepts connections until one sends data, and returns it with one byte consumed. This skips
+/// health checks, which send nothing.
 ///
 /// # Errors
 ///
@@ -87,7 +87,8 @@ impl CountingEcho {
     }
 }
 
-/// Starts a server that sends `greeting` and closes, so that a test can tell which target it reached.
+/// Starts a server that sends `greeting` and closes, so that a test can tell which target it
+/// reached.
 pub fn greeter(greeting: &'static str) -> SocketAddr {
     serve(move |mut socket| socket.write_all(greeting.as_bytes()))
 }
@@ -137,8 +138,8 @@ pub fn refusing() -> SocketAddr {
     address
 }
 
-/// Returns an address at which connection attempts time out, as behind a firewall that drops packets. It
-/// stays reserved until the test process exits.
+/// Returns an address at which connection attempts time out, as behind a firewall that drops
+/// packets. It stays reserved until the test process exits.
 pub fn black_hole() -> SocketAddr {
     let socket = socket().expect("a socket");
     let address = bind(&socket);

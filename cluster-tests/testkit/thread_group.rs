@@ -10,8 +10,8 @@ use std::{
 
 /// A group of threads that share a stop flag.
 ///
-/// Dropping the group, for example during a panic, sets the flag but does not join the threads. Their
-/// blocking calls return when the test's processes exit.
+/// Dropping the group, for example during a panic, sets the flag but does not join the threads.
+/// Their blocking calls return when the test's processes exit.
 #[derive(Debug)]
 pub struct ThreadGroup<T> {
     stop: StopFlag,

@@ -1,4 +1,5 @@
-//! A blocking mTLS client that uses an agent's key with plain rustls, as an attacker who stole the key could.
+//! A blocking mTLS client that uses an agent's key with plain rustls, as an attacker who stole the
+//! key could.
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -9,8 +10,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject
 
 use crate::caller;
 
-/// An established connection. In TLS 1.3, a client learns that its certificate was rejected only on its first
-/// read.
+/// An established connection. In TLS 1.3, a client learns that its certificate was rejected only on
+/// its first read.
 pub type TlsStream = StreamOwned<ClientConnection, std::net::TcpStream>;
 
 /// The key, certificate and CA certificates from an agent's data directory.

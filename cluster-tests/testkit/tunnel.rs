@@ -177,7 +177,8 @@ impl RawTunnel {
         self.wait_for_close_responding(|_| false)
     }
 
-    /// Like [`RawTunnel::wait_for_close`], but responds to the frame types that `should_respond` selects.
+    /// Like [`RawTunnel::wait_for_close`], but responds to the frame types that `should_respond`
+    /// selects.
     ///
     /// # Errors
     ///
@@ -245,8 +246,8 @@ impl RawTunnel {
         }
     }
 
-    /// Moves the payload of one complete WebSocket frame to the frame buffer. Returns `false` if there is
-    /// none.
+    /// Moves the payload of one complete WebSocket frame to the frame buffer. Returns `false` if
+    /// there is none.
     fn decode_websocket_frame(&mut self) -> bool {
         let (start, length) = match self.websocket_buffer[..] {
             [_, length @ 0..=125, ..] => (2, usize::from(length)),

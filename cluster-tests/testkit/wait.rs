@@ -10,8 +10,8 @@ use crate::timers::is_measuring;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Polls `probe` until it returns a value, and returns that with the elapsed time. Panics with `description`
-/// after `timeout`.
+/// Polls `probe` until it returns a value, and returns that with the elapsed time. Panics with
+/// `description` after `timeout`.
 pub fn eventually<T>(
     description: &str,
     timeout: Duration,
@@ -55,8 +55,8 @@ pub fn assert_holds(description: &str, duration: Duration, mut probe: impl FnMut
 /// Repeats a socket call that a signal has interrupted.
 ///
 /// Linux never restarts a call on a socket that has a timeout (signal(7)). A test process gets such
-/// interruptions without any signal handler: when it is paused, and when a child exits while its parent thread
-/// has signals blocked to start another child.
+/// interruptions without any signal handler: when it is paused, and when a child exits while its
+/// parent thread has signals blocked to start another child.
 pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
@@ -71,8 +71,8 @@ pub fn sleep_until(due: Instant) {
     sleep(due.saturating_duration_since(Instant::now()));
 }
 
-/// Most probes start a process. Polling slows down if they are slow, and as a wait goes on, to leave the CPU to the
-/// processes under test.
+/// Most probes start a process. Polling slows down if they are slow, and as a wait goes on, to
+/// leave the CPU to the processes under test.
 fn sleep_poll_interval(waited: Duration, probe_time: Duration) {
     let interval = if is_measuring() {
         Duration::ZERO

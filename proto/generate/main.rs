@@ -1,5 +1,5 @@
-//! Writes `src/common/api/v1.rs` and the descriptors of the admin API from the files in `proto/`, with protox, so that no protoc has to be
-//! installed. `proto/generate/write` runs it.
+//! Writes `src/common/api/v1.rs` and the descriptors of the admin API from the files in `proto/`,
+//! with protox, so that no protoc has to be installed. `proto/generate/write` runs it.
 
 use std::{
     fs,

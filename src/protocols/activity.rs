@@ -12,8 +12,8 @@ const HEAD_LEN: usize = 32;
 pub enum Activity {
     /// A request or transaction is in progress, or the stream could not be parsed.
     Busy,
-    /// Nothing is in progress, but the client has logged in, validated the connection or prepared a statement,
-    /// so a request will probably follow.
+    /// Nothing is in progress, but the client has logged in, validated the connection or prepared a
+    /// statement, so a request will probably follow.
     RequestExpected,
     /// The last statement or transaction has completed.
     Idle,
@@ -21,8 +21,8 @@ pub enum Activity {
 
 /// A sans-I/O state machine that observes both directions of a session. It changes no bytes.
 ///
-/// Pass it each byte once, in order, and only if that byte is forwarded. Chunks may end anywhere. When in doubt,
-/// a tracker reports [`Activity::Busy`].
+/// Pass it each byte once, in order, and only if that byte is forwarded. Chunks may end anywhere.
+/// When in doubt, a tracker reports [`Activity::Busy`].
 pub trait ActivityTracker: Debug + Send {
     fn observe_client(&mut self, bytes: &[u8]);
 
@@ -37,7 +37,8 @@ pub trait ActivityTracker: Debug + Send {
     fn encode_shutdown_error(&self, message: &str) -> Bytes;
 }
 
-/// Finds the length-prefixed messages in one direction of a stream, and skips their bodies without copying.
+/// Finds the length-prefixed messages in one direction of a stream, and skips their bodies without
+/// copying.
 #[derive(Debug, Default)]
 pub(crate) struct MessageScanner {
     /// The start of a message that has arrived in several chunks.
@@ -48,8 +49,8 @@ pub(crate) struct MessageScanner {
 }
 
 impl MessageScanner {
-    /// Passes the first 32 bytes of each message, or all of a shorter one, to `on_message`. `message_len` returns
-    /// a message's length including its header, which is `N` bytes long.
+    /// Passes the first 32 bytes of each message, or all of a shorter one, to `on_message`.
+    /// `message_len` returns a message's length including its header, which is `N` bytes long.
     ///
     /// Returns `None` as soon as either function does. The scanner is then of no further use.
     #[inline]
@@ -107,7 +108,8 @@ pub(crate) mod testing {
         Server(Bytes, Activity),
     }
 
-    /// Checks the steps with several chunk sizes, and that the session is busy in the middle of each.
+    /// Checks the steps with several chunk sizes, and that the session is busy in the middle of
+    /// each.
     #[track_caller]
     pub(crate) fn assert_steps<T: ActivityTracker>(new_tracker: impl Fn() -> T, steps: &[Step]) {
         for chunk_len in [1, 3, 33, usize::MAX] {

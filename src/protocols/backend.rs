@@ -1,7 +1,7 @@
 //! The agent's side of a login protocol.
 //!
-//! A protocol implements [`Backend`], and the agent implements [`BackendContext`]. The agent keeps control of
-//! the egress policy, the secret policy and account lockout protection.
+//! A protocol implements [`Backend`], and the agent implements [`BackendContext`]. The agent keeps
+//! control of the egress policy, the secret policy and account lockout protection.
 
 use std::fmt::Debug;
 
@@ -18,24 +18,27 @@ use crate::{
 };
 
 /// The session preface with which a gateway requests the [server greeting that an agent has
-/// cached](BackendContext::record_greeting). The agent responds without connecting to the server, and sends
-/// nothing if it has no greeting.
+/// cached](BackendContext::record_greeting). The agent responds without connecting to the server,
+/// and sends nothing if it has no greeting.
 pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 
 /// Plays the client's role in a login, with the site's account.
 ///
 /// A session goes through these phases:
 ///
-/// 1. **Connect.** The agent connects to the target and checks the preface with [`Self::recognizes_preface`].
-/// 2. **Log in.** [`Self::log_in`] negotiates TLS and authenticates, within the session's deadline. The preface
-///    comes from the gateway, which the site does not trust with its secrets, so the backend must validate it.
-///    The backend [releases](crate::site_account::Password::release) the password only after the server has
-///    chosen a method, and sends nothing derived from it if that fails.
+/// 1. **Connect.** The agent connects to the target and checks the preface with
+///    [`Self::recognizes_preface`].
+/// 2. **Log in.** [`Self::log_in`] negotiates TLS and authenticates, within the session's deadline.
+///    The preface comes from the gateway, which the site does not trust with its secrets, so the
+///    backend must validate it. The backend [releases](crate::site_account::Password::release) the
+///    password only after the server has chosen a method, and sends nothing derived from it if that
+///    fails.
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
-/// If the server rejects the password, the agent retries with a newer value of the secret, or with the last one
-/// that worked. A rejected password is not sent again for a minute, or at all if the server
-/// [locks accounts](Self::servers_lock_accounts), unless the server's password is seen to change.
+/// If the server rejects the password, the agent retries with a newer value of the secret, or with
+/// the last one that worked. A rejected password is not sent again for a minute, or at all if the
+/// server [locks accounts](Self::servers_lock_accounts), unless the server's password is seen to
+/// change.
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
     /// Returns whether sessions refuse writes if [`BackendContext::is_read_only`] says so.
@@ -43,30 +46,31 @@ pub trait Backend: Debug + Send + Sync {
         false
     }
 
-    /// Returns the protocol's safest authentication method. If a secret's policy refuses even this method,
-    /// the login fails early.
+    /// Returns the protocol's safest authentication method. If a secret's policy refuses even this
+    /// method, the login fails early.
     fn safest_auth_method(&self) -> AuthMethod;
 
-    /// Returns whether servers commonly lock an account after a few wrong passwords, however far apart. If so,
-    /// the agent tries a password on one connection at a time, and never resends a rejected one. Other logins
-    /// wait from [`BackendContext::account`] until this one ends, so the backend should call that last. One agent
-    /// tries a new password on one target, and the group shares the result.
+    /// Returns whether servers commonly lock an account after a few wrong passwords, however far
+    /// apart. If so, the agent tries a password on one connection at a time, and never resends a
+    /// rejected one. Other logins wait from [`BackendContext::account`] until this one ends, so the
+    /// backend should call that last. One agent tries a new password on one target, and the group
+    /// shares the result.
     fn servers_lock_accounts(&self) -> bool {
         false
     }
 
-    /// Returns whether servers block a host that abandons many connections before logging in. If so, the agent
-    /// connects only when it has a password to try.
+    /// Returns whether servers block a host that abandons many connections before logging in. If
+    /// so, the agent connects only when it has a password to try.
     fn servers_block_hosts(&self) -> bool {
         false
     }
 
-    /// Returns whether the session preface belongs to this protocol. A mismatch means that the gateway and
-    /// the agent have different revisions of the resource's config.
+    /// Returns whether the session preface belongs to this protocol. A mismatch means that the
+    /// gateway and the agent have different revisions of the resource's config.
     fn recognizes_preface(&self, preface: &[u8]) -> bool;
 
-    /// Returns whether the preface only cancels another session's query. Such a request does not count toward
-    /// the resource's session limit, and is sent to all of its targets.
+    /// Returns whether the preface only cancels another session's query. Such a request does not
+    /// count toward the resource's session limit, and is sent to all of its targets.
     fn is_cancel_request(&self, _preface: &[u8]) -> bool {
         false
     }
@@ -75,8 +79,9 @@ pub trait Backend: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns [`LoginError::Server`] if the server rejects the login. The client receives that error unless
-    /// it concerns the password. After any other error, the gateway may try another agent.
+    /// Returns [`LoginError::Server`] if the server rejects the login. The client receives that
+    /// error unless it concerns the password. After any other error, the gateway may try another
+    /// agent.
     async fn log_in(
         &self,
         socket: TcpStream,
@@ -88,9 +93,10 @@ pub trait Backend: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts
-    /// as healthy. If the agent [requires a writable server](BackendContext::requires_writable), every error
-    /// counts, and a read-only server is [`LoginError::NotWritable`].
+    /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the
+    /// account counts as healthy. If the agent [requires a writable
+    /// server](BackendContext::requires_writable), every error counts, and a read-only server is
+    /// [`LoginError::NotWritable`].
     async fn probe(
         &self,
         socket: TcpStream,
@@ -112,7 +118,8 @@ pub trait BackendContext: Send + Sync {
     /// Returns the resource's settings, with the most recently connected server as the target.
     fn resource(&self) -> &LoginTarget;
 
-    /// Opens another connection, for example to follow a redirect. The other methods then apply to `target`.
+    /// Opens another connection, for example to follow a redirect. The other methods then apply to
+    /// `target`.
     ///
     /// # Errors
     ///
@@ -126,20 +133,23 @@ pub trait BackendContext: Send + Sync {
     /// Fails if the resource's CA bundle is unavailable or its policy refuses this use.
     async fn tls(&self) -> Result<TlsSettings, LoginError>;
 
-    /// Records the database that the caller has named, if servers can authenticate each one differently. A
-    /// rejected password is then blocked only for that database. Call this before [`Self::account`].
+    /// Records the database that the caller has named, if servers can authenticate each one
+    /// differently. A rejected password is then blocked only for that database. Call this before
+    /// [`Self::account`].
     fn record_requested_database(&mut self, database: &[u8]);
 
-    /// Returns the site's account, with a password that enforces its secret policy. Until the result of this
-    /// attempt is known, the account's other logins may have to wait.
+    /// Returns the site's account, with a password that enforces its secret policy. Until the
+    /// result of this attempt is known, the account's other logins may have to wait.
     ///
     /// # Errors
     ///
-    /// Fails if the secret is unavailable, its policy refuses every method, or the server recently rejected it.
+    /// Fails if the secret is unavailable, its policy refuses every method, or the server recently
+    /// rejected it.
     async fn account(&mut self) -> Result<SiteAccount, LoginError>;
 
-    /// Records that the server rejected the password with `error`, and opens a connection on which to try
-    /// another. Only a [`PendingLogin`] needs this, because the agent repeats other logins itself.
+    /// Records that the server rejected the password with `error`, and opens a connection on which
+    /// to try another. Only a [`PendingLogin`] needs this, because the agent repeats other logins
+    /// itself.
     ///
     /// # Errors
     ///
@@ -149,18 +159,21 @@ pub trait BackendContext: Send + Sync {
         error: ServerError,
     ) -> Result<TcpStream, LoginError>;
 
-    /// Stores the server's greeting, which gateways send to clients that have not authenticated yet.
+    /// Stores the server's greeting, which gateways send to clients that have not authenticated
+    /// yet.
     fn record_greeting(&self, greeting: Bytes);
 }
 
-/// The second half of a login that needs an exchange with the frontend, because the server speaks first.
+/// The second half of a login that needs an exchange with the frontend, because the server speaks
+/// first.
 #[async_trait]
 pub trait PendingLogin: Debug + Send {
     /// Completes the login on the accepted session. Sets its own timeouts.
     ///
     /// # Errors
     ///
-    /// Fails like [`Backend::log_in`], but the gateway does not try another agent. See [`abort_login`].
+    /// Fails like [`Backend::log_in`], but the gateway does not try another agent. See
+    /// [`abort_login`].
     async fn finish(
         self: Box<Self>,
         session: &mut SessionStream,
@@ -168,8 +181,8 @@ pub trait PendingLogin: Debug + Send {
     ) -> Result<LoginOutcome, LoginError>;
 }
 
-/// Resets an accepted session whose [`PendingLogin`] has failed, with what would otherwise have been the
-/// response to the open request.
+/// Resets an accepted session whose [`PendingLogin`] has failed, with what would otherwise have
+/// been the response to the open request.
 pub fn abort_login(session: &SessionStream, result: OpenResult, cause: &str) {
     session.reset(
         ResetReason::TargetReset,

@@ -1,5 +1,5 @@
-//! What `warren connect` needs besides the tunnel protocol: the request that renews its token, and errors for
-//! its local clients when it cannot open a session.
+//! What `warren connect` needs besides the tunnel protocol: the request that renews its token, and
+//! errors for its local clients when it cannot open a session.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::{
     stream::ByteStream,
 };
 
-/// The name of the control session that replaces a tunnel's token. The request is the new token. The response
-/// is a JSON object whose `error` is a message, or `null` on success.
+/// The name of the control session that replaces a tunnel's token. The request is the new token.
+/// The response is a JSON object whose `error` is a message, or `null` on success.
 pub const RENEW_TOKEN_SESSION: &str = "renew-token";
 
 /// How long a client of an unknown protocol has to send its first byte.
@@ -33,11 +33,12 @@ const MAX_REQUEST_LINE_LEN: u64 = 16 << 10;
 /// Maximum length of the message in an HTTP response or an HTTP/2 `GOAWAY` frame, in bytes.
 const MAX_PHRASE_LEN: usize = 400;
 
-/// Sends `rejection` in the client's protocol and closes the stream. If the protocol is not recognized, returns
-/// the stream, which should be reset.
+/// Sends `rejection` in the client's protocol and closes the stream. If the protocol is not
+/// recognized, returns the stream, which should be reset.
 ///
-/// `protocol` is the resource's. For a TCP resource it is `None`, and the client gets an error only if its
-/// request is valid in a known protocol, or if `target_port` is MySQL's, whose clients wait for the server.
+/// `protocol` is the resource's. For a TCP resource it is `None`, and the client gets an error only
+/// if its request is valid in a known protocol, or if `target_port` is MySQL's, whose clients wait
+/// for the server.
 pub async fn reject_client<S: ByteStream + 'static>(
     client: S,
     protocol: Option<Protocol>,
@@ -78,7 +79,8 @@ pub async fn reject_client<S: ByteStream + 'static>(
     None
 }
 
-/// Encodes an HTTP/1.1 response. The message is also its reason phrase, which is all that many clients show.
+/// Encodes an HTTP/1.1 response. The message is also its reason phrase, which is all that many
+/// clients show.
 pub(crate) fn encode_http_rejection(rejection: &Rejection) -> Vec<u8> {
     // Not 401 or 407, because the client cannot help by sending credentials.
     let status = match rejection.kind {
@@ -125,8 +127,8 @@ async fn prepare_http_rejection(
         .ok()?;
     let line = line.trim_ascii_end();
     if line == b"PRI * HTTP/2.0" {
-        // Empty SETTINGS, then GOAWAY with no streams processed, REFUSED_STREAM and debug data (RFC 9113,
-        // sections 6.5 and 6.8).
+        // Empty SETTINGS, then GOAWAY with no streams processed, REFUSED_STREAM and debug data (RFC
+        // 9113, sections 6.5 and 6.8).
         let payload = [&[0, 0, 0, 0, 0, 0, 0, 7][..], phrase(rejection).as_bytes()].concat();
         let [high, low] = u16::try_from(payload.len()).ok()?.to_be_bytes();
         let headers = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, high, low, 7, 0, 0, 0, 0, 0];

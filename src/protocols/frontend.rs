@@ -1,8 +1,8 @@
 //! The gateway's side of a login protocol.
 //!
-//! A protocol implements [`Frontend`]. The gateway implements [`FrontendContext`], [`AuthorizedCaller`] and
-//! [`AgentSession`]. Each of the three is obtained from the previous one, so a frontend cannot open a session
-//! for a client that has not authenticated.
+//! A protocol implements [`Frontend`]. The gateway implements [`FrontendContext`],
+//! [`AuthorizedCaller`] and [`AgentSession`]. Each of the three is obtained from the previous one,
+//! so a frontend cannot open a session for a client that has not authenticated.
 
 use std::{error::Error, fmt::Debug, io, sync::Arc, time::Duration};
 
@@ -24,9 +24,11 @@ use crate::{
     stream::{ByteStream, DynStream, ProxyStream},
 };
 
-/// Time from accepting a connection until its client must have authenticated. The gateway enforces it.
+/// Time from accepting a connection until its client must have authenticated. The gateway enforces
+/// it.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for one step of a login. Shorter than [`LOGIN_TIMEOUT`], so that the client gets an error message.
+/// Timeout for one step of a login. Shorter than [`LOGIN_TIMEOUT`], so that the client gets an
+/// error message.
 pub(crate) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the error and close its connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,28 +37,30 @@ pub const TLS_HANDSHAKE: u8 = 0x16;
 
 /// A protocol violation or I/O error that ends a handshake. The gateway counts and logs it.
 pub type HandshakeError = Box<dyn Error + Send + Sync>;
-/// A function that translates the connection ID that a client was given (an alias) to the server's real ID.
-/// See [`AgentSession::register_connection_id_alias`].
+/// A function that translates the connection ID that a client was given (an alias) to the server's
+/// real ID. See [`AgentSession::register_connection_id_alias`].
 pub type AliasResolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Send>;
 
 /// Plays the server's role in a client's login. One instance serves all connections of a gateway.
 ///
 /// A connection goes through these phases:
 ///
-/// 1. **Detect.** The gateway selects the frontend by the resource's port, by SNI, or on its main port by
-///    [`Self::recognizes_first_byte`] or [`Self::alpn`].
+/// 1. **Detect.** The gateway selects the frontend by the resource's port, by SNI, or on its main
+///    port by [`Self::recognizes_first_byte`] or [`Self::alpn`].
 /// 2. **Authenticate.** [`Self::handshake`] negotiates TLS, reads the token and calls
-///    [`FrontendContext::authenticate`]. Until that succeeds, the gateway cancels the handshake after
-///    [`LOGIN_TIMEOUT`] or when it evicts the connection. The frontend must bound the size of what it reads.
+///    [`FrontendContext::authenticate`]. Until that succeeds, the gateway cancels the handshake
+///    after [`LOGIN_TIMEOUT`] or when it evicts the connection. The frontend must bound the size of
+///    what it reads.
 /// 3. **Open.** The frontend calls [`AuthorizedCaller::open_session`] with a preface that tells the
-///    [`Backend`](crate::backend::Backend) what the client requested. The preface must not contain the token.
-///    From here on, the frontend sets its own timeouts.
-/// 4. **Reject or proxy.** The frontend either encodes a [`Rejection`] and calls [`send_rejection`], or
-///    returns the session, and the gateway copies bytes until it ends or the token is revoked.
+///    [`Backend`](crate::backend::Backend) what the client requested. The preface must not contain
+///    the token. From here on, the frontend sets its own timeouts.
+/// 4. **Reject or proxy.** The frontend either encodes a [`Rejection`] and calls
+///    [`send_rejection`], or returns the session, and the gateway copies bytes until it ends or the
+///    token is revoked.
 #[async_trait]
 pub trait Frontend: Debug + Send + Sync {
-    /// Returns whether a connection to the main port that starts with this byte uses this protocol. Must be
-    /// `false` for [`TLS_HANDSHAKE`] and for the bytes that other protocols claim.
+    /// Returns whether a connection to the main port that starts with this byte uses this protocol.
+    /// Must be `false` for [`TLS_HANDSHAKE`] and for the bytes that other protocols claim.
     fn recognizes_first_byte(&self, _first_byte: u8) -> bool {
         false
     }
@@ -78,9 +82,9 @@ pub trait Frontend: Debug + Send + Sync {
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Established>, HandshakeError>;
 
-    /// Like [`Self::handshake`], for a caller that has already authenticated to a caller tunnel or with HTTP
-    /// `CONNECT`. The stream is encrypted by other means, so the frontend declines TLS and requires no
-    /// password. It sets its own timeouts.
+    /// Like [`Self::handshake`], for a caller that has already authenticated to a caller tunnel or
+    /// with HTTP `CONNECT`. The stream is encrypted by other means, so the frontend declines TLS
+    /// and requires no password. It sets its own timeouts.
     ///
     /// # Errors
     ///
@@ -95,8 +99,8 @@ pub trait Frontend: Debug + Send + Sync {
     /// Reads as much of a login as the protocol requires before an error, and returns the encoded
     /// `rejection`, which is empty if it had to be sent over TLS.
     ///
-    /// Returns `None` if the client does not speak this protocol. `warren connect` uses this when it cannot
-    /// open a session, and sets the timeout.
+    /// Returns `None` if the client does not speak this protocol. `warren connect` uses this when
+    /// it cannot open a session, and sets the timeout.
     async fn prepare_rejection(
         &self,
         client: &mut DynStream,
@@ -104,10 +108,12 @@ pub trait Frontend: Debug + Send + Sync {
     ) -> Option<Bytes>;
 }
 
-/// What the gateway offers a frontend before the client has authenticated. There is one per connection.
+/// What the gateway offers a frontend before the client has authenticated. There is one per
+/// connection.
 #[async_trait]
 pub trait FrontendContext: Send + Sync {
-    /// Performs a TLS server handshake. On the main port, the client's SNI then selects the resource.
+    /// Performs a TLS server handshake. On the main port, the client's SNI then selects the
+    /// resource.
     async fn accept_tls(&self, socket: TcpStream) -> io::Result<TlsStream>;
 
     /// Returns a TLS 1.2 configuration, for protocols that wrap the handshake in their own packets.
@@ -127,12 +133,14 @@ pub trait FrontendContext: Send + Sync {
     /// Counts a failure that the frontend handles itself instead of returning a [`HandshakeError`].
     fn count_failure(&self, failure: HandshakeFailure);
 
-    /// Returns the greeting that an agent last [recorded](crate::backend::BackendContext::record_greeting) for
-    /// the resource, for protocols in which the server speaks first. Never causes a connection to the server.
+    /// Returns the greeting that an agent last
+    /// [recorded](crate::backend::BackendContext::record_greeting) for the resource, for protocols
+    /// in which the server speaks first. Never causes a connection to the server.
     async fn cached_greeting(&self) -> Option<Bytes>;
 
-    /// Opens a session with `preface` if `key` is [registered](AgentSession::register_cancel_key) on any
-    /// gateway. The key is the only credential, so requests are rate limited and the result is not reported.
+    /// Opens a session with `preface` if `key` is [registered](AgentSession::register_cancel_key)
+    /// on any gateway. The key is the only credential, so requests are rate limited and the result
+    /// is not reported.
     async fn forward_cancel(&self, key: &[u8], preface: Bytes);
 }
 
@@ -141,8 +149,8 @@ pub trait FrontendContext: Send + Sync {
 pub trait AuthorizedCaller: Send + Sync {
     fn name(&self) -> &str;
 
-    /// Returns whether [`ResourceHint::database`] named the resource. If so, it is not the name of a
-    /// database, and the frontend must remove it from the preface.
+    /// Returns whether [`ResourceHint::database`] named the resource. If so, it is not the name of
+    /// a database, and the frontend must remove it from the preface.
     fn is_routed_by_database(&self) -> bool;
 
     /// Returns whether two sessions to the resource can reach different targets.
@@ -167,9 +175,10 @@ pub trait AgentSession: Debug + Send {
     /// Makes [`FrontendContext::forward_cancel`] accept `key` until this session ends.
     fn register_cancel_key(&mut self, key: &[u8]);
 
-    /// Maps `alias` to the server's `connection_id` until this session ends. The returned resolver finds the
-    /// aliases of this caller's sessions to this resource and `server` on any gateway, and no others. `server`
-    /// tells the resource's targets apart, each of which numbers its connections independently.
+    /// Maps `alias` to the server's `connection_id` until this session ends. The returned resolver
+    /// finds the aliases of this caller's sessions to this resource and `server` on any gateway,
+    /// and no others. `server` tells the resource's targets apart, each of which numbers its
+    /// connections independently.
     fn register_connection_id_alias(
         &mut self,
         alias: u32,
@@ -177,12 +186,12 @@ pub trait AgentSession: Debug + Send {
         server: u64,
     ) -> AliasResolver;
 
-    /// Lets the gateway close the session between two transactions. `tracker` sees all bytes that are copied
-    /// after the handshake.
+    /// Lets the gateway close the session between two transactions. `tracker` sees all bytes that
+    /// are copied after the handshake.
     fn track_activity(&mut self, tracker: Box<dyn ActivityTracker>);
 
-    /// Records that the session has ended before the result of the login arrived, and returns the client's
-    /// rejection. `error` is what reading from [`Self::stream`] has returned.
+    /// Records that the session has ended before the result of the login arrived, and returns the
+    /// client's rejection. `error` is what reading from [`Self::stream`] has returned.
     fn fail_login(&mut self, error: &io::Error) -> Rejection;
 
     /// Closes the session normally.
@@ -194,14 +203,15 @@ pub trait AgentSession: Debug + Send {
     /// Like [`Self::splice`], for a client on a caller tunnel.
     fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()>;
 
-    /// Like [`Self::splice`] but slower, for a frontend that must filter a tunneled client's bytes. The
-    /// frontend calls this itself, and its handshake then returns no session.
+    /// Like [`Self::splice`] but slower, for a frontend that must filter a tunneled client's bytes.
+    /// The frontend calls this itself, and its handshake then returns no session.
     fn copy<'a>(self: Box<Self>, client: &'a mut (dyn ByteStream + 'a)) -> BoxFuture<'a, ()>;
 }
 
 /// A challenge response that proves possession of a token without revealing it.
 pub trait TokenProof: Sync {
-    /// Returns whether the proof was made with the token that has this SHA-256 hash and stored verifier.
+    /// Returns whether the proof was made with the token that has this SHA-256 hash and stored
+    /// verifier.
     fn verify(&self, token_hash: &[u8; 32], verifier: &str) -> bool;
 }
 
@@ -210,7 +220,8 @@ pub trait TokenProof: Sync {
 pub enum ClientConnection {
     /// Nothing has been read yet.
     Tcp(TcpStream),
-    /// The client connected to the main port with TLS, and its SNI or ALPN ID selected the protocol.
+    /// The client connected to the main port with TLS, and its SNI or ALPN ID selected the
+    /// protocol.
     Tls(Box<TlsStream>),
 }
 
@@ -265,8 +276,8 @@ pub async fn send_rejection(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), 
     }
 }
 
-/// Shuts the stream down and waits briefly for the client to do the same. Closing a socket that has unread
-/// bytes resets it, and the client would lose the last message.
+/// Shuts the stream down and waits briefly for the client to do the same. Closing a socket that has
+/// unread bytes resets it, and the client would lose the last message.
 pub(crate) async fn close_gracefully(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     let _ = stream.shutdown().await;
     let _ = timeout(

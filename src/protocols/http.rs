@@ -1,4 +1,5 @@
-//! Reverse proxying of HTTP applications, which callers reach at another host and port than their own.
+//! Reverse proxying of HTTP applications, which callers reach at another host and port than their
+//! own.
 //!
 //! ```text
 //! caller                   gateway                            agent                        application
@@ -8,8 +9,8 @@
 //! ```
 //!
 //! Applications reject a foreign `Host` or `Origin`, and put their own origin in redirects, so
-//! [`OriginRewriter`] rewrites both directions. Each request is load balanced separately. If its agent fails
-//! and [`is_retryable`] allows it, the request is retried on another.
+//! [`OriginRewriter`] rewrites both directions. Each request is load balanced separately. If its
+//! agent fails and [`is_retryable`] allows it, the request is retried on another.
 
 use hyper::{
     HeaderMap, Method, StatusCode, Version,
@@ -44,18 +45,19 @@ pub use untrusted_headers::{
 
 /// The ALPN protocol IDs offered to callers.
 pub const ALPN: [&str; 2] = ["h2", "http/1.1"];
-/// Maximum number of headers in a message between gateway, agent and application. Callers may send 100, and
-/// Warren adds some.
+/// Maximum number of headers in a message between gateway, agent and application. Callers may send
+/// 100, and Warren adds some.
 pub const MAX_HEADERS: usize = 256;
 /// The header that tells the application the caller's name.
 pub const CALLER_HEADER: HeaderName = HeaderName::from_static("warren-caller");
-/// Holds a session's ID. In a request, it tells the agent the ID of a request that reuses a session.
+/// Holds a session's ID. In a request, it tells the agent the ID of a request that reuses a
+/// session.
 pub const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
 /// Holds the message of an error from Warren, because the response to `HEAD` has no body.
 pub const ERROR_HEADER: HeaderName = HeaderName::from_static("warren-error");
 
-/// Returns whether this status from a folder or a command is a failure that is logged and explained. Others,
-/// such as 404 and 412, are part of normal operation.
+/// Returns whether this status from a folder or a command is a failure that is logged and
+/// explained. Others, such as 404 and 412, are part of normal operation.
 pub fn is_service_failure(status: StatusCode) -> bool {
     status.is_server_error() || matches!(status.as_u16(), 400 | 403 | 413 | 423 | 429)
 }
@@ -109,8 +111,8 @@ impl HttpPreface {
     }
 }
 
-/// Returns whether a request without a body is safe to retry: it is idempotent (RFC 9110, section 9.2.2) and
-/// not an upgrade.
+/// Returns whether a request without a body is safe to retry: it is idempotent (RFC 9110, section
+/// 9.2.2) and not an upgrade.
 pub fn is_retryable(head: &request::Parts) -> bool {
     let is_idempotent = [
         Method::GET,
@@ -122,14 +124,14 @@ pub fn is_retryable(head: &request::Parts) -> bool {
     is_idempotent.contains(&head.method) && !head.headers.contains_key(header::UPGRADE)
 }
 
-/// Returns whether a request without a body may use a pooled connection, which might be closing. It is then
-/// sent again, so it must be safe: a repeated `DELETE` would turn a failure into a 404.
+/// Returns whether a request without a body may use a pooled connection, which might be closing. It
+/// is then sent again, so it must be safe: a repeated `DELETE` would turn a failure into a 404.
 pub fn may_use_pooled_connection(head: &request::Parts) -> bool {
     head.method.is_safe() && is_retryable(head)
 }
 
-/// Returns whether this is a gRPC call, which needs HTTP/2 trailers. `TE: trailers` does not show this,
-/// because browsers send it too.
+/// Returns whether this is a gRPC call, which needs HTTP/2 trailers. `TE: trailers` does not show
+/// this, because browsers send it too.
 pub fn requires_http2(head: &request::Parts) -> bool {
     let content = head
         .headers
@@ -143,16 +145,16 @@ pub fn requires_http2(head: &request::Parts) -> bool {
         )
 }
 
-/// Returns whether the request asks to switch protocols, for example to WebSocket. `h2c` does not count,
-/// because later requests would bypass inspection.
+/// Returns whether the request asks to switch protocols, for example to WebSocket. `h2c` does not
+/// count, because later requests would bypass inspection.
 pub fn is_upgrade_request(headers: &HeaderMap) -> bool {
     headers.contains_key(header::UPGRADE)
         && contains_token(headers, &header::CONNECTION, "upgrade")
         && !contains_token(headers, &header::UPGRADE, "h2c")
 }
 
-/// Returns whether the headers use NTLM or Negotiate. These authenticate the connection, so it must not be
-/// shared.
+/// Returns whether the headers use NTLM or Negotiate. These authenticate the connection, so it must
+/// not be shared.
 pub fn uses_connection_bound_auth(headers: &HeaderMap) -> bool {
     let is_bound = |value: &HeaderValue| {
         let scheme = value
@@ -169,8 +171,9 @@ pub fn uses_connection_bound_auth(headers: &HeaderMap) -> bool {
     is_challenged || headers.get_all(header::AUTHORIZATION).iter().any(is_bound)
 }
 
-/// Returns whether the body has a transfer coding other than `chunked` (RFC 9112, section 7). Such a message
-/// cannot be forwarded: the header applies to one hop, and Warren does not decode the body.
+/// Returns whether the body has a transfer coding other than `chunked` (RFC 9112, section 7). Such
+/// a message cannot be forwarded: the header applies to one hop, and Warren does not decode the
+/// body.
 pub fn has_unsupported_transfer_coding(headers: &HeaderMap) -> bool {
     let is_known = |coding: &str| {
         ["chunked", "identity", ""]
@@ -192,8 +195,8 @@ fn header_tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator
     tokens.map(|token| str::from_utf8(token.trim_ascii()).unwrap_or("\u{fffd}"))
 }
 
-/// Replaces each value of a header for which `rewrite` returns a new one. Values need not be text (RFC 9110,
-/// section 5.5), so `rewrite` sees each byte as one ISO 8859-1 character.
+/// Replaces each value of a header for which `rewrite` returns a new one. Values need not be text
+/// (RFC 9110, section 5.5), so `rewrite` sees each byte as one ISO 8859-1 character.
 fn rewrite_values(
     headers: &mut HeaderMap,
     name: HeaderName,

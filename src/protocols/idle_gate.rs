@@ -1,4 +1,5 @@
-//! Retires a database session: closes it between two transactions, as a server that shuts down would.
+//! Retires a database session: closes it between two transactions, as a server that shuts down
+//! would.
 //!
 //! ```text
 //! client                        gate                          server
@@ -7,8 +8,8 @@
 //!   │ ◀── shutdown error, EOF ── │ ◀──────────────────────── EOF │
 //! ```
 //!
-//! One lock covers both the decision and the forwarding of the client's bytes. A request is therefore either
-//! answered by the server, or never reaches it.
+//! One lock covers both the decision and the forwarding of the client's bytes. A request is
+//! therefore either answered by the server, or never reaches it.
 
 use std::{
     future::poll_fn,
@@ -31,11 +32,11 @@ use warren_tunnel::{SessionError, SessionStream, relay::RelayEndpoint};
 
 use crate::activity::{Activity, ActivityTracker};
 
-/// How long a retirement waits for an [expected request](Activity::RequestExpected). Closing a connection that a
-/// pool has just validated would pass the error on to the application.
+/// How long a retirement waits for an [expected request](Activity::RequestExpected). Closing a
+/// connection that a pool has just validated would pass the error on to the application.
 const EXPECTED_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a client's input is discarded after the shutdown error. Closing a socket that has unread bytes resets
-/// it, and the client could lose the last response.
+/// How long a client's input is discarded after the shutdown error. Closing a socket that has
+/// unread bytes resets it, and the client could lose the last response.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of one read from a client's session, in bytes.
 const MAX_RECV_LEN: usize = 64 << 10;
@@ -79,8 +80,8 @@ impl IdleGate {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Makes the session close when it is next between transactions, which may be after this returns. `reason`
-    /// becomes part of the client's error message.
+    /// Makes the session close when it is next between transactions, which may be after this
+    /// returns. `reason` becomes part of the client's error message.
     pub async fn retire(&self, reason: String) {
         self.0.lock().reason = reason;
         self.0.lock().start_retiring(true);
@@ -94,8 +95,8 @@ impl IdleGate {
         matches!(state.phase, GatePhase::Retired { .. }).then(|| state.reason.clone())
     }
 
-    /// Returns up to `max_len` bytes to send to the server in place of the client's, which are empty for EOF. While
-    /// the gate is open, returns `None` and wakes the task when it closes.
+    /// Returns up to `max_len` bytes to send to the server in place of the client's, which are
+    /// empty for EOF. While the gate is open, returns `None` and wakes the task when it closes.
     fn take_quit(&self, cx: &Context<'_>, max_len: usize) -> Option<Bytes> {
         let mut state = self.0.lock();
         if let GatePhase::Retired { quit } = &mut state.phase {

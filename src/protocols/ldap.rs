@@ -4,9 +4,9 @@
 //! client ── bind(token) ──▶ frontend ══ bind(no credentials) ══▶ backend ── bind(site's account) ──▶ directory
 //! ```
 //!
-//! Until a client has bound with a valid token, the gateway answers its requests itself. Afterwards, messages
-//! are copied without being decoded, except for the two types that [`stream_filter`] intercepts: further binds and
-//! search references.
+//! Until a client has bound with a valid token, the gateway answers its requests itself.
+//! Afterwards, messages are copied without being decoded, except for the two types that
+//! [`stream_filter`] intercepts: further binds and search references.
 
 mod backend;
 mod codec;

@@ -5,12 +5,13 @@
 //!    ◀───────────────────────── after the login, bytes are copied ──────────────────────────▶
 //! ```
 //!
-//! A [`Frontend`] authenticates a client by its caller token, in the client's own protocol. A [`Backend`]
-//! logs in to the server with an account whose password never leaves the site. The client's login parameters,
-//! such as its database, travel from one to the other as the session's preface.
+//! A [`Frontend`] authenticates a client by its caller token, in the client's own protocol. A
+//! [`Backend`] logs in to the server with an account whose password never leaves the site. The
+//! client's login parameters, such as its database, travel from one to the other as the session's
+//! preface.
 //!
-//! Each login protocol has one directory. [`frontend_for`] and [`backend_for`] are the only places that
-//! select one. This crate depends on neither the gateway nor the agent.
+//! Each login protocol has one directory. [`frontend_for`] and [`backend_for`] are the only places
+//! that select one. This crate depends on neither the gateway nor the agent.
 //!
 //! HTTP has no login. Both sides process every request instead; see [`http`].
 

@@ -1,5 +1,5 @@
-//! Requests to the local proxy of `warren connect`, which serves SOCKS5 (RFC 1928, without authentication)
-//! and HTTP on one port.
+//! Requests to the local proxy of `warren connect`, which serves SOCKS5 (RFC 1928, without
+//! authentication) and HTTP on one port.
 
 use std::io;
 
@@ -52,7 +52,8 @@ impl ProxyProtocol {
     pub fn failure_reply(self, result: OpenResult, reason: &str) -> Vec<u8> {
         match self {
             Self::Socks => {
-                // RFC 1928, section 6: not allowed, connection refused, TTL expired, or host unreachable.
+                // RFC 1928, section 6: not allowed, connection refused, TTL expired, or host
+                // unreachable.
                 let code = match result {
                     OpenResult::Denied => 2,
                     OpenResult::Refused => 5,
@@ -75,12 +76,14 @@ impl ProxyProtocol {
     }
 }
 
-/// Reads a proxy request. Returns the destination as `HOST:PORT`, the protocol, and any bytes to send to the
-/// server first. Returns `None` for an unsupported request, after sending an error if the protocol has one.
+/// Reads a proxy request. Returns the destination as `HOST:PORT`, the protocol, and any bytes to
+/// send to the server first. Returns `None` for an unsupported request, after sending an error if
+/// the protocol has one.
 ///
 /// # Errors
 ///
-/// Fails on an I/O error, and with [`io::ErrorKind::Unsupported`] after rejecting a request for UDP.
+/// Fails on an I/O error, and with [`io::ErrorKind::Unsupported`] after rejecting a request for
+/// UDP.
 pub async fn read_request(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Option<(String, ProxyProtocol, Vec<u8>)>> {
@@ -133,8 +136,8 @@ pub async fn read_request(
     )))
 }
 
-/// Reads an HTTP proxy request: `CONNECT`, or any method with an absolute `http://` URL. Reads byte by byte,
-/// because the bytes after the head belong to the session.
+/// Reads an HTTP proxy request: `CONNECT`, or any method with an absolute `http://` URL. Reads byte
+/// by byte, because the bytes after the head belong to the session.
 async fn read_http_request(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     first: u8,
@@ -159,10 +162,11 @@ async fn read_http_request(
     Ok(request)
 }
 
-/// Returns the destination of a proxy request and the head to send there, which is empty for `CONNECT` (RFC
-/// 9112, section 3.2).
+/// Returns the destination of a proxy request and the head to send there, which is empty for
+/// `CONNECT` (RFC 9112, section 3.2).
 ///
-/// The forwarded head closes the connection after the response, because the next request could be for another server.
+/// The forwarded head closes the connection after the response, because the next request could be
+/// for another server.
 fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
     let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);

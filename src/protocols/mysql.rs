@@ -9,9 +9,9 @@
 //!   │ ◀──────────────────────────── OK and all that follows ────────────────────────── │
 //! ```
 //!
-//! The server speaks first, but an unauthenticated client must not cause a connection to it. The gateway
-//! therefore sends a copy of an earlier greeting, with an alias in place of the connection ID.
-//! [`KillScanner`] finds the alias when the client cancels a query.
+//! The server speaks first, but an unauthenticated client must not cause a connection to it. The
+//! gateway therefore sends a copy of an earlier greeting, with an alias in place of the connection
+//! ID. [`KillScanner`] finds the alias when the client cancels a query.
 
 mod activity;
 mod auth;

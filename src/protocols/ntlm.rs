@@ -15,8 +15,8 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 const SIGNATURE: &[u8; 8] = b"NTLMSSP\0";
-/// The flags that the client negotiates: `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`, `ALWAYS_SIGN`,
-/// `EXTENDED_SESSIONSECURITY` and `128` (MS-NLMP, section 2.2.2.5).
+/// The flags that the client negotiates: `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`,
+/// `ALWAYS_SIGN`, `EXTENDED_SESSIONSECURITY` and `128` (MS-NLMP, section 2.2.2.5).
 const FLAGS: u32 = 0x1 | 0x4 | 0x200 | 0x8000 | 0x8_0000 | 0x2000_0000;
 /// Offset of the payload in an `AUTHENTICATE_MESSAGE`, after its fields, version and MIC.
 const PAYLOAD_OFFSET: usize = 88;
@@ -73,8 +73,8 @@ pub fn negotiate_message() -> Vec<u8> {
     message
 }
 
-/// Returns the `AUTHENTICATE_MESSAGE` for a challenge (MS-NLMP, sections 2.2.1.3 and 3.3.2). `time` is in
-/// units of 100 ns since 1601, and is used if the server sends no timestamp.
+/// Returns the `AUTHENTICATE_MESSAGE` for a challenge (MS-NLMP, sections 2.2.1.3 and 3.3.2). `time`
+/// is in units of 100 ns since 1601, and is used if the server sends no timestamp.
 ///
 /// # Errors
 ///
@@ -177,7 +177,8 @@ impl<'a> Challenge<'a> {
         })
     }
 
-    /// Returns the server's target information with the client's flags, channel binding and target name.
+    /// Returns the server's target information with the client's flags, channel binding and target
+    /// name.
     fn client_target_info(&self, login: NtlmLogin<'_>) -> Vec<u8> {
         let flags = self.target_info.iter().find(|(id, _)| *id == av_id::FLAGS);
         let flags = flags

@@ -1,4 +1,5 @@
-//! The login phase of the PostgreSQL protocol, version 3 (PostgreSQL manual, "Frontend/Backend Protocol").
+//! The login phase of the PostgreSQL protocol, version 3 (PostgreSQL manual, "Frontend/Backend
+//! Protocol").
 //!
 //! ```text
 //! client                     frontend                        backend                  server
@@ -8,10 +9,11 @@
 //!   │ ◀─────────────────────────── AuthenticationOk and all that follows ───────────── │
 //! ```
 //!
-//! A client can also prove that it has the token with SCRAM (see [`ScramVerifier`]), which takes one more round trip.
+//! A client can also prove that it has the token with SCRAM (see [`ScramVerifier`]), which takes
+//! one more round trip.
 //!
-//! A `CancelRequest` arrives on a new connection. It carries a key that the server issued, so any agent can
-//! forward it unchanged.
+//! A `CancelRequest` arrives on a new connection. It carries a key that the server issued, so any
+//! agent can forward it unchanged.
 
 mod activity;
 mod backend;

@@ -1,4 +1,5 @@
-//! The protocol-neutral reason why a client gets no session, and the one format of every error message.
+//! The protocol-neutral reason why a client gets no session, and the one format of every error
+//! message.
 //!
 //! Drivers log only the main message of an error, so it holds everything:
 //!
@@ -42,7 +43,8 @@ pub enum FailureHop {
     Agent,
 }
 
-/// The class of a [`Rejection`]. It selects the error code, which drivers use to decide whether to retry.
+/// The class of a [`Rejection`]. It selects the error code, which drivers use to decide whether to
+/// retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectionKind {
     /// The token is missing, unknown or expired.
@@ -58,7 +60,8 @@ pub enum RejectionKind {
 }
 
 impl FailureContext {
-    /// Returns the context of a rejection by the gateway that names neither a resource nor a session.
+    /// Returns the context of a rejection by the gateway that names neither a resource nor a
+    /// session.
     pub const fn gateway(reason: &'static str) -> Self {
         Self {
             hop: FailureHop::Gateway,
@@ -68,8 +71,8 @@ impl FailureContext {
         }
     }
 
-    /// Returns the one-line message for `cause`, in at most `max_len` bytes. A long cause is truncated, so that
-    /// the session ID is never lost.
+    /// Returns the one-line message for `cause`, in at most `max_len` bytes. A long cause is
+    /// truncated, so that the session ID is never lost.
     pub fn compose(&self, cause: &str, max_len: usize) -> String {
         let hop = match self.hop {
             FailureHop::Gateway => "gateway",

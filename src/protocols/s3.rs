@@ -23,11 +23,11 @@ mod verify_sigv4;
 pub use aws_chunked_decoder::AwsChunkedDecoder;
 pub use verify_sigv4::{Signature, SignatureError, percent_encode_object_key};
 
-/// Marks a request to the agent as an S3 request. Its value is the resource's name, which is also the
-/// bucket's.
+/// Marks a request to the agent as an S3 request. Its value is the resource's name, which is also
+/// the bucket's.
 pub const BUCKET_HEADER: HeaderName = HeaderName::from_static("warren-bucket");
-/// The path prefix of S3 requests to the agent. Folders hide names of this form, so it cannot collide with a
-/// file.
+/// The path prefix of S3 requests to the agent. Folders hide names of this form, so it cannot
+/// collide with a file.
 pub const PATH_PREFIX: &str = "/.warren-part-s3";
 /// The name of the control session on which a caller requests the S3 credentials for its token.
 pub const KEYS_SESSION: &str = "s3-keys";
@@ -47,7 +47,8 @@ pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
         })
 }
 
-/// Returns the URI to send to the agent, without signature parameters, or `None` if it would be too long.
+/// Returns the URI to send to the agent, without signature parameters, or `None` if it would be too
+/// long.
 pub fn to_agent_uri(uri: &Uri) -> Option<Uri> {
     let is_signature_parameter = |name: &str| {
         name.get(..6)
@@ -65,8 +66,8 @@ pub fn to_agent_uri(uri: &Uri) -> Option<Uri> {
     format!("{PATH_PREFIX}{}{query}", uri.path()).parse().ok()
 }
 
-/// Returns the headers that a presigned URL carries as query parameters, such as `x-amz-meta-mtime`, or `None`
-/// if one is not a valid header.
+/// Returns the headers that a presigned URL carries as query parameters, such as
+/// `x-amz-meta-mtime`, or `None` if one is not a valid header.
 pub fn headers_from_query(uri: &Uri) -> Option<Vec<(HeaderName, HeaderValue)>> {
     // Checksums are not among them: some SDKs sign that of an empty body.
     const PREFIXES: [&str; 10] = [

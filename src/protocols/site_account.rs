@@ -63,7 +63,8 @@ pub trait Password: Sync {
     ///
     /// # Errors
     ///
-    /// Fails if the password's policy does not allow this. The login must then end without sending anything.
+    /// Fails if the password's policy does not allow this. The login must then end without sending
+    /// anything.
     fn release(
         &self,
         method: AuthMethod,
@@ -99,7 +100,8 @@ fn describe_certificate(failure: Option<&TlsFailure>) -> String {
 /// Requirements for authenticating the server.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerRequirements {
-    /// Whether the login must use channel binding, which proves that the TLS peer knows the password.
+    /// Whether the login must use channel binding, which proves that the TLS peer knows the
+    /// password.
     pub requires_channel_binding: bool,
 }
 
@@ -147,7 +149,8 @@ pub enum LoginError {
     /// The session's preface is malformed or unsafe.
     #[error("{0}")]
     InvalidPreface(String),
-    /// A failure of the [`BackendContext`](crate::backend::BackendContext), which the backend passes on.
+    /// A failure of the [`BackendContext`](crate::backend::BackendContext), which the backend
+    /// passes on.
     #[error(transparent)]
     Context(Box<dyn std::error::Error + Send + Sync>),
 }
@@ -185,8 +188,9 @@ pub enum ErrorCause {
 }
 
 impl ServerError {
-    /// Replaces the server's error message with fixed text, because it may quote the password. Redacting only
-    /// the password would let an attacker confirm a guess by getting the server to quote it.
+    /// Replaces the server's error message with fixed text, because it may quote the password.
+    /// Redacting only the password would let an attacker confirm a guess by getting the server to
+    /// quote it.
     pub(crate) fn redact_message(self) -> Self {
         Self {
             message: "authentication failed; see the database server's log".to_owned(),

@@ -7,8 +7,8 @@
 //!   │ ◀────────────────────────────── login response, and all that follows ───────────────── │
 //! ```
 //!
-//! Up to TDS 7.4, the TLS handshake is wrapped in TDS packets. TDS 8.0 starts with TLS. The frontend and the
-//! backend support both, independently of each other.
+//! Up to TDS 7.4, the TLS handshake is wrapped in TDS packets. TDS 8.0 starts with TLS. The
+//! frontend and the backend support both, independently of each other.
 //!
 //! `LOGIN7` only obfuscates the password, so secret policies treat it as cleartext.
 

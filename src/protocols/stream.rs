@@ -32,14 +32,16 @@ pub type DynStream = dyn ByteStream;
 
 /// A connection whose login is complete, ready to be spliced to a session.
 ///
-/// It erases the type of the copy loop instead of the stream's, so reads and writes are statically dispatched.
+/// It erases the type of the copy loop instead of the stream's, so reads and writes are statically
+/// dispatched.
 pub struct ProxyStream(Box<SpliceFn>);
 
 type SpliceFn = dyn FnOnce(SessionStream, ResetReason, Option<IdleGate>) -> BoxFuture<'static, SpliceReport>
     + Send;
 
 impl ProxyStream {
-    /// Wraps a logged-in connection. `stream` may itself be a wrapper that reframes or filters the bytes.
+    /// Wraps a logged-in connection. `stream` may itself be a wrapper that reframes or filters the
+    /// bytes.
     pub fn new(stream: impl SocketStream + Send + 'static) -> Self {
         Self(Box::new(move |session, reason, gate| {
             Box::pin(splice_stream(
@@ -50,8 +52,8 @@ impl ProxyStream {
         }))
     }
 
-    /// Copies both ways until each direction has ended. If the connection breaks, the session is reset with
-    /// `on_socket_loss`.
+    /// Copies both ways until each direction has ended. If the connection breaks, the session is
+    /// reset with `on_socket_loss`.
     pub fn splice(
         self,
         session: SessionStream,
@@ -60,7 +62,8 @@ impl ProxyStream {
         (self.0)(session, on_socket_loss, None)
     }
 
-    /// Like [`Self::splice`], for a client's connection, which `gate` may close between transactions.
+    /// Like [`Self::splice`], for a client's connection, which `gate` may close between
+    /// transactions.
     pub fn splice_client(
         self,
         session: SessionStream,
@@ -87,11 +90,13 @@ impl fmt::Debug for ProxyStream {
     }
 }
 
-/// A TLS connection to a database, on which a close without `close_notify` is a normal close. MariaDB ends
-/// every connection that way, and the protocol's own framing reveals a truncated message to the client.
+/// A TLS connection to a database, on which a close without `close_notify` is a normal close.
+/// MariaDB ends every connection that way, and the protocol's own framing reveals a truncated
+/// message to the client.
 pub(crate) struct FramedTls {
     stream: TlsStream,
-    /// The client has finished. A server that has already closed answers `close_notify` with a reset.
+    /// The client has finished. A server that has already closed answers `close_notify` with a
+    /// reset.
     is_shut_down: bool,
 }
 
@@ -180,8 +185,8 @@ impl TargetStream {
         }
     }
 
-    /// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4), or `None` without TLS or for
-    /// an unsupported signature algorithm.
+    /// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4), or `None` without
+    /// TLS or for an unsupported signature algorithm.
     pub fn channel_binding(&self) -> Option<Vec<u8>> {
         let Self::Tls(stream) = self else { return None };
         channel_binding(stream.peer_certificates()?.first()?)

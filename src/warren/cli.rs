@@ -54,9 +54,9 @@ Exit codes:
 
 /// Highly available access to private systems through outbound-only agents.
 ///
-/// Agents run behind a firewall that blocks all inbound connections. They connect out to a gateway on port 443 and
-/// form a group that shares one configuration. The gateway exposes each private target on a host and port, and load
-/// balances sessions across the healthy agents.
+/// Agents run behind a firewall that blocks all inbound connections. They connect out to a gateway
+/// on port 443 and form a group that shares one configuration. The gateway exposes each private
+/// target on a host and port, and load balances sessions across the healthy agents.
 #[derive(Debug, Parser)]
 #[command(name = "warren", version, after_long_help = EXAMPLES, propagate_version = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -82,23 +82,27 @@ pub(crate) enum CliCommand {
     Demo(DemoArgs),
     /// Log in to a gateway and save the connection as a context
     ///
-    /// Verifies the API token with the gateway, then saves the token, URL and CA certificate path to ~/.config/warren/config.yaml, which only you can read. Later commands use these saved settings by default. To find the initial admin token, see the admin.token file in the gateway's data directory.
+    /// Verifies the API token with the gateway, then saves the token, URL and CA certificate path
+    /// to ~/.config/warren/config.yaml, which only you can read. Later commands use these saved
+    /// settings by default. To find the initial admin token, see the admin.token file in the
+    /// gateway's data directory.
     Login(login::LoginArgs),
     /// Remove the saved token from a context
     ///
-    /// The context keeps its URL and CA certificate, so you can log in again with `warren login`. The token is not
-    /// revoked.
+    /// The context keeps its URL and CA certificate, so you can log in again with `warren login`.
+    /// The token is not revoked.
     Logout(login::LogoutArgs),
     /// Show the current user, role and gateway
     Whoami(whoami::WhoamiArgs),
     /// Show an overview of the gateway, its groups and any problems
     ///
-    /// Lists up to 15 groups, unhealthy groups first. An agent is online if it has a tunnel to any gateway. Exits with
-    /// code 0 even if there are problems.
+    /// Lists up to 15 groups, unhealthy groups first. An agent is online if it has a tunnel to any
+    /// gateway. Exits with code 0 even if there are problems.
     Status(status::StatusArgs),
     /// Print the client and gateway versions
     ///
-    /// If the gateway is not configured or cannot be reached, the command still prints the client version and succeeds.
+    /// If the gateway is not configured or cannot be reached, the command still prints the client
+    /// version and succeeds.
     Version(version::VersionArgs),
     /// Run a gateway, or install it as a system service
     Gateway(Box<GatewayCommand>),
@@ -118,7 +122,9 @@ pub(crate) enum CliCommand {
     Config(ApiCommand<config::ConfigCommand>),
     /// Apply a file of customers, groups, resources and callers
     ///
-    /// Creates and updates what the file declares, and prints the changes. If the file has errors, lists all of them and changes nothing. Applying the same file again changes nothing. Resources of a group without agents take effect when its first agent joins.
+    /// Creates and updates what the file declares, and prints the changes. If the file has errors,
+    /// lists all of them and changes nothing. Applying the same file again changes nothing.
+    /// Resources of a group without agents take effect when its first agent joins.
     Apply(apply::ApplyArgs),
     /// Translate another product's agent configuration
     Import(import::ImportArgs),
@@ -126,8 +132,8 @@ pub(crate) enum CliCommand {
     Sessions(ApiCommand<sessions::SessionsCommand>),
     /// Suspend access to a resource, group or customer, or by a caller
     ///
-    /// Open sessions end, and new ones are refused until you run `warren unlock`. A lock changes no config or token, and
-    /// needs neither quorum nor an agent.
+    /// Open sessions end, and new ones are refused until you run `warren unlock`. A lock changes no
+    /// config or token, and needs neither quorum nor an agent.
     Lock(locks::LockArgs),
     /// Resume access after `warren lock`
     Unlock(ApiCommand<locks::Target>),
@@ -137,7 +143,9 @@ pub(crate) enum CliCommand {
     Callers(ApiCommand<callers::CallersCommand>),
     /// Forward local ports to resources
     ///
-    /// You only need a caller token (or an API token) and access to the gateway's HTTPS port. If the connection to the gateway drops, the command reconnects automatically and resumes open sessions.
+    /// You only need a caller token (or an API token) and access to the gateway's HTTPS port. If
+    /// the connection to the gateway drops, the command reconnects automatically and resumes open
+    /// sessions.
     Connect(connect::ConnectArgs),
     /// Print the S3 credentials that a caller uses to access folders
     #[command(name = "s3-keys")]
@@ -156,25 +164,30 @@ pub(crate) enum CliCommand {
     Audit(ApiCommand<audit::AuditCommand>),
     /// Show live session activity and recent failures
     ///
-    /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2 seconds.
+    /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2
+    /// seconds.
     Top(top::TopArgs),
     /// Test failover by taking agents out of service one at a time
     ///
-    /// The drill runs against the live group and opens its own test sessions to measure the impact on clients. An agent is
-    /// taken out of service only if other agents can take over. The gateway restores the agent automatically, even if this
-    /// command is interrupted. Exits with code 1 if a test session fails or is interrupted, if no session can be opened
-    /// for more than 5 seconds, or if an agent does not return to service.
+    /// The drill runs against the live group and opens its own test sessions to measure the impact
+    /// on clients. An agent is taken out of service only if other agents can take over. The gateway
+    /// restores the agent automatically, even if this command is interrupted. Exits with code 1 if
+    /// a test session fails or is interrupted, if no session can be opened for more than 5 seconds,
+    /// or if an agent does not return to service.
     Drill(drill::DrillArgs),
     /// Manage saved gateway connections (contexts)
     Context(ApiCommand<contexts::ContextCommand>),
     /// Diagnose connectivity from this machine to the gateway
     ///
-    /// Run this on the agent's machine with the same settings as the agent. It checks each hop and reports the one that
-    /// fails. It makes no changes, so it is safe to run before the agent's first start or while the agent is running.
+    /// Run this on the agent's machine with the same settings as the agent. It checks each hop and
+    /// reports the one that fails. It makes no changes, so it is safe to run before the agent's
+    /// first start or while the agent is running.
     Doctor(Box<doctor::DoctorArgs>),
     /// Recover a group that has permanently lost quorum
     ///
-    /// Stop a surviving agent and run this command on its machine. Use it only if no gateway is reachable, and `warren groups recover` otherwise. That agent becomes the only voter of the group. Other agents that return discard their Raft logs and rejoin.
+    /// Stop a surviving agent and run this command on its machine. Use it only if no gateway is
+    /// reachable, and `warren groups recover` otherwise. That agent becomes the only voter of the
+    /// group. Other agents that return discard their Raft logs and rejoin.
     Recover(recover::RecoverArgs),
     /// Print the gateway's CA certificate
     Ca(ca::CaArgs),

@@ -25,7 +25,8 @@ pub(crate) use error::RpcError;
 
 /// Deadline of one RPC, including the time that the gateway waits for the group.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Extra time that the client waits past the deadline, so that it receives the gateway's own timeout error.
+/// Extra time that the client waits past the deadline, so that it receives the gateway's own
+/// timeout error.
 const RPC_TIMEOUT_GRACE: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -38,8 +39,8 @@ pub(crate) struct AdminClient {
 /// The transport used by the generated clients.
 pub(crate) type AuthChannel = InterceptedService<GatewayChannel, BearerAuth>;
 
-/// An interceptor that adds the bearer token and the deadline to every RPC. It rereads the token each time, so
-/// that a long-running command outlives it.
+/// An interceptor that adds the bearer token and the deadline to every RPC. It rereads the token
+/// each time, so that a long-running command outlives it.
 #[derive(Debug, Clone)]
 pub(crate) struct BearerAuth {
     config: Arc<ConnectionConfig>,
@@ -76,13 +77,15 @@ service_clients! {
 }
 
 impl AdminClient {
-    /// Connects eagerly, so that an unreachable gateway is reported before the first RPC and with a hint.
+    /// Connects eagerly, so that an unreachable gateway is reported before the first RPC and with a
+    /// hint.
     pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
         let header = bearer_header(&config.token)
             .ok_or_else(|| CliError::usage("the API token contains invalid characters"))?;
         let dialer = GatewayDialer::new(config)?;
         let connector = dialer.into_connector().await?;
-        // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
+        // The connector handles TLS. An https URI would make tonic require its own TLS
+        // configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", config.authority()))
             .map_err(|error| {
                 CliError::usage(format!("invalid gateway URL `{}`", config.api)).with_source(error)
@@ -135,7 +138,8 @@ fn bearer_header(token: &str) -> Option<MetadataValue<Ascii>> {
     Some(header)
 }
 
-/// Awaits an RPC and returns its response message, or an error if it fails or exceeds [`RPC_TIMEOUT`].
+/// Awaits an RPC and returns its response message, or an error if it fails or exceeds
+/// [`RPC_TIMEOUT`].
 pub(crate) async fn with_deadline<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, RpcError> {

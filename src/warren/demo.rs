@@ -1,11 +1,12 @@
 //! `warren demo`: a gateway and three agents as separate processes on loopback.
 //!
-//! With `--target`, `custom_target` publishes the user's own service. Otherwise `failover` runs a failover
-//! test against `sample_services`: `load` opens connections, `session_stats` counts them, and `report` prints
-//! the result. Both modes use `cluster` to start the processes and `guide` to print the next steps.
+//! With `--target`, `custom_target` publishes the user's own service. Otherwise `failover` runs a
+//! failover test against `sample_services`: `load` opens connections, `session_stats` counts them,
+//! and `report` prints the result. Both modes use `cluster` to start the processes and `guide` to
+//! print the next steps.
 //!
-//! Nothing here has a deadline, because a busy machine can miss any deadline. Each step waits, showing
-//! progress, until it succeeds, gets a definite error, or a child process exits.
+//! Nothing here has a deadline, because a busy machine can miss any deadline. Each step waits,
+//! showing progress, until it succeeds, gets a definite error, or a child process exits.
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
@@ -46,11 +47,12 @@ const RESTART_DELAY: Duration = Duration::from_secs(15);
 
 /// Run a gateway and three agents on this machine.
 ///
-/// Without --target, the demo opens connections to two sample services, kills the busiest agent, and reports the
-/// impact on clients. It then exits, with code 1 if a connection failed. On a terminal, it first offers to keep running.
+/// Without --target, the demo opens connections to two sample services, kills the busiest agent,
+/// and reports the impact on clients. It then exits, with code 1 if a connection failed. On a
+/// terminal, it first offers to keep running.
 ///
-/// With --target, it publishes your own service instead, sends it no test data, and runs until you press Ctrl-C. On
-/// exit, the demo stops its processes and deletes its temporary files.
+/// With --target, it publishes your own service instead, sends it no test data, and runs until you
+/// press Ctrl-C. On exit, the demo stops its processes and deletes its temporary files.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// Publish your own TCP service (such as localhost:5432) instead of running the failover test
@@ -59,7 +61,8 @@ pub(crate) struct DemoArgs {
     /// Print the result to stdout as one line of JSON and send all other output to stderr
     #[arg(long)]
     json: bool,
-    /// Exit after the failover test without offering to keep running. With --target, check that the target is reachable and exit
+    /// Exit after the failover test without offering to keep running. With --target, check that the
+    /// target is reachable and exit
     #[arg(long)]
     once: bool,
     /// Keep running after the failover test until you press Ctrl-C
@@ -74,7 +77,8 @@ pub(crate) struct DemoArgs {
         conflicts_with = "target"
     )]
     sessions: u32,
-    /// Run only the sample web server, on this address. The warren-demo Helm chart uses it as a target
+    /// Run only the sample web server, on this address. The warren-demo Helm chart uses it as a
+    /// target
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["target", "json", "once", "keep_running"])]
     sample_server: Option<SocketAddr>,
 }
@@ -127,8 +131,8 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     })
 }
 
-/// Starts the cluster, runs the demo and then supervises the agents. Sets `is_ready` once the demo has a
-/// result, after which Ctrl-C is the normal way to stop it.
+/// Starts the cluster, runs the demo and then supervises the agents. Sets `is_ready` once the demo
+/// has a result, after which Ctrl-C is the normal way to stop it.
 async fn run_demo(
     args: &DemoArgs,
     processes: &ChildProcesses,
@@ -169,7 +173,8 @@ async fn run_demo(
     match restart_killed_agents(&demo).await? {}
 }
 
-/// Prints the JSON result if it was requested. `endpoints` is set if the demo keeps running, and adds the guide.
+/// Prints the JSON result if it was requested. `endpoints` is set if the demo keeps running, and
+/// adds the guide.
 fn print_result(
     args: &DemoArgs,
     demo: &DemoCluster<'_>,
@@ -224,7 +229,8 @@ async fn restart_killed_agents(demo: &DemoCluster<'_>) -> anyhow::Result<Infalli
     }
 }
 
-/// Creates the demo's temporary directory. It holds tokens and private keys, so only its owner can read it.
+/// Creates the demo's temporary directory. It holds tokens and private keys, so only its owner can
+/// read it.
 fn create_private_temp_dir() -> std::io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]

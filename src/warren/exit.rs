@@ -21,8 +21,8 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// The exit code of a failed child process, which Warren exits with in turn. The child has already printed
-/// its error.
+/// The exit code of a failed child process, which Warren exits with in turn. The child has already
+/// printed its error.
 #[derive(Debug, thiserror::Error)]
 #[error("command exited with code {0}")]
 pub(crate) struct ChildExitCode(pub(crate) u8);
@@ -49,7 +49,8 @@ impl CliError {
         Self::new(Exit::Usage, message)
     }
 
-    /// Creates an error for a missing object, with the same exit code as the gateway's `NOT_FOUND` response.
+    /// Creates an error for a missing object, with the same exit code as the gateway's `NOT_FOUND`
+    /// response.
     pub(crate) fn not_found(message: impl fmt::Display) -> Self {
         Self::new(Exit::Failed, message)
     }

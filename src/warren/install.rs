@@ -1,7 +1,7 @@
 //! `warren agent install` and `uninstall`: manage an agent as a systemd service.
 //!
-//! The installer inspects the host, computes a plan without side effects, and then prints or applies the
-//! plan.
+//! The installer inspects the host, computes a plan without side effects, and then prints or
+//! applies the plan.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -211,7 +211,8 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     format.show_result(&view, message)
 }
 
-/// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or systemd.
+/// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or
+/// systemd.
 fn resolve_machine_and_paths(
     selector: &ServiceSelector,
 ) -> anyhow::Result<(Machine, InstallPaths)> {
@@ -255,7 +256,8 @@ fn read_token(token: &RegistrationToken) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Returns whether `dir` holds only an agent's files, so that a mistyped path never deletes other data.
+/// Returns whether `dir` holds only an agent's files, so that a mistyped path never deletes other
+/// data.
 fn is_agent_data_dir(dir: &Path) -> anyhow::Result<bool> {
     warren_agent::contains_only_agent_files(dir)
         .with_context(|| format!("failed to read `{}`", dir.display()))

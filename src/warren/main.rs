@@ -41,8 +41,8 @@ mod telemetry;
 mod tests;
 mod views;
 
-// glibc's allocator returns tunnel buffers to the OS and soon faults them in again, which costs about 10% of
-// CPU time under load.
+// glibc's allocator returns tunnel buffers to the OS and soon faults them in again, which costs
+// about 10% of CPU time under load.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -72,8 +72,8 @@ fn main() -> ExitCode {
     exit.into()
 }
 
-/// Names an argument or one of Warren's environment variables that is not valid UTF-8. Such a path would be
-/// changed when it is merged into the config, and such a variable would count as unset.
+/// Names an argument or one of Warren's environment variables that is not valid UTF-8. Such a path
+/// would be changed when it is merged into the config, and such a variable would count as unset.
 fn find_non_utf8_input() -> Option<String> {
     // Arguments after `--` belong to another program.
     let mut arguments = env::args_os()
@@ -110,8 +110,8 @@ fn ignore_empty_env_vars(command: Command) -> Command {
         .mut_subcommands(ignore_empty_env_vars)
 }
 
-/// Rejects an empty value for the flags whose absence means everything, or the saved credentials. It is usually
-/// an unset shell variable.
+/// Rejects an empty value for the flags whose absence means everything, or the saved credentials.
+/// It is usually an unset shell variable.
 fn reject_empty_selectors(command: Command) -> Command {
     let is_selector = |arg: &Arg| match arg.get_long() {
         Some("customer" | "group" | "agent" | "resource" | "caller") => true,
@@ -156,7 +156,8 @@ fn build_command() -> Command {
     )))
 }
 
-/// Parses the arguments. If that fails or only prints help or the version, returns the code to exit with.
+/// Parses the arguments. If that fails or only prints help or the version, returns the code to exit
+/// with.
 fn parse_args(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
     let parsed = build_command()
         .try_get_matches_from(arguments)

@@ -113,7 +113,8 @@ impl OutputFormat {
         }
     }
 
-    /// Reports the result of an action: `message` on stderr in table format, or else `value` on stdout.
+    /// Reports the result of an action: `message` on stderr in table format, or else `value` on
+    /// stdout.
     pub(crate) fn show_result<V: Serialize>(
         self,
         value: &V,
@@ -143,8 +144,8 @@ impl OutputFormat {
     }
 }
 
-/// Prints `text` to stdout with a trailing newline. Control characters are escaped only on a terminal. If
-/// stdout is closed, returns an error that makes the process exit with code 0.
+/// Prints `text` to stdout with a trailing newline. Control characters are escaped only on a
+/// terminal. If stdout is closed, returns an error that makes the process exit with code 0.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
     if io::stdout().is_terminal() {
         write_stdout(&escape_control_chars(text))

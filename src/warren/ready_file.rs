@@ -1,4 +1,5 @@
-//! Ready files, which tell scripts and tests that a process is ready and which addresses it listens on.
+//! Ready files, which tell scripts and tests that a process is ready and which addresses it listens
+//! on.
 
 use std::{
     fs, io,
@@ -35,7 +36,8 @@ pub(crate) fn write(path: &Path, contents: &impl Serialize) -> anyhow::Result<()
     written.with_context(|| format!("failed to write ready file `{}`", path.display()))
 }
 
-/// Like [`write()`], but keeps trying while the disk is full or read-only, which must not stop a server.
+/// Like [`write()`], but keeps trying while the disk is full or read-only, which must not stop a
+/// server.
 pub(crate) async fn write_when_possible(
     path: &Path,
     contents: &impl Serialize,

@@ -5,8 +5,8 @@ use std::thread;
 use tokio::runtime::{Builder, Runtime};
 use warren_core::settings::threads::ThreadCount;
 
-/// How many tasks run between polls for I/O events. Under bulk load, tasks are always runnable, and Tokio's
-/// default of 61 delayed interactive traffic by several milliseconds.
+/// How many tasks run between polls for I/O events. Under bulk load, tasks are always runnable, and
+/// Tokio's default of 61 delayed interactive traffic by several milliseconds.
 const EVENT_INTERVAL: u32 = 8;
 
 /// Runs a server on `threads` worker threads, by default half of the CPUs.

@@ -1,5 +1,5 @@
-//! Runs a gateway or an agent as a process, with its configuration, logging, metrics, ready file and signal
-//! handling.
+//! Runs a gateway or an agent as a process, with its configuration, logging, metrics, ready file
+//! and signal handling.
 
 use std::{
     net::SocketAddr,
@@ -52,8 +52,8 @@ fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// Starts the metrics server if `address` is set. Returns the bound address and a guard that stops the
-/// server.
+/// Starts the metrics server if `address` is set. Returns the bound address and a guard that stops
+/// the server.
 fn start_metrics_server(
     address: Option<SocketAddr>,
     telemetry: &Telemetry,

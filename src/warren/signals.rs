@@ -31,26 +31,26 @@ pub(crate) enum ShutdownMode {
     Immediate,
 }
 
-/// Tokens that are canceled by shutdown signals. The first SIGTERM or SIGINT cancels `drain`, and the second
-/// cancels `stop`. On Windows, Ctrl-C and Ctrl-Break do the same.
+/// Tokens that are canceled by shutdown signals. The first SIGTERM or SIGINT cancels `drain`, and
+/// the second cancels `stop`. On Windows, Ctrl-C and Ctrl-Break do the same.
 #[derive(Debug)]
 pub(crate) struct ShutdownSignals {
     pub(crate) drain: CancellationToken,
     pub(crate) stop: CancellationToken,
-    /// Receives a message for each SIGHUP, coalescing those that arrive while one is pending. Unused on
-    /// Windows.
+    /// Receives a message for each SIGHUP, coalescing those that arrive while one is pending.
+    /// Unused on Windows.
     pub(crate) reload: mpsc::Receiver<()>,
 }
 
 impl ShutdownSignals {
-    /// Installs the signal handlers. Must be called within a Tokio runtime. SIGINT and SIGHUP stay ignored if
-    /// the process was started that way.
+    /// Installs the signal handlers. Must be called within a Tokio runtime. SIGINT and SIGHUP stay
+    /// ignored if the process was started that way.
     pub(crate) fn listen() -> anyhow::Result<Self> {
         Self::install(false)
     }
 
-    /// Like [`Self::listen`], but handles SIGHUP even under `nohup`. A reload does not stop the process, and
-    /// dropping the request would silently leave an old egress policy in force.
+    /// Like [`Self::listen`], but handles SIGHUP even under `nohup`. A reload does not stop the
+    /// process, and dropping the request would silently leave an old egress policy in force.
     pub(crate) fn listen_with_reload() -> anyhow::Result<Self> {
         Self::install(true)
     }
@@ -70,7 +70,8 @@ impl ShutdownSignals {
         })
     }
 
-    /// Stops the process immediately when `stdin` closes, which happens when the parent process exits.
+    /// Stops the process immediately when `stdin` closes, which happens when the parent process
+    /// exits.
     pub(crate) fn stop_with(&self, mut stdin: impl io::Read + Send + 'static) {
         let drain = self.drain.clone();
         let stop = self.stop.clone();

@@ -32,11 +32,12 @@ const BUCKETS_SECONDS: [f64; 16] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
     60.0,
 ];
-/// With [`GaugeRetention::ExpireWhenIdle`], gauges that have not been set for this long are removed.
+/// With [`GaugeRetention::ExpireWhenIdle`], gauges that have not been set for this long are
+/// removed.
 const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Default log levels for noisy libraries, which the user's filter can override. openraft warns about every
-/// election, and the group crate logs the important events itself. Unauthenticated clients can trigger HTTP/2
-/// warnings at any rate, so the gateway counts those instead.
+/// Default log levels for noisy libraries, which the user's filter can override. openraft warns
+/// about every election, and the group crate logs the important events itself. Unauthenticated
+/// clients can trigger HTTP/2 warnings at any rate, so the gateway counts those instead.
 const LIBRARY_LOG_DEFAULTS: &str =
     "openraft=off,sqlx=warn,h2=error,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,rustls=warn";
 
@@ -45,7 +46,8 @@ const LIBRARY_LOG_DEFAULTS: &str =
 pub(crate) enum GaugeRetention {
     /// For processes that set a gauge only when its value changes.
     Forever,
-    /// For processes that set all gauges every few seconds. The series of deleted groups and agents expire.
+    /// For processes that set all gauges every few seconds. The series of deleted groups and agents
+    /// expire.
     ExpireWhenIdle,
 }
 
@@ -61,8 +63,8 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
-    /// Initializes logging, and metrics if `gauges` is set. Disk metrics describe `data_dir`. Log lines are
-    /// also written to `buffer`. Fails if `filter` is invalid or if called twice.
+    /// Initializes logging, and metrics if `gauges` is set. Disk metrics describe `data_dir`. Log
+    /// lines are also written to `buffer`. Fails if `filter` is invalid or if called twice.
     pub(crate) fn start(
         filter: &str,
         format: LogFormat,
@@ -131,8 +133,8 @@ impl Telemetry {
         strip_nan_samples(&prometheus.render()) + &cpu
     }
 
-    /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers every sample
-    /// until then.
+    /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers
+    /// every sample until then.
     pub(crate) fn aggregate_histograms(&self) {
         if let Some(prometheus) = &self.prometheus {
             prometheus.run_upkeep();
@@ -162,8 +164,8 @@ fn output() -> log_file::LogFileWriter {
     log_file::LogFileWriter
 }
 
-/// Removes NaN samples. The recorder cannot delete a gauge, so obsolete ones are set to NaN, which would
-/// break any sum over them.
+/// Removes NaN samples. The recorder cannot delete a gauge, so obsolete ones are set to NaN, which
+/// would break any sum over them.
 fn strip_nan_samples(rendered: &str) -> String {
     rendered
         .split_inclusive('\n')

@@ -1,7 +1,7 @@
 //! The types that commands print, converted from the API's responses.
 //!
-//! They are deliberately separate from the protobuf messages: scripts depend on their JSON form, so fields
-//! may only be added.
+//! They are deliberately separate from the protobuf messages: scripts depend on their JSON form, so
+//! fields may only be added.
 
 use serde::Serialize;
 

@@ -26,8 +26,8 @@ pub(super) struct BulkStreams {
 }
 
 impl BulkStreams {
-    /// Opens `count` sessions that will each send for `duration`. `rate` limits each stream, in bytes per
-    /// second (0 is unlimited).
+    /// Opens `count` sessions that will each send for `duration`. `rate` limits each stream, in
+    /// bytes per second (0 is unlimited).
     pub(super) async fn open(
         address: SocketAddr,
         count: usize,
@@ -54,7 +54,8 @@ impl BulkStreams {
         })
     }
 
-    /// Runs all transfers and reports the bytes received and the time until the slowest stream finished.
+    /// Runs all transfers and reports the bytes received and the time until the slowest stream
+    /// finished.
     pub(super) async fn run(self) -> io::Result<Value> {
         let Self {
             sockets,

@@ -17,8 +17,8 @@ use crate::SESSIONS_OPEN_LINE;
 /// Number of sessions that are opened or probed concurrently.
 const CONCURRENCY: usize = 64;
 
-/// Opens all sessions, prints a line to stdout, waits for a line on stdin, and checks that each session still
-/// answers.
+/// Opens all sessions, prints a line to stdout, waits for a line on stdin, and checks that each
+/// session still answers.
 pub(super) async fn run(address: SocketAddr, sessions: usize) -> Result<Value> {
     let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let opens = (0..sessions).map(|_| with_permit(permits.clone(), open_and_echo(address)));

@@ -1,7 +1,7 @@
 //! Open-loop latency load: sends small messages at a fixed rate without waiting for responses.
 //!
-//! Latency is measured from each message's scheduled send time, which avoids coordinated omission. A
-//! closed-loop load would miss most of a stall.
+//! Latency is measured from each message's scheduled send time, which avoids coordinated omission.
+//! A closed-loop load would miss most of a stall.
 
 use std::{
     io::{self, Write},
@@ -58,8 +58,8 @@ impl InteractiveCallers {
         Ok(Self(sockets))
     }
 
-    /// Sends a total of `rate` messages per second and returns their latencies. Fails if any message gets no
-    /// response.
+    /// Sends a total of `rate` messages per second and returns their latencies. Fails if any
+    /// message gets no response.
     pub(super) async fn run(self, rate: f64, duration: Duration) -> Result<Latencies> {
         let schedule = SendSchedule {
             start: Instant::now(),

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use super::open_and_echo;
 use crate::stats::Latencies;
 
-/// Opens sessions until `max_sessions` or `duration` is reached. Sessions in progress are completed and
-/// counted.
+/// Opens sessions until `max_sessions` or `duration` is reached. Sessions in progress are completed
+/// and counted.
 pub(super) async fn run(
     address: SocketAddr,
     concurrency: usize,

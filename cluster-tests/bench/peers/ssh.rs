@@ -57,7 +57,8 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
             file("authorized")
         ),
     )?;
-    // sshd needs this folder when root starts it. Other users do not need it, so an error is ignored.
+    // sshd needs this folder when root starts it. Other users do not need it, so an error is
+    // ignored.
     let _ = fs::create_dir_all("/run/sshd");
     let mut command = Command::new(sshd);
     command.args(["-D", "-e", "-f", &config]);

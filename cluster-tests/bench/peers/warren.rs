@@ -1,5 +1,5 @@
-//! Warren in a typical setup: one gateway, and a group of three agents with two tunnels each and the policy
-//! p2c.
+//! Warren in a typical setup: one gateway, and a group of three agents with two tunnels each and
+//! the policy p2c.
 
 use std::{
     env,

@@ -1,7 +1,8 @@
 //! The callers and the target of the WAN benchmark.
 //!
-//! A slow link needs many seconds to drain the buffers along a path. The loopback loads wait for that. These
-//! count bytes at the receiver while the transfer runs, and then abort it. Errors panic, as in the harness.
+//! A slow link needs many seconds to drain the buffers along a path. The loopback loads wait for
+//! that. These count bytes at the receiver while the transfer runs, and then abort it. Errors
+//! panic, as in the harness.
 
 use std::{
     io::{self, Read, Write},
@@ -199,8 +200,8 @@ pub(super) fn open_echo(address: SocketAddr) -> TcpStream {
     socket
 }
 
-/// Sends ten requests per second between `start` and `end`, without waiting for responses. Each latency counts
-/// from the time when its request was due, which avoids coordinated omission.
+/// Sends ten requests per second between `start` and `end`, without waiting for responses. Each
+/// latency counts from the time when its request was due, which avoids coordinated omission.
 pub(super) fn time_requests(
     socket: TcpStream,
     start: Instant,

@@ -109,8 +109,8 @@ impl FaultInjector<'_> {
         self.record_end(active);
     }
 
-    /// Restarts the victims once they have exited, and checks whether they are ready. For a temporary agent,
-    /// only checks readiness.
+    /// Restarts the victims once they have exited, and checks whether they are ready. For a
+    /// temporary agent, only checks readiness.
     pub(super) fn poll_recovery(&mut self, active: &mut ActiveFault) {
         active.phase = FaultPhase::Recovering;
         match active.fault {
@@ -174,7 +174,8 @@ impl FaultInjector<'_> {
     }
 }
 
-/// Restores the data directory of a stopped process if the fault says so. Any other stop takes a backup.
+/// Restores the data directory of a stopped process if the fault says so. Any other stop takes a
+/// backup.
 fn back_up_or_restore(fault: Fault, data_dir: &Path) {
     if fault.rolls_back() {
         backups::restore(data_dir)

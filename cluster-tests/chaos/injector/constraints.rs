@@ -1,5 +1,6 @@
-//! Decides whether a fault may overlap the active ones. At least one member must keep serving, and the group
-//! must keep its quorum. A fault that deliberately breaks this must be the only one that affects members.
+//! Decides whether a fault may overlap the active ones. At least one member must keep serving, and
+//! the group must keep its quorum. A fault that deliberately breaks this must be the only one that
+//! affects members.
 
 use crate::chaos::fault::{Fault, Victim};
 

@@ -1,5 +1,5 @@
-//! Bytes arrive once and in order, or the session ends with an error. There is never a gap, a repeat, or a
-//! missing end without an error.
+//! Bytes arrive once and in order, or the session ends with an error. There is never a gap, a
+//! repeat, or a missing end without an error.
 
 use super::{
     super::callers::{CallerKind, CallerSession, SessionEnd},

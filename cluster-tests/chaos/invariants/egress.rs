@@ -1,5 +1,5 @@
-//! No session or health check reaches a destination unless both the group config and the egress policy allow
-//! it.
+//! No session or health check reaches a destination unless both the group config and the egress
+//! policy allow it.
 
 use super::{
     super::callers::{CallerKind, SessionEnd},

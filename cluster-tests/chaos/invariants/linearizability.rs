@@ -1,5 +1,5 @@
-//! The config history is linearizable: no acknowledged change is lost or applied twice, and no rejected
-//! change is applied.
+//! The config history is linearizable: no acknowledged change is lost or applied twice, and no
+//! rejected change is applied.
 
 use super::{Evidence, InvariantResult};
 

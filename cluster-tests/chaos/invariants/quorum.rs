@@ -1,4 +1,5 @@
-//! No edit is committed without a quorum. The availability invariant checks that sessions continue meanwhile.
+//! No edit is committed without a quorum. The availability invariant checks that sessions continue
+//! meanwhile.
 
 use warren_testkit::history::{CallOutcome, CallRecord};
 
@@ -26,7 +27,8 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         .iter()
         .filter(during_outage)
         .collect();
-    // The fault is recorded before the first kill, so the group may still commit edits for a moment.
+    // The fault is recorded before the first kill, so the group may still commit edits for a
+    // moment.
     const KILL_TIME: std::time::Duration = std::time::Duration::from_millis(500);
     let decided = calls.iter().filter(|entry| {
         let after_kills = outages.iter().any(|outage| {

@@ -71,8 +71,8 @@ fn find_secrets_in_log(log: &Path, contents: &str, secrets: &[(String, String)])
         .collect()
 }
 
-/// The secret lines of a PEM file or a text, without the PEM markers. A token's signature alone is a secret,
-/// too.
+/// The secret lines of a PEM file or a text, without the PEM markers. A token's signature alone is
+/// a secret, too.
 fn extract_secrets(text: &str) -> impl Iterator<Item = String> {
     let lines = text
         .lines()

@@ -1,5 +1,5 @@
-//! The config becomes writable again while one member stays down, even in a group of two, and while the
-//! members can reach each other only through the gateway.
+//! The config becomes writable again while one member stays down, even in a group of two, and while
+//! the members can reach each other only through the gateway.
 
 use std::time::Duration;
 

@@ -91,8 +91,8 @@ impl Drop for SessionHolder {
     }
 }
 
-/// Entry point of the child process. Its target sends one byte per session and then idles. Exits when stdin
-/// closes.
+/// Entry point of the child process. Its target sends one byte per session and then idles. Exits
+/// when stdin closes.
 pub(crate) fn run_child() -> ExitCode {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     println!("{}", listener.local_addr().expect("it is bound"));

@@ -1,4 +1,5 @@
-//! Generates short sessions and serves their targets, all on one thread to leave CPU for the gateway.
+//! Generates short sessions and serves their targets, all on one thread to leave CPU for the
+//! gateway.
 
 use std::{
     io,
@@ -57,7 +58,8 @@ impl SessionGenerator {
         address
     }
 
-    /// Tries to open `opens` sessions per second while `work` runs. Prints and returns the rate achieved.
+    /// Tries to open `opens` sessions per second while `work` runs. Prints and returns the rate
+    /// achieved.
     pub(super) fn measure_open_rate(
         &self,
         name: &str,
@@ -145,7 +147,8 @@ async fn echo_once(port: SocketAddr, is_brief: bool) -> io::Result<u64> {
     socket.read_u64().await
 }
 
-/// Enables delayed ACKs and corking to reduce the packet count. Accepted sockets inherit both options.
+/// Enables delayed ACKs and corking to reduce the packet count. Accepted sockets inherit both
+/// options.
 #[cfg(target_os = "linux")]
 fn coalesce_packets(socket: &SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_quickack(false)?;

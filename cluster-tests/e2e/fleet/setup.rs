@@ -67,8 +67,8 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
         args.groups,
         started.elapsed()
     );
-    // One machine cannot run thousands of agents, so those that serve no sessions are frozen once they have
-    // reported.
+    // One machine cannot run thousands of agents, so those that serve no sessions are frozen once
+    // they have reported.
     let mut herds = Vec::new();
     let all = members * args.groups;
     let mut first = 0;

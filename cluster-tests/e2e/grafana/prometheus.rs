@@ -52,8 +52,8 @@ pub(crate) struct Series {
 }
 
 impl Prometheus {
-    /// Starts Prometheus with the given rule file, after shortening its range windows and setting every `for`
-    /// to `pending`.
+    /// Starts Prometheus with the given rule file, after shortening its range windows and setting
+    /// every `for` to `pending`.
     pub(crate) fn start(rules: &Path, pending: &str) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let write = |name: &str, text: &str| {
@@ -187,7 +187,8 @@ impl Series {
     }
 }
 
-/// Runs `promtool check metrics` on `metrics` and returns its findings, or an empty string if there are none.
+/// Runs `promtool check metrics` on `metrics` and returns its findings, or an empty string if there
+/// are none.
 pub(crate) fn lint_metrics(metrics: &str) -> String {
     let mut promtool = Command::new("promtool");
     promtool

@@ -1,5 +1,5 @@
-//! The test scenarios. Most inject a fault, wait for its alerts to fire, repair it and wait for them to
-//! resolve.
+//! The test scenarios. Most inject a fault, wait for its alerts to fire, repair it and wait for
+//! them to resolve.
 
 use std::{
     fs,
@@ -73,7 +73,8 @@ impl MonitoredSite {
 
     pub(super) fn fail_targets(&mut self) {
         self.last_change = Instant::now();
-        // By default the ports would close once the targets are down, and no more sessions would fail.
+        // By default the ports would close once the targets are down, and no more sessions would
+        // fail.
         let accept = ["--when-down", "accept"];
         let refusing = self
             .site
@@ -372,7 +373,8 @@ impl MonitoredSite {
         }
     }
 
-    /// Temporarily reduces the lifetime of agent certificates to one minute. Agents renew after half of that.
+    /// Temporarily reduces the lifetime of agent certificates to one minute. Agents renew after
+    /// half of that.
     pub(super) fn shorten_certificates(&mut self) {
         self.configure_gateway("certificate_lifetime: 1m\n");
         self.site.add_agent("agent-5", &[]);

@@ -24,8 +24,8 @@ pub(super) struct Response {
     pub(super) body: String,
 }
 
-/// Starts `call` with a sequence number `rate` times per second until `end`, whether or not earlier calls have
-/// returned. Waits for all of them.
+/// Starts `call` with a sequence number `rate` times per second until `end`, whether or not earlier
+/// calls have returned. Waits for all of them.
 pub(super) fn call_at_rate<T: Send>(
     rate: f64,
     end: Instant,

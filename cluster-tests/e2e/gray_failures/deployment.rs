@@ -1,4 +1,5 @@
-//! The systems that are compared: Warren with its default settings, and HAProxy with a relay in place of each agent.
+//! The systems that are compared: Warren with its default settings, and HAProxy with a relay in
+//! place of each agent.
 
 use std::net::SocketAddr;
 

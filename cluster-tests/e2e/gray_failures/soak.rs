@@ -45,7 +45,8 @@ struct Workload {
     name: String,
     /// Calls per second.
     rate: f64,
-    /// Makes the call with a sequence number, and returns whether it went as it does without Warren.
+    /// Makes the call with a sequence number, and returns whether it went as it does without
+    /// Warren.
     call: Box<dyn Fn(u32) -> bool + Sync>,
 }
 

@@ -17,8 +17,8 @@ const SESSIONS: u32 = 250;
 
 type Measure = fn(&mut Site, &DatabaseEndpoint) -> f64;
 
-/// Measures both endpoints alternately and prints the medians. No latency is added, so the results are
-/// CPU-bound.
+/// Measures both endpoints alternately and prints the medians. No latency is added, so the results
+/// are CPU-bound.
 pub(super) fn compare_session_costs(site: &mut Site, [plain, login]: [&DatabaseEndpoint; 2]) {
     postgres_command("pgbench", plain, &["-i", "-q"])
         .output()
@@ -84,8 +84,8 @@ fn measure_copy_throughput(_: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
     f64::from(BULK_MB) / started.elapsed().as_secs_f64()
 }
 
-/// Returns the combined gateway and agent memory per idle session, in kB. Restarts both first, because a
-/// process reuses memory that it has freed.
+/// Returns the combined gateway and agent memory per idle session, in kB. Restarts both first,
+/// because a process reuses memory that it has freed.
 fn measure_session_memory(site: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
     site.kill_gateway();
     site.restart_gateway();

@@ -55,8 +55,8 @@ impl OpenLatencies {
     }
 }
 
-/// Measures session opens with and without load from a greedy group, whose agents are numbered from `first`.
-/// `targets` are the resources of the other groups, and `others` are their agents.
+/// Measures session opens with and without load from a greedy group, whose agents are numbered from
+/// `first`. `targets` are the resources of the other groups, and `others` are their agents.
 pub(super) fn measure_isolation(
     site: &Site,
     first: usize,
@@ -65,8 +65,8 @@ pub(super) fn measure_isolation(
     rounds: usize,
 ) {
     let herd = start_greedy_group(site, first, MEMBERS);
-    // The groups should compete only for the gateway. Pin the agents to a separate CPU, and give the greedy
-    // group's agents idle priority there, as if each group had its own machines.
+    // The groups should compete only for the gateway. Pin the agents to a separate CPU, and give
+    // the greedy group's agents idle priority there, as if each group had its own machines.
     let last = std::thread::available_parallelism().map_or(0, |cpus| cpus.get() - 1);
     for process in [std::process::id(), site.gateway.pid()] {
         set_scheduling(
@@ -91,7 +91,8 @@ pub(super) fn measure_isolation(
     let port = create_max_resources(site, GREEDY_GROUP);
     let mut baseline = OpenLatencies::default();
     let mut contended = OpenLatencies::default();
-    // Also report the median round, because brief stalls on a shared machine dominate the overall p99.
+    // Also report the median round, because brief stalls on a shared machine dominate the overall
+    // p99.
     let mut rates = Vec::new();
     let mut p99s = Vec::new();
     for round in 1..=rounds {

@@ -1,6 +1,7 @@
 //! Runs the target named in `WARREN_FUZZ_TARGET` under libFuzzer.
 //!
-//! If `WARREN_FUZZ_SEEDS` names a directory, the binary writes every target's seeds to a subdirectory of it and exits.
+//! If `WARREN_FUZZ_SEEDS` names a directory, the binary writes every target's seeds to a
+//! subdirectory of it and exits.
 
 #![no_main]
 
@@ -9,10 +10,12 @@ use std::{alloc::System, env, fs, panic, path::Path, process, sync::LazyLock};
 use cap::Cap;
 use warren_fuzz::{TARGETS, Target};
 
-/// An input may use this much heap memory, in bytes, plus [`HEAP_PER_INPUT_BYTE`] times its length. More aborts the process.
+/// An input may use this much heap memory, in bytes, plus [`HEAP_PER_INPUT_BYTE`] times its length.
+/// More aborts the process.
 const HEAP_BASE: usize = 768 * 1024;
 const HEAP_PER_INPUT_BYTE: usize = 32;
-/// Replaces [`HEAP_BASE`] for the tunnel's targets, which fill the flow-control windows of many sessions.
+/// Replaces [`HEAP_BASE`] for the tunnel's targets, which fill the flow-control windows of many
+/// sessions.
 const TUNNEL_HEAP_BASE: usize = 512 * 1024 * 1024;
 
 #[global_allocator]

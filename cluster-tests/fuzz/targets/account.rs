@@ -37,9 +37,11 @@ impl Policy {
         }
     }
 
-    /// Runs `log_in` against a server that sends `bytes`, once in one write and once in writes of `write_size` bytes.
+    /// Runs `log_in` against a server that sends `bytes`, once in one write and once in writes of
+    /// `write_size` bytes.
     ///
-    /// Panics if the results differ, or if the server receives the password although the policy forbids that.
+    /// Panics if the results differ, or if the server receives the password although the policy
+    /// forbids that.
     pub(super) fn log_in_whole_and_split<T: PartialEq + Debug>(
         self,
         bytes: &[u8],
@@ -51,7 +53,8 @@ impl Policy {
                 let (agent, server) = socket_pair();
                 tokio::join!(log_in(agent), send_and_read_reply(server, bytes, size))
             });
-            // TDS sends the password in UTF-16, with swapped nibbles and XORed with 0xa5 (MS-TDS 2.2.6.4).
+            // TDS sends the password in UTF-16, with swapped nibbles and XORed with 0xa5 (MS-TDS
+            // 2.2.6.4).
             let obfuscated: Vec<u8> = PASSWORD
                 .bytes()
                 .flat_map(|byte| [byte.rotate_left(4) ^ 0xa5, 0xa5])

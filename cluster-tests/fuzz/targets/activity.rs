@@ -8,7 +8,8 @@ use warren_protocols::{
 
 use crate::{Target, input::Input};
 
-/// Input: a read size, then turns. Each has a byte whose lowest bit selects the server, a 16-bit length and data.
+/// Input: a read size, then turns. Each has a byte whose lowest bit selects the server, a 16-bit
+/// length and data.
 pub(super) const POSTGRES: Target = Target {
     name: "postgres_activity",
     check: check_postgres,

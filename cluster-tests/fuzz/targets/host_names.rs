@@ -49,7 +49,8 @@ fn check(input: &[u8]) -> bool {
         let _ = (domain.parse_host(text), domain.is_reserved(text));
         assert!(format!("{label}.{domain}").eq_ignore_ascii_case(text));
     }
-    // For `GROUP/RESOURCE` or `CUSTOMER/GROUP/RESOURCE`, the resource's host name must lead back to it and to no other.
+    // For `GROUP/RESOURCE` or `CUSTOMER/GROUP/RESOURCE`, the resource's host name must lead back to
+    // it and to no other.
     let names: Option<Vec<Name>> = text.split('/').map(|name| name.parse().ok()).collect();
     if let (Some([.., resource]), Some((group, _))) = (
         names.as_deref().filter(|names| names.len() <= 3),

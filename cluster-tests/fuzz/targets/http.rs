@@ -1,4 +1,5 @@
-//! HTTP heads. `httparse`, which is hyper's parser, turns the input into the types that Warren inspects and rewrites.
+//! HTTP heads. `httparse`, which is hyper's parser, turns the input into the types that Warren
+//! inspects and rewrites.
 
 use std::net::Ipv4Addr;
 
@@ -133,7 +134,8 @@ fn check_request(input: &[u8]) -> bool {
     true
 }
 
-/// The agent's checks of a request from a hostile gateway: the request must name exactly one host, the one that the policy sees.
+/// The agent's checks of a request from a hostile gateway: the request must name exactly one host,
+/// the one that the policy sees.
 fn check_credentialed(mut head: request::Parts, flags: u8) {
     let route = UpstreamRoute {
         authority: "erp.corp",
@@ -242,7 +244,8 @@ fn response_seeds() -> Vec<Vec<u8>> {
     vec![redirect.into(), upgrade.into()]
 }
 
-/// In `flags`, bit 0 says that the caller uses TLS, bit 1 sets `preserve_host`, bit 2 selects HTTP/2, and bit 3 renames cookies.
+/// In `flags`, bit 0 says that the caller uses TLS, bit 1 sets `preserve_host`, bit 2 selects
+/// HTTP/2, and bit 3 renames cookies.
 fn build_rewriter(flags: u8, public_host: &str) -> OriginRewriter {
     let host = if flags & 2 == 0 {
         HostHeader::default()

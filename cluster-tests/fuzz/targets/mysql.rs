@@ -8,7 +8,8 @@ use warren_protocols::{
 use super::account::Policy;
 use crate::{Target, input::Input, stream::parse_whole_and_split};
 
-/// Input: a read size, whether the caller is already authenticated, then what a client sends to the gateway.
+/// Input: a read size, whether the caller is already authenticated, then what a client sends to the
+/// gateway.
 pub(super) const CLIENT: Target = Target {
     name: "mysql_client",
     check: check_client,
@@ -20,7 +21,8 @@ pub(super) const SERVER: Target = Target {
     check: check_server,
     seeds: server_seeds,
 };
-/// Input: a read size, then what a client sends after its login, which the gateway scans for `KILL`.
+/// Input: a read size, then what a client sends after its login, which the gateway scans for
+/// `KILL`.
 pub(super) const COMMANDS: Target = Target {
     name: "mysql_commands",
     check: check_commands,

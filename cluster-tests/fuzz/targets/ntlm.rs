@@ -23,7 +23,8 @@ fn check(input: &[u8]) -> bool {
     let Ok(message) = authenticate_message(login, input.0, [1; 8], 1) else {
         return false;
     };
-    // The six payload fields of the AUTHENTICATE_MESSAGE must cover the payload exactly (MS-NLMP 2.2.1.3).
+    // The six payload fields of the AUTHENTICATE_MESSAGE must cover the payload exactly (MS-NLMP
+    // 2.2.1.3).
     let mut end = 88;
     for field in message[12..60].chunks(8) {
         assert_eq!(

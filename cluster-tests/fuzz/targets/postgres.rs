@@ -26,19 +26,22 @@ pub(super) const CLIENT: Target = Target {
     check: check_client,
     seeds: client_seeds,
 };
-/// Input: whether channel binding is offered, then the client's two SASL messages. In the second, `$` stands for the nonce.
+/// Input: whether channel binding is offered, then the client's two SASL messages. In the second,
+/// `$` stands for the nonce.
 pub(super) const SCRAM_CLIENT: Target = Target {
     name: "scram_client",
     check: check_scram,
     seeds: scram_seeds,
 };
-/// Input: a write size, flags (a [`Policy`], and bit 1 requires channel binding), then what a server sends to the agent.
+/// Input: a write size, flags (a [`Policy`], and bit 1 requires channel binding), then what a
+/// server sends to the agent.
 pub(super) const SERVER: Target = Target {
     name: "postgres_server",
     check: check_server,
     seeds: server_seeds,
 };
-/// Input: a [`Policy`], then the server's mechanisms and its two SASL messages. In the first, `$` stands for the nonce.
+/// Input: a [`Policy`], then the server's mechanisms and its two SASL messages. In the first, `$`
+/// stands for the nonce.
 pub(super) const SCRAM_SERVER: Target = Target {
     name: "scram_server",
     check: check_scram_server,

@@ -1,4 +1,5 @@
-//! SOCKS5 and HTTP proxies: the one in `warren connect`, and the one through which an agent reaches its gateway.
+//! SOCKS5 and HTTP proxies: the one in `warren connect`, and the one through which an agent reaches
+//! its gateway.
 
 use std::{
     net::TcpListener as StdListener,
@@ -105,7 +106,8 @@ fn check_server(input: &[u8]) -> bool {
     split.is_ok()
 }
 
-/// Connects through a proxy that sends `bytes`. Returns the bytes that are left for TLS, or the error message.
+/// Connects through a proxy that sends `bytes`. Returns the bytes that are left for TLS, or the
+/// error message.
 async fn connect(url: &str, bytes: &[u8], write_size: usize) -> Result<Vec<u8>, String> {
     thread_local! {
         static LISTENER: StdListener = StdListener::bind("127.0.0.1:0").expect("bind a loopback port");

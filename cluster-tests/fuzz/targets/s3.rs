@@ -22,7 +22,8 @@ pub(super) const CHUNKS: Target = Target {
     seeds: chunk_seeds,
 };
 
-/// The secret key, host and time (2013-05-24) of the examples in the S3 API reference, which are the seeds.
+/// The secret key, host and time (2013-05-24) of the examples in the S3 API reference, which are
+/// the seeds.
 const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
 const HOST: &str = "examplebucket.s3.amazonaws.com";
 const NOW: Duration = Duration::from_secs(1_369_353_600);

@@ -1,4 +1,5 @@
-//! Sealed secrets and their policies, which the gateway and the agents parse before anything is authenticated.
+//! Sealed secrets and their policies, which the gateway and the agents parse before anything is
+//! authenticated.
 
 use std::sync::LazyLock;
 

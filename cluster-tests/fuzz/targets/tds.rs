@@ -11,13 +11,15 @@ use crate::{
     stream::{block_on, parse_whole_and_split},
 };
 
-/// Input: a read size, the state of TLS, a packet size, and then what a client sends to the gateway. See [`frame`].
+/// Input: a read size, the state of TLS, a packet size, and then what a client sends to the
+/// gateway. See [`frame`].
 pub(super) const CLIENT: Target = Target {
     name: "tds_client",
     check: check_client,
     seeds: client_seeds,
 };
-/// Input: a write size, a [`Policy`], a packet size, and then what a server sends to the agent. See [`frame`].
+/// Input: a write size, a [`Policy`], a packet size, and then what a server sends to the agent. See
+/// [`frame`].
 pub(super) const SERVER: Target = Target {
     name: "tds_server",
     check: check_server,
@@ -130,10 +132,11 @@ fn server_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Turns an input into two messages of the given types, so that the fuzzer need not keep packet lengths consistent.
+/// Turns an input into two messages of the given types, so that the fuzzer need not keep packet
+/// lengths consistent.
 ///
-/// The input is a packet size in units of 16 bytes, the length of the first body, and both bodies. If the packet size is zero, the
-/// rest is sent unchanged.
+/// The input is a packet size in units of 16 bytes, the length of the first body, and both bodies.
+/// If the packet size is zero, the rest is sent unchanged.
 fn frame(mut input: Input<'_>, [first, second]: [u8; 2]) -> Vec<u8> {
     let size = usize::from(input.byte()) * 16;
     if size == 0 {

@@ -1,4 +1,5 @@
-//! The first TLS messages of a client: on a socket, where the ClientHello selects the resource, and inside TDS packets.
+//! The first TLS messages of a client: on a socket, where the ClientHello selects the resource, and
+//! inside TDS packets.
 
 use std::sync::{Arc, LazyLock};
 

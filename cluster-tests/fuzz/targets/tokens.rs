@@ -1,6 +1,7 @@
 //! Caller and API tokens, session cookies, registration tokens and OpenID Connect ID tokens.
 //!
-//! A fuzzer cannot forge a signature, so each JWT target also signs the fuzzer's header and claims to reach the checks behind it.
+//! A fuzzer cannot forge a signature, so each JWT target also signs the fuzzer's header and claims
+//! to reach the checks behind it.
 
 use std::{
     sync::LazyLock,
@@ -172,8 +173,8 @@ fn id_seeds() -> Vec<Vec<u8>> {
 
 /// Builds a token and returns whether it has a valid signature.
 ///
-/// An input with one part is the token itself. Otherwise the parts are the header, the claims and, optionally, a signature to use
-/// instead of the valid one.
+/// An input with one part is the token itself. Otherwise the parts are the header, the claims and,
+/// optionally, a signature to use instead of the valid one.
 fn build_token(mut input: Input<'_>) -> (String, bool) {
     let header = input.part();
     if input.0.is_empty() {

@@ -1,8 +1,8 @@
 //! Targets for the tunnel protocol: its two decoders and its state machine.
 //!
-//! These targets accept every input. Any byte string is a valid script, and the decoders' seeds include
-//! malformed frames on purpose. To detect a change of format, a test compares the decoders' seeds with the
-//! upgrade baseline.
+//! These targets accept every input. Any byte string is a valid script, and the decoders' seeds
+//! include malformed frames on purpose. To detect a change of format, a test compares the decoders'
+//! seeds with the upgrade baseline.
 
 use crate::Target;
 

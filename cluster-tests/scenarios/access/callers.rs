@@ -1,4 +1,5 @@
-//! Token-authenticated callers, which reach resources with `warren connect` through the gateway's main port.
+//! Token-authenticated callers, which reach resources with `warren connect` through the gateway's
+//! main port.
 
 use std::{
     fs,
@@ -330,7 +331,8 @@ fn local_port_survives_client_resets_and_is_bound_exclusively() {
     );
     TcpStream::connect(listen).unwrap_err();
 
-    // The port stays open after SIGTERM for clients that are also shutting down. A second signal exits.
+    // The port stays open after SIGTERM for clients that are also shutting down. A second signal
+    // exits.
     connected.terminate();
     assert_holds(
         "the port accepts connections",

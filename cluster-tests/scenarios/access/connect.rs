@@ -109,7 +109,8 @@ fn read_head(socket: &mut TcpStream) -> String {
     String::from_utf8(head).unwrap()
 }
 
-/// Sends a request on a kept-alive connection, and returns it in lowercase as the application received it.
+/// Sends a request on a kept-alive connection, and returns it in lowercase as the application
+/// received it.
 fn mirrored_request(socket: &mut TcpStream) -> String {
     socket
         .write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n")

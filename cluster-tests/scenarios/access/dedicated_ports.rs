@@ -1,6 +1,7 @@
 //! Dedicated ports, which belong to one caller and close with it.
 //!
-//! Each test has its own port range, so that no other gateway listens on a port that must refuse connections.
+//! Each test has its own port range, so that no other gateway listens on a port that must refuse
+//! connections.
 
 use std::{
     collections::BTreeMap,
@@ -211,7 +212,8 @@ fn deleting_a_group_does_not_reset_its_customers_quota() {
     );
 }
 
-/// Two gateways with agents of the groups `site` and `acme/plant`. The second reaches the store through a relay.
+/// Two gateways with agents of the groups `site` and `acme/plant`. The second reaches the store
+/// through a relay.
 struct TwoGateways {
     site: Site,
     second: ExtraGateway,

@@ -29,8 +29,8 @@ fn users_sign_in_during_flood_of_invalid_codes_from_same_address() {
     run_sso_script(node);
 }
 
-/// Runs a script from `cluster-tests/console`, starts a gateway that uses the script's identity provider, and
-/// performs the actions that the script requests.
+/// Runs a script from `cluster-tests/console`, starts a gateway that uses the script's identity
+/// provider, and performs the actions that the script requests.
 fn run_sso_script(mut command: Command) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     assert!(

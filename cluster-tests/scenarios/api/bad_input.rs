@@ -1,4 +1,5 @@
-//! Invalid config, invalid tokens and garbage input produce clear errors and do not affect other clients.
+//! Invalid config, invalid tokens and garbage input produce clear errors and do not affect other
+//! clients.
 
 use std::{
     fs,
@@ -9,7 +10,8 @@ use std::{
 
 use warren_testkit::{GROUP, Site, caller, target, warren};
 
-/// Starts `process` with an invalid config file, asserts that the error names all `keys`, and returns stderr.
+/// Starts `process` with an invalid config file, asserts that the error names all `keys`, and
+/// returns stderr.
 fn expect_config_errors(process: &str, file: &str, keys: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file.yaml");

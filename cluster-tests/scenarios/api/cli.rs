@@ -380,7 +380,8 @@ fn status_and_top_show_groups_with_their_customer() {
     eventually("the resource is created", TIMEOUT, || {
         site.run(&create).resource_exists().then_some(())
     });
-    // A resource that was created before the agent joined is missing until the group has committed it.
+    // A resource that was created before the agent joined is missing until the group has committed
+    // it.
     let (address, _) = eventually("the resource has a port", TIMEOUT, || {
         let resource = site
             .run(&["resources", "show", "echo", "--group", "acme/plant"])

@@ -83,7 +83,8 @@ pub(crate) fn browser_test_command(script: &str) -> Command {
         folder.join("node_modules").exists(),
         "`npm install` has not been run in cluster-tests/console"
     );
-    // As root, Chromium raises its threads to priority -8, which starves the gateways and agents of every test.
+    // As root, Chromium raises its threads to priority -8, which starves the gateways and agents of
+    // every test.
     let mut node = Command::new("node");
     if rustix::process::geteuid().is_root() {
         node = Command::new("setpriv");

@@ -1,7 +1,7 @@
 //! An operator sets up and runs a site with nothing but the console and the commands that it shows.
 //!
-//! The steps are in `console/operator.mjs`. This file provides the servers and owns the agents' processes, so
-//! that they end with the test.
+//! The steps are in `console/operator.mjs`. This file provides the servers and owns the agents'
+//! processes, so that they end with the test.
 
 use std::{
     fs::{self, File},

@@ -94,7 +94,8 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
         "{as_caller:?}"
     );
 
-    // This caller waits for an agent while the gateway knows nothing about the resource's access rules.
+    // This caller waits for an agent while the gateway knows nothing about the resource's access
+    // rules.
     let [db, closed] = ["db", "closed"].map(|name| find_listen_address(&site, name).unwrap());
     let mut early = caller::connect(closed).unwrap();
     site.add_agent("agent-1", &[]);
@@ -219,8 +220,8 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     assert_eq!(list_names(&site, "callers"), ["etl"]);
     assert!(!has_failed());
 
-    // The second gateway has no tunnel, so the first one commits the change. `apply` waits for that only if the
-    // store lists the agent as connected.
+    // The second gateway has no tunnel, so the first one commits the change. `apply` waits for that
+    // only if the store lists the agent as connected.
     eventually(
         "the first gateway has published its tunnel",
         TIMEOUT,

@@ -1,5 +1,5 @@
-//! A Go client that a third-party generator produces from the OpenAPI document. For Python and TypeScript, see
-//! `sdks.rs`.
+//! A Go client that a third-party generator produces from the OpenAPI document. For Python and
+//! TypeScript, see `sdks.rs`.
 
 use std::{path::Path, process::Command};
 

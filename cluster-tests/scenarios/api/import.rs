@@ -1,4 +1,5 @@
-//! A Workato agent's config is imported, and its database, folder and scripts are then used through Warren.
+//! A Workato agent's config is imported, and its database, folder and scripts are then used through
+//! Warren.
 
 use std::{fs, process::Command, time::Duration};
 

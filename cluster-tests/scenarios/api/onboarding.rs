@@ -1,4 +1,5 @@
-//! Runs the install commands that come with a registration token, and follows the new group's status.
+//! Runs the install commands that come with a registration token, and follows the new group's
+//! status.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -88,7 +89,8 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     let request = json!({ "agent_display_name": "Rack 4", "agent_external_id": "i-1", "agent_labels": { "zone": "dmz" } });
     let created = create_token(&site, request);
 
-    // The archive's binary adds what a test machine needs: its root, free ports and the balancer's certificate.
+    // The archive's binary adds what a test machine needs: its root, free ports and the balancer's
+    // certificate.
     let machine = FakeMachine::new(&site);
     let name = format!("warren-1.2.3-{}-unknown-linux-musl", std::env::consts::ARCH);
     let settings = site.path("extra.yaml");

@@ -1,4 +1,5 @@
-//! Input reaches its destination unchanged or is refused: config values, files, host names and command calls.
+//! Input reaches its destination unchanged or is refused: config values, files, host names and
+//! command calls.
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt};
 

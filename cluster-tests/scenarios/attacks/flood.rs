@@ -1,4 +1,5 @@
-//! Unauthenticated traffic does not affect valid callers or the site, and operators can see what was rejected.
+//! Unauthenticated traffic does not affect valid callers or the site, and operators can see what
+//! was rejected.
 
 use std::{
     fs,
@@ -32,7 +33,8 @@ const IDLE_CONNECTIONS: usize = 10_000;
 const IDLE_SOURCES: usize = 20;
 /// Small enough to stay full regardless of the open file limit and the machine's speed.
 const POOL_SIZE: usize = 2_048;
-/// Tying reconnects to the valid callers' progress keeps a slow machine from simply running out of CPU.
+/// Tying reconnects to the valid callers' progress keeps a slow machine from simply running out of
+/// CPU.
 const RECONNECTS_PER_REQUEST: usize = 10;
 const GUESS_INTERVAL: Duration = Duration::from_millis(10);
 /// Enough connections to keep up the rate while the gateway delays its answers to wrong tokens.
@@ -236,7 +238,8 @@ fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
     });
 }
 
-/// Returns once all idle connections have been opened. A closed one reconnects when it gets a permit.
+/// Returns once all idle connections have been opened. A closed one reconnects when it gets a
+/// permit.
 async fn open_idle_connections(fixture: &FloodFixture) -> Arc<Semaphore> {
     let ports = [
         fixture.site.listen_addr(),
@@ -286,7 +289,8 @@ fn start_token_guessing(fixture: &FloodFixture, runtime: &Runtime) -> Arc<Atomic
     guesses
 }
 
-/// Every source uses every port. Half of the connections send one zero byte, which starts a database login.
+/// Every source uses every port. Half of the connections send one zero byte, which starts a
+/// database login.
 async fn open_idle_connection(ports: [SocketAddr; 4], number: usize) -> io::Result<TcpStream> {
     let source = (number % IDLE_SOURCES) as u8;
     let round = number / IDLE_SOURCES;
@@ -299,7 +303,8 @@ async fn open_idle_connection(ports: [SocketAddr; 4], number: usize) -> io::Resu
     Ok(stream)
 }
 
-/// Sends one wrong token, after which the gateway closes the connection. Returns whether the gateway rejected the token.
+/// Sends one wrong token, after which the gateway closes the connection. Returns whether the
+/// gateway rejected the token.
 async fn send_invalid_token(tls: &TlsConnector, port: SocketAddr) -> io::Result<bool> {
     let mut stream = tls
         .connect(port.ip().into(), TcpStream::connect(port).await?)

@@ -1,4 +1,5 @@
-//! One customer misuses the API, its agents and its targets, while another's sessions must be unaffected.
+//! One customer misuses the API, its agents and its targets, while another's sessions must be
+//! unaffected.
 
 use std::{
     fs,
@@ -20,7 +21,8 @@ use warren_testkit::{
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REQUESTS: usize = 1_500;
 
-/// Starts a customer with the group `plant`, one agent and the resource `db`. Returns that resource.
+/// Starts a customer with the group `plant`, one agent and the resource `db`. Returns that
+/// resource.
 fn add_customer(site: &mut Site, name: &str, target: &str) -> Value {
     let group = format!("{name}/plant");
     site.run_json(&["customers", "create", name]);
@@ -43,7 +45,8 @@ fn add_customer(site: &mut Site, name: &str, target: &str) -> Value {
     ])
 }
 
-/// Replaces some of the strings and numbers in `value` with items of `pool`, and all outside addresses with loopback.
+/// Replaces some of the strings and numbers in `value` with items of `pool`, and all outside
+/// addresses with loopback.
 fn mutate(value: &mut Value, pool: &[String], rng: &mut StdRng) {
     match value {
         Value::Object(fields) => fields
@@ -107,7 +110,8 @@ fn generate_requests(site: &Site, token: &str, pool: &[String]) -> String {
 #[ignore = "needs curl"]
 fn hostile_customer_cannot_affect_another() {
     require(&[Requirement::Program("curl")]);
-    // The requests must reach their handlers, which need many times the CPU time in an unoptimized build.
+    // The requests must reach their handlers, which need many times the CPU time in an unoptimized
+    // build.
     let config = "{limits: {sessions: 64}, quotas: {api_cpu_ms_per_second: 10000}}";
     let mut site = Site::builder().gateway_config(config).start();
     let victim = add_customer(&mut site, "good", &target::greeter("good").to_string());

@@ -1,9 +1,9 @@
 //! A compromised gateway tries to obtain the site's secrets from a real agent.
 //!
-//! Every secret is a unique canary. The attacker first works as an operator of the real gateway, and then
-//! replaces the gateway with its own, which can send anything. It also runs the target servers. The test fails
-//! if a server receives something that the secret's policy forbids, if a canary appears in any output, or if
-//! an allowed use does not work.
+//! Every secret is a unique canary. The attacker first works as an operator of the real gateway,
+//! and then replaces the gateway with its own, which can send anything. It also runs the target
+//! servers. The test fails if a server receives something that the secret's policy forbids, if a
+//! canary appears in any output, or if an allowed use does not work.
 //!
 //! Set `WARREN_HOSTILE_STRIDE=1` to run the full product of transport settings for every method.
 
@@ -36,8 +36,8 @@ use pki::Pki;
 use servers::Servers;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A prime, so that the sample is not aligned with any dimension of the product. It is less than the number of
-/// methods, so every transport combination is tested with at least one method.
+/// A prime, so that the sample is not aligned with any dimension of the product. It is less than
+/// the number of methods, so every transport combination is tested with at least one method.
 const STRIDE: usize = 17;
 /// Cases per config revision. With their decoys, they must fit the limit of 1,000 resources.
 const BATCH: usize = 500;

@@ -1,4 +1,5 @@
-//! A compromised agent sends false group snapshots. Callers, ports and other customers must be unaffected.
+//! A compromised agent sends false group snapshots. Callers, ports and other customers must be
+//! unaffected.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -44,7 +45,8 @@ impl Victims {
             &target,
         ]);
         let other: SocketAddr = created["listen"].as_str().unwrap().parse().unwrap();
-        // If the gateway had no report from the agent yet, the resource is applied in the background.
+        // If the gateway had no report from the agent yet, the resource is applied in the
+        // background.
         eventually("the other group serves", Duration::from_secs(30), || {
             caller::open_echo(other).ok()
         });
@@ -185,7 +187,8 @@ fn snapshot_that_would_expand_in_memory_is_rejected_before_decoding() {
     let mut site = Site::builder().start();
     let metrics = site.gateway.address("metrics");
     let rogue = RogueAgent::connect(&site, AgentIdentity::enroll(&site, &site.create_token(&[])));
-    // Only the first snapshot has a deadline, which encoding the large one can exceed on a busy machine.
+    // Only the first snapshot has a deadline, which encoding the large one can exceed on a busy
+    // machine.
     rogue.send_snapshot(GroupSnapshot::default());
     rogue.send_snapshot(GroupSnapshot {
         members: vec![Member::default(); 600_000],

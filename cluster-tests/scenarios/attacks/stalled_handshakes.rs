@@ -57,7 +57,8 @@ fn stalled_handshakes_do_not_delay_agents_or_callers() {
         );
     }
 
-    // Despite the stalled connections, a new agent can enroll and join, and callers can open sessions.
+    // Despite the stalled connections, a new agent can enroll and join, and callers can open
+    // sessions.
     let second = open_stalled_connections(&site);
     let mut agent = site.start_agent("agent-2", &token, &[]);
     agent.process.wait_ready();

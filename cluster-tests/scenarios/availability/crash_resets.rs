@@ -1,5 +1,5 @@
-//! When an agent or a gateway is killed, its connections are reset. Callers and targets that read until EOF
-//! must not mistake truncation for a clean close.
+//! When an agent or a gateway is killed, its connections are reset. Callers and targets that read
+//! until EOF must not mistake truncation for a clean close.
 
 use std::{
     io::{Read, Write},
@@ -11,7 +11,8 @@ use warren_testkit::{Site, caller, target, uninterrupted};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Opens a session, sends one byte in each direction, and returns the caller's and the target's sockets.
+/// Opens a session, sends one byte in each direction, and returns the caller's and the target's
+/// sockets.
 fn open_session(site: &Site, name: &str) -> (TcpStream, TcpStream) {
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
     let resource = site.create_resource(name, target.local_addr().unwrap());
@@ -40,8 +41,8 @@ fn gateway_crash_resets_caller_connections() {
     }
 }
 
-/// The host is still up and refuses connections to the agent's port. The agent's peers report this, so the
-/// gateway does not wait for the sessions to resume.
+/// The host is still up and refuses connections to the agent's port. The agent's peers report this,
+/// so the gateway does not wait for the sessions to resume.
 #[test]
 fn agent_crash_resets_callers_before_resume_timeout() {
     let mut site = Site::builder()

@@ -1,4 +1,5 @@
-//! Agents and gateways that restart while their disk or store is unusable, and then recover by themselves.
+//! Agents and gateways that restart while their disk or store is unusable, and then recover by
+//! themselves.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -10,7 +11,8 @@ use warren_testkit::{
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DISK_KIB: u32 = 32 << 10;
 
-/// Starts a site with one agent, and returns it with the port of a resource and the token of a caller.
+/// Starts a site with one agent, and returns it with the port of a resource and the token of a
+/// caller.
 fn start_site(gateway_args: &[&str]) -> (Site, SocketAddr, String) {
     let mut site = Site::builder().gateway_args(gateway_args).start();
     site.add_agent("agent-1", &[]);
@@ -72,7 +74,8 @@ fn has_condition(metrics: SocketAddr, code: &str) -> Option<bool> {
     (status == 200).then(|| body.contains(code))
 }
 
-/// Checks that a change of the store and a change of the group's config are both rejected with `message`.
+/// Checks that a change of the store and a change of the group's config are both rejected with
+/// `message`.
 fn assert_rejects_changes(site: &Site, message: &str) {
     let revision = site.status()["revision"].clone();
     let update = [

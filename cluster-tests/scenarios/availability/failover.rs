@@ -1,5 +1,5 @@
-//! Core behavior: callers reach a private target through a group, and new sessions fail over when an agent
-//! dies.
+//! Core behavior: callers reach a private target through a group, and new sessions fail over when
+//! an agent dies.
 
 use std::{io::Read, time::Duration};
 
@@ -25,7 +25,8 @@ fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
         .map(|_| caller::open_echo(echo).unwrap().0)
         .collect();
     site.agents[0].process.kill();
-    // A session that has sent nothing can be retried, even if the gateway has not noticed the crash yet.
+    // A session that has sent nothing can be retried, even if the gateway has not noticed the crash
+    // yet.
     for attempt in 0..30 {
         let greeting =
             caller::connect(banner).and_then(|mut socket| socket.read_exact(&mut [0; 5]));

@@ -1,10 +1,12 @@
-//! An agent that freezes like a suspended machine: its connections stay open, but it does not respond.
+//! An agent that freezes like a suspended machine: its connections stay open, but it does not
+//! respond.
 
 use std::time::Duration;
 
 use warren_testkit::{Site, caller, eventually, target};
 
-/// An agent becomes suspect after 4 s of silence plus one check interval. Its tunnels are closed after 8 s.
+/// An agent becomes suspect after 4 s of silence plus one check interval. Its tunnels are closed
+/// after 8 s.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Freezes the first agent and waits until the gateway reports it as unresponsive.

@@ -1,4 +1,5 @@
-//! Multiple gateways that share a PostgreSQL database, with agents connected to some or all of them.
+//! Multiple gateways that share a PostgreSQL database, with agents connected to some or all of
+//! them.
 
 use std::{
     fs,
@@ -26,13 +27,14 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 pub(crate) struct GatewayCluster {
     pub(crate) postgres: Postgres,
     pub(crate) site: Site,
-    /// All gateways except the first. Each binds its resource ports to a different loopback address.
+    /// All gateways except the first. Each binds its resource ports to a different loopback
+    /// address.
     pub(crate) others: Vec<ExtraGateway>,
 }
 
 impl GatewayCluster {
-    /// Starts the gateways, and agents that are configured with all of their URLs. Each agent has two tunnels, so a
-    /// third gateway has to forward sessions.
+    /// Starts the gateways, and agents that are configured with all of their URLs. Each agent has
+    /// two tunnels, so a third gateway has to forward sessions.
     pub(crate) fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
         let mut cluster = Self::without_agents(postgres, gateways);
         let urls: Vec<_> = cluster
@@ -69,7 +71,8 @@ impl GatewayCluster {
         }
     }
 
-    /// Starts an agent that knows only the second gateway's URL, and connects to targets from 127.0.0.12.
+    /// Starts an agent that knows only the second gateway's URL, and connects to targets from
+    /// 127.0.0.12.
     fn add_agent_at_second_gateway(&self, name: &str, peer_listen: &str) -> AgentProcess {
         let site = &self.site;
         let env = [
@@ -805,8 +808,8 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
     );
 }
 
-/// Each agent has two tunnels, so one of the three gateways has no tunnel to it. The next gateway restarts as
-/// soon as the previous one is ready, long before agents have reconnected to that one.
+/// Each agent has two tunnels, so one of the three gateways has no tunnel to it. The next gateway
+/// restarts as soon as the previous one is ready, long before agents have reconnected to that one.
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {

@@ -1,8 +1,9 @@
-//! Three gateways on PostgreSQL and three agents, under random faults that overlap, while clients edit the config.
+//! Three gateways on PostgreSQL and three agents, under random faults that overlap, while clients
+//! edit the config.
 //!
-//! In the first half of a run the store keeps its commits, and the API must be linearizable. In the second half it also
-//! fails over to a lagging replica. Throughout, no acknowledged change may be lost and no port may move.
-//! `WARREN_CHAOS_SECONDS` sets the duration, and `SEED` the faults.
+//! In the first half of a run the store keeps its commits, and the API must be linearizable. In the
+//! second half it also fails over to a lagging replica. Throughout, no acknowledged change may be
+//! lost and no port may move. `WARREN_CHAOS_SECONDS` sets the duration, and `SEED` the faults.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -297,7 +298,8 @@ fn inject_faults(
     }
 }
 
-/// Returns at most one fault each for the store, the gateways and the agents, in the order in which they end.
+/// Returns at most one fault each for the store, the gateways and the agents, in the order in which
+/// they end.
 fn choose_faults(rng: &mut StdRng, fails_over: bool) -> Vec<Fault> {
     let [gateway, agent] = [0; 2].map(|_| rng.random_range(0..SIZE));
     let store = if fails_over {

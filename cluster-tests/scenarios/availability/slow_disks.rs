@@ -1,5 +1,5 @@
-//! Disks whose fsync latency is far above what the Raft timeouts assume. Config edits get slower, but the
-//! group stays stable.
+//! Disks whose fsync latency is far above what the Raft timeouts assume. Config edits get slower,
+//! but the group stays stable.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A group of two agents survives the loss of either, for config changes too, and never has two writers.
+//! A group of two agents survives the loss of either, for config changes too, and never has two
+//! writers.
 
 use std::{
     fs,

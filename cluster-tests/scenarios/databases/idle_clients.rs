@@ -34,7 +34,8 @@ fn connect_idle_clients(address: SocketAddr, payloads: &[&[u8]]) -> Vec<TcpStrea
     (0..IDLE_CLIENTS).map(caller).collect()
 }
 
-/// Waits until the gateway has closed every connection, and returns the bytes that each one received.
+/// Waits until the gateway has closed every connection, and returns the bytes that each one
+/// received.
 fn read_until_closed(clients: Vec<TcpStream>) -> Vec<Vec<u8>> {
     let end = |mut caller: TcpStream| {
         let mut received = Vec::new();

@@ -39,7 +39,8 @@ access to * by users read
 overlay syncprov
 ";
 
-/// A directory on loopback, with [`USER_COUNT`] users and a referral. It logs every packet in cleartext.
+/// A directory on loopback, with [`USER_COUNT`] users and a referral. It logs every packet in
+/// cleartext.
 pub(crate) struct Slapd {
     dir: TempDir,
     pub(crate) start_tls: SocketAddr,
@@ -132,7 +133,8 @@ impl Drop for Slapd {
     }
 }
 
-/// A site with the resource `dir`, which agents reach with StartTLS, and a caller that may use every resource.
+/// A site with the resource `dir`, which agents reach with StartTLS, and a caller that may use
+/// every resource.
 struct Fixture {
     site: Site,
     slapd: Slapd,
@@ -476,7 +478,8 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
     eventually("the new password is used", TIMEOUT, succeeds);
     assert_eq!(fixture.slapd.failed_binds(), 1);
 
-    // Each step of a rotation that starts with the secret costs one failed bind, and no caller notices.
+    // Each step of a rotation that starts with the secret costs one failed bind, and no caller
+    // notices.
     fs::write(fixture.site.path("password"), "the-next-one").unwrap();
     (0..2).for_each(|_| assert_all_users(&fixture.search_with(&fixture.token)));
     let mut ldappasswd = Command::new("ldappasswd");

@@ -1,5 +1,5 @@
-//! MySQL and MariaDB logins: callers authenticate to the gateway with a token, and agents authenticate to the
-//! database with a password that stays on the site.
+//! MySQL and MariaDB logins: callers authenticate to the gateway with a token, and agents
+//! authenticate to the database with a password that stays on the site.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! PostgreSQL logins: callers authenticate to the gateway with a token, and agents authenticate to the
-//! database with a password that stays on the site.
+//! PostgreSQL logins: callers authenticate to the gateway with a token, and agents authenticate to
+//! the database with a password that stays on the site.
 
 use std::{
     fs,
@@ -18,8 +18,8 @@ pub(crate) const PASSWORD: &str = "only-the-site-knows-this";
 /// The resource's hostname at the gateway.
 const HOST: &str = "shop--site.db.example.com";
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// A health check that times out abandons its login, which servers count as a failure. The timeout cannot exceed
-/// the agent's interval, so resources set a shorter interval of their own.
+/// A health check that times out abandons its login, which servers count as a failure. The timeout
+/// cannot exceed the agent's interval, so resources set a shorter interval of their own.
 pub(crate) const HEALTH_CHECK: &str = "health_check: {interval: 7s, timeout: 7s}";
 
 /// A site with a PostgreSQL resource. Its agents read the password from a file.
@@ -44,7 +44,8 @@ impl PostgresFixture {
         Self::with_host("127.0.0.1", database, passwords, &LaunchEnv::default())
     }
 
-    /// Starts the agents in the environment `place`. They connect to the database by the name `host`.
+    /// Starts the agents in the environment `place`. They connect to the database by the name
+    /// `host`.
     pub(crate) fn with_host(
         host: &str,
         database: Postgres,
@@ -133,7 +134,8 @@ impl PostgresFixture {
         stdout_or_stderr(&self.psql(&self.token, "", sql).output().unwrap()).unwrap()
     }
 
-    /// Asserts that a query can be canceled. A cancel request uses a new connection, without TLS or a token.
+    /// Asserts that a query can be canceled. A cancel request uses a new connection, without TLS or
+    /// a token.
     fn assert_cancel_works_at(&self, addr: SocketAddr) {
         let mut sleeper = self
             .psql_at(addr, &self.token, "", "SELECT pg_sleep(60)")
@@ -172,7 +174,8 @@ pub(crate) fn stdout_or_stderr(output: &Output) -> Result<String, String> {
     }
 }
 
-/// Returns whether `bytes` contains `text`. Uses grep, because a debug build is too slow for a memory dump.
+/// Returns whether `bytes` contains `text`. Uses grep, because a debug build is too slow for a
+/// memory dump.
 fn contains_text(bytes: &[u8], text: &str) -> bool {
     let mut grep = Command::new("grep");
     let grep = grep
@@ -262,7 +265,8 @@ fn private_key_is_rejected_as_password() {
 fn agent_with_wrong_password_becomes_unhealthy() {
     let fixture = PostgresFixture::new(&[PASSWORD, "wrong"]);
     let bad = fixture.site.agents[1].id.clone();
-    // Until health checks detect the wrong password, a rejected login is retried on the other agent.
+    // Until health checks detect the wrong password, a rejected login is retried on the other
+    // agent.
     (0..6).for_each(|_| assert_eq!(fixture.query("SELECT 1"), "1"));
     let (message, _) = eventually("the agent is reported as unhealthy", TIMEOUT, || {
         let details = fixture.site.run_json(&["resources", "show", "shop"]);

@@ -32,7 +32,8 @@ impl PostgresFixture {
         stdout_or_stderr(&output.map_err(|error| error.to_string())?)
     }
 
-    /// Starts a long query. Returns once it holds a connection slot on the server, or has been rejected.
+    /// Starts a long query. Returns once it holds a connection slot on the server, or has been
+    /// rejected.
     fn start_sleep_query_as(&self, program: &str) -> Result<Child, String> {
         let mut psql = self.psql(
             &self.token,
@@ -54,7 +55,8 @@ impl PostgresFixture {
         }
     }
 
-    /// Starts a database that has only [`CONNECTION_SLOTS`] connections available to the site's account.
+    /// Starts a database that has only [`CONNECTION_SLOTS`] connections available to the site's
+    /// account.
     fn with_few_connection_slots(members: usize) -> Self {
         let settings = [
             &SETTINGS[..],

@@ -1,4 +1,5 @@
-//! Unauthenticated clients of a MySQL resource cause no connection to the database, and valid callers are unaffected.
+//! Unauthenticated clients of a MySQL resource cause no connection to the database, and valid
+//! callers are unaffected.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -118,7 +119,8 @@ fn log_in_concurrently(fixture: &MysqlFixture, clients: usize) {
     }
 }
 
-/// Does what a driver does behind a load balancer: it sends the ID from its greeting on a connection to another gateway.
+/// Does what a driver does behind a load balancer: it sends the ID from its greeting on a
+/// connection to another gateway.
 fn cancel_at_second_gateway(fixture: &MysqlFixture) {
     let start_query = |sql: &str| {
         // The client flushes its output only after a result.

@@ -68,7 +68,8 @@ fn certificate_renewal_does_not_interrupt_sessions() {
     let log = site.gateway.log();
     assert!(!log.contains("tunnel closed"), "a tunnel was closed: {log}");
 
-    // The first certificates have expired by now, so an agent that reconnects must have a renewed one.
+    // The first certificates have expired by now, so an agent that reconnects must have a renewed
+    // one.
     site.kill_gateway();
     site.restart_gateway();
     site.wait_for_members(2);

@@ -1,4 +1,5 @@
-//! Agent identities survive restores of either side and long outages, and a real copy is still caught.
+//! Agent identities survive restores of either side and long outages, and a real copy is still
+//! caught.
 
 use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
@@ -88,7 +89,8 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
     site.run(&["agents", "approve", &survivor]).assert_success();
     wait_for_audit(&site, "config.recover");
     wait_for_status(&site, &first, "revoked");
-    // Every member that the store knows is revoked, but this agent must not start a second Raft log.
+    // Every member that the store knows is revoked, but this agent must not start a second Raft
+    // log.
     let _newcomer = site.start_agent("agent-4", &site.create_token(&["--allow-relay"]), &[]);
     writer.assert_healed(&site, 2);
     caller::open_echo(echo).unwrap();

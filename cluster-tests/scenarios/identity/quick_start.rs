@@ -17,7 +17,8 @@ fn environment_variables_alone_publish_one_resource() {
         ("NAME", "Acme SQL Server".to_owned()),
         ("APP_HOST", echo.ip().to_string()),
         ("APP_PORT", echo.port().to_string()),
-        // A container has its own volume and network. The test shares the machine, so it needs these two.
+        // A container has its own volume and network. The test shares the machine, so it needs
+        // these two.
         (
             "WARREN_DATA_DIR",
             site.path("env-data").to_str().unwrap().to_owned(),
@@ -41,8 +42,8 @@ fn environment_variables_alone_publish_one_resource() {
     caller::open_echo(listen).unwrap();
     assert_eq!(site.status()["members"][0]["name"], "acme-sql-server");
 
-    // At its next start, the agent finds its identity and does not create the resource again. Its token is no
-    // longer valid by then.
+    // At its next start, the agent finds its identity and does not create the resource again. Its
+    // token is no longer valid by then.
     site.run(&["tokens", "rotate", "--group", GROUP])
         .assert_success();
     agent.restart();

@@ -1,4 +1,5 @@
-//! Agents enroll without copied files: with a ServiceAccount token, or a token that has the CA's fingerprint.
+//! Agents enroll without copied files: with a ServiceAccount token, or a token that has the CA's
+//! fingerprint.
 
 use std::{fs, time::Duration};
 

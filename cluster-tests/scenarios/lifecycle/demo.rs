@@ -263,7 +263,8 @@ fn demo_cleans_up_when_interrupted_during_startup() {
     assert_eq!(demo.stop(Signal::INT), Some(1));
 }
 
-/// A running `warren demo` with its own temporary directory, and with proxy variables that lead nowhere.
+/// A running `warren demo` with its own temporary directory, and with proxy variables that lead
+/// nowhere.
 struct Demo {
     process: Child,
     /// Holds the files `stdout` and `stderr`, and the demo's `TMPDIR`.

@@ -1,5 +1,5 @@
-//! Shutdown: one signal starts a graceful drain, and a second signal exits immediately. A process that nothing
-//! can replace keeps accepting sessions until it exits.
+//! Shutdown: one signal starts a graceful drain, and a second signal exits immediately. A process
+//! that nothing can replace keeps accepting sessions until it exits.
 
 use std::{
     net::{SocketAddr, TcpStream},
@@ -27,7 +27,8 @@ fn site_with_session(drain_timeout: &str) -> (Site, TcpStream) {
     (site, session)
 }
 
-/// Starts a gateway with the given drain timeout and no agents, and a peer gateway that it is connected to.
+/// Starts a gateway with the given drain timeout and no agents, and a peer gateway that it is
+/// connected to.
 pub(crate) fn site_with_peer_gateway(
     postgres: &Postgres,
     drain_timeout: &str,
@@ -260,7 +261,8 @@ fn probed_gateway_fails_readiness_before_it_closes_its_ports() {
     assert!(site.gateway.wait(TIMEOUT).success());
 }
 
-/// Checks that a gateway that got SIGTERM waits for `session`, exits, and serves again after a restart.
+/// Checks that a gateway that got SIGTERM waits for `session`, exits, and serves again after a
+/// restart.
 fn assert_gateway_exits_after_session(site: &mut Site, mut session: TcpStream) {
     let echo = session.peer_addr().unwrap();
     for _ in 0..20 {

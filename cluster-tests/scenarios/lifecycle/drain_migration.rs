@@ -1,7 +1,7 @@
 //! Tunnel failures while a gateway or an agent drains.
 //!
-//! Open sessions migrate to another tunnel and finish. A session that has no tunnel when the drain times out
-//! is reset, so that its peer cannot mistake truncation for a clean close.
+//! Open sessions migrate to another tunnel and finish. A session that has no tunnel when the drain
+//! times out is reset, so that its peer cannot mistake truncation for a clean close.
 
 use std::{
     io::Write,

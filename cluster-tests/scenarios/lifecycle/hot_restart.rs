@@ -1,4 +1,5 @@
-//! `warren agent upgrade` and `warren gateway upgrade`: a new process takes over, and the old one finishes its sessions.
+//! `warren agent upgrade` and `warren gateway upgrade`: a new process takes over, and the old one
+//! finishes its sessions.
 
 use std::{
     collections::BTreeSet,
@@ -108,7 +109,8 @@ fn wait_for_metric(address: SocketAddr, name: &str, value: f64) {
     });
 }
 
-/// Sends one HTTP request after another until `is_done`, and reconnects only if a response asks for that.
+/// Sends one HTTP request after another until `is_done`, and reconnects only if a response asks for
+/// that.
 fn send_keep_alive_requests(address: SocketAddr, is_done: &AtomicBool) {
     let mut connection = None;
     eventually("the test has ended the requests", 4 * TIMEOUT, || {
@@ -156,7 +158,8 @@ fn group_and_its_only_gateway_are_upgraded_without_a_failed_session() {
     let ids = open_session_ids(&site, "held");
     let loads =
         [fresh, client.port(1)].map(|address| ConnectLoad::start(address, 1, LOAD_INTERVAL));
-    // The old gateway process needs this agent for its last requests, although the agent has handed over too.
+    // The old gateway process needs this agent for its last requests, although the agent has handed
+    // over too.
     let last_agent = site.agents[2].name.clone();
     let web = site.create_resource_with(
         "web",
@@ -344,7 +347,8 @@ fn failed_upgrade_changes_nothing() {
             .for_each(|process| assert_fails(process, reason));
     }
     point_link(&link, warren_binary());
-    // The second of each fails late: the agent has released its Raft log, and the gateway has opened its store.
+    // The second of each fails late: the agent has released its Raft log, and the gateway has
+    // opened its store.
     for (process, file, text, reason) in [
         (
             processes[0],
@@ -404,8 +408,8 @@ fn failed_upgrade_changes_nothing() {
     assert!(agent.upgrade().unwrap_err().contains("no agent is running"));
 }
 
-/// Kills the old or the new process of the first agent or the gateway once its log has shown `step`. Starts it again
-/// if nothing is left of it, as a service manager would.
+/// Kills the old or the new process of the first agent or the gateway once its log has shown
+/// `step`. Starts it again if nothing is left of it, as a service manager would.
 pub(crate) fn kill_during_upgrade(site: &mut Site, is_gateway: bool, kill_old: bool, step: &str) {
     let process = if is_gateway {
         &site.gateway
@@ -428,7 +432,8 @@ pub(crate) fn kill_during_upgrade(site: &mut Site, is_gateway: bool, kill_old: b
             process.signal_generation(pid, Signal::KILL);
         }
     });
-    // An old process that has already handed over stops with its successor, and refuses another upgrade meanwhile.
+    // An old process that has already handed over stops with its successor, and refuses another
+    // upgrade meanwhile.
     eventually("one process is in charge, or none is left", TIMEOUT, || {
         (process.generations().is_empty() || process.upgrade().is_ok()).then_some(())
     });

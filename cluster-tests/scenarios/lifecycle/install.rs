@@ -1,5 +1,5 @@
-//! Tests `warren agent install` and `uninstall` with a real gateway. A script replaces systemd: it starts and
-//! stops the real agent with the unit and the settings that were written.
+//! Tests `warren agent install` and `uninstall` with a real gateway. A script replaces systemd: it
+//! starts and stops the real agent with the unit and the settings that were written.
 
 use std::{
     fs,
@@ -17,7 +17,8 @@ use warren_testkit::{
     warren,
 };
 
-/// Shell scripts that replace system commands, by name. `FAKE_ROOT` is the fake machine's root directory.
+/// Shell scripts that replace system commands, by name. `FAKE_ROOT` is the fake machine's root
+/// directory.
 const FAKE_COMMANDS: [(&str, &str); 5] = [
     (
         "id",
@@ -75,7 +76,8 @@ impl<'a> FakeMachine<'a> {
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         fs::create_dir_all(&commands).unwrap();
         for (name, script) in FAKE_COMMANDS {
-            // If this process wrote the file, another test's child could inherit it and cause `ETXTBSY`.
+            // If this process wrote the file, another test's child could inherit it and cause
+            // `ETXTBSY`.
             let mut write = Command::new("sh");
             write.args([
                 "-c",
@@ -408,7 +410,8 @@ fn failed_install_prints_agent_log_and_can_be_repaired() {
         (0o600, 0o755)
     );
 
-    // A valid token repairs the installation. The group's only agent cannot leave, so it keeps running.
+    // A valid token repairs the installation. The group's only agent cannot leave, so it keeps
+    // running.
     let token = site.create_token(&[]);
     let id = machine
         .run_agent_command("install", &["--token", &token])

@@ -1,5 +1,5 @@
-//! What Kubernetes does to a process: it starts a replacement early, changes file modes, and runs probes.
-//! `helm/test-on-kubernetes` covers the same on a real node.
+//! What Kubernetes does to a process: it starts a replacement early, changes file modes, and runs
+//! probes. `helm/test-on-kubernetes` covers the same on a real node.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 

@@ -24,7 +24,8 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A database's command-line client, which keeps its connection open between statements, as a pool does.
+/// A database's command-line client, which keeps its connection open between statements, as a pool
+/// does.
 struct SqlShell {
     process: Child,
     output: BufReader<PipeReader>,
@@ -134,7 +135,8 @@ fn start_two_gateways() -> (PostgresFixture, ExtraGateway) {
     (fixture, second)
 }
 
-/// Opens a session to a resource that selects only `agent-0`. A gateway may not know of that selector yet.
+/// Opens a session to a resource that selects only `agent-0`. A gateway may not know of that
+/// selector yet.
 fn open_on_first_agent(fixture: &PostgresFixture, address: SocketAddr) -> SqlShell {
     let open = || {
         let shell = SqlShell::psql(fixture, address);

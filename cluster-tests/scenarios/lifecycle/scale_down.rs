@@ -1,4 +1,5 @@
-//! Scaling down a StatefulSet: the removed agents leave the group, but agents that only restart do not.
+//! Scaling down a StatefulSet: the removed agents leave the group, but agents that only restart do
+//! not.
 
 use std::{fs, time::Duration};
 
@@ -103,7 +104,8 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
     for ordinal in [3, 4] {
         let status = site.agents[ordinal].process.wait(TIMEOUT);
         let log = site.agents[ordinal].process.log();
-        // The group's response to a removed member can be lost, and the gateway then confirms the removal.
+        // The group's response to a removed member can be lost, and the gateway then confirms the
+        // removal.
         let has_left = log.contains("left the group") || log.contains("the gateway will remove");
         assert!(status.success() && has_left, "{log}");
     }
@@ -125,7 +127,8 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
             .all(|id| revoked_agent_ids(&site).contains(id)),
         "{removed:?}"
     );
-    // The removed agents no longer count toward quorum: two of three is a majority, but two of five is not.
+    // The removed agents no longer count toward quorum: two of three is a majority, but two of five
+    // is not.
     let first = site.leader_index().min(2);
     site.agents[first].process.kill();
     eventually("edits succeed with one agent down", TIMEOUT, || {

@@ -1,4 +1,5 @@
-//! Checks that this version can read the data and messages of the pinned baseline in `upgrade/baseline`.
+//! Checks that this version can read the data and messages of the pinned baseline in
+//! `upgrade/baseline`.
 //!
 //! With `WARREN_REPIN` set, each test first replaces its files with the output of this version. See
 //! `upgrade/README.md`.

@@ -1,7 +1,7 @@
 //! A rolling upgrade under load, during which one agent is also downgraded.
 //!
-//! `WARREN_OLD_BIN` is the path of the older binary. `cluster-tests/upgrade/test-mixed-versions` builds one
-//! and runs this test.
+//! `WARREN_OLD_BIN` is the path of the older binary. `cluster-tests/upgrade/test-mixed-versions`
+//! builds one and runs this test.
 
 use std::{env, time::Duration};
 
@@ -31,7 +31,8 @@ fn write_config_change(site: &Site, edits: &mut Vec<String>) {
     edits.push(name);
 }
 
-/// Restarts one agent with another binary. Writes a config change while it is down, and another afterward.
+/// Restarts one agent with another binary. Writes a config change while it is down, and another
+/// afterward.
 fn restart_agent_with_version(
     site: &mut Site,
     index: usize,
@@ -74,8 +75,8 @@ fn rolling_upgrade_and_downgrade_lose_no_session_or_config() {
     for index in [0, 1] {
         restart_agent_with_version(&mut site, index, &new, &mut edits);
     }
-    // Once all members support the newer version's features, the group's log may contain them. Then a
-    // downgrade is no longer possible.
+    // Once all members support the newer version's features, the group's log may contain them. Then
+    // a downgrade is no longer possible.
     restart_agent_with_version(&mut site, 1, &old, &mut edits);
     for index in [1, 2] {
         restart_agent_with_version(&mut site, index, &new, &mut edits);

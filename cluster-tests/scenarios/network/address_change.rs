@@ -12,7 +12,8 @@ use warren_testkit::{
 const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(9);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the number of agents that are active at the gateway and reachable from both of their peers.
+/// Returns the number of agents that are active at the gateway and reachable from both of their
+/// peers.
 fn fully_connected_agents(site: &Site) -> usize {
     let status = site.run_json(&["groups", "status", GROUP]);
     let members = status["members"].as_array().expect("a list");

@@ -1,5 +1,5 @@
-//! Groups form with the default peer settings on dual-stack and IPv6-only hosts, and behind a local proxy.
-//! The relay is turned off, because it would hide an address that does not work.
+//! Groups form with the default peer settings on dual-stack and IPv6-only hosts, and behind a local
+//! proxy. The relay is turned off, because it would hide an address that does not work.
 
 use std::{net::IpAddr, process::Command, time::Duration};
 
@@ -9,7 +9,8 @@ use warren_testkit::{
     servers::proxy::{Proxy, ProxyKind},
 };
 
-/// Starts an agent without `--peer-listen`, and returns the address that it advertises once it has joined.
+/// Starts an agent without `--peer-listen`, and returns the address that it advertises once it has
+/// joined.
 fn join(site: &mut Site, host: &Host, extra_args: &[&str]) -> String {
     let name = format!("agent-{}", site.agents.len());
     let data = site.path(&name).join("data").display().to_string();

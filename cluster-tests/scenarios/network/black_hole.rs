@@ -1,5 +1,5 @@
-//! Tunnels whose packets are silently dropped. There is no socket error, so both sides must detect the
-//! failure with timeouts.
+//! Tunnels whose packets are silently dropped. There is no socket error, so both sides must detect
+//! the failure with timeouts.
 
 use std::time::Duration;
 

@@ -34,8 +34,9 @@ fn bulk_connections(process: &mut Process) -> usize {
     http::sum_samples(&metrics, "warren_tunnel_bulk_connections", "") as usize
 }
 
-/// Waits until most pings of both tunnels have taken at most 100 ms. If all pings of a tunnel have taken more than
-/// twice its TCP round trip, the process assumes a proxy, and asks for one bulk connection for each sender.
+/// Waits until most pings of both tunnels have taken at most 100 ms. If all pings of a tunnel have
+/// taken more than twice its TCP round trip, the process assumes a proxy, and asks for one bulk
+/// connection for each sender.
 fn wait_for_fast_pings(process: &mut Process) {
     let address = process.address("metrics");
     eventually("the tunnels have measured the link", TIMEOUT, || {
@@ -46,7 +47,8 @@ fn wait_for_fast_pings(process: &mut Process) {
     });
 }
 
-/// Whether each connection to the gateway's port, or from it, uses BBR. `side` is `dport` or `sport`.
+/// Whether each connection to the gateway's port, or from it, uses BBR. `side` is `dport` or
+/// `sport`.
 fn bbr_use(site: &mut Site, side: &str) -> Vec<bool> {
     let port = format!(":{}", site.gateway.address("listen").port());
     let local = netns::local_ip().to_string();

@@ -1,4 +1,5 @@
-//! Agents learn the URLs that gateways advertise, so adding or renaming a gateway needs no edit at a site.
+//! Agents learn the URLs that gateways advertise, so adding or renaming a gateway needs no edit at
+//! a site.
 
 use std::{fs, time::Duration};
 

@@ -27,7 +27,8 @@ pub(crate) const GATEWAY_FLAGS: &[&str] = &[
     HOST_BEHIND_SQUID,
 ];
 
-/// Writes `lb.pem` and `ca.pem` for a load balancer. Returns the path of a file that trusts it and the gateway.
+/// Writes `lb.pem` and `ca.pem` for a load balancer. Returns the path of a file that trusts it and
+/// the gateway.
 pub(crate) fn write_certificates(site: &Site) -> String {
     let issued =
         rcgen::generate_simple_self_signed(["127.0.0.1", HOST_BEHIND_SQUID].map(String::from))
@@ -71,7 +72,8 @@ pub(crate) fn terminating_config(
     config
 }
 
-/// Makes a change with the CLI in `env`, and looks for [`CLIENT_ADDRESS`] in its audit record and in a session's.
+/// Makes a change with the CLI in `env`, and looks for [`CLIENT_ADDRESS`] in its audit record and
+/// in a session's.
 pub(crate) fn assert_client_address_is_recorded(site: &Site, env: &[(&str, &str)]) {
     site.run_with_env(&["groups", "create", "behind"], env)
         .assert_success();
@@ -140,7 +142,8 @@ fn wait_for_log(agent: &AgentProcess, text: &str) {
     );
 }
 
-/// The path with the most layers: TLS to the proxy, CONNECT, TLS to the load balancer, WebSocket, and mTLS.
+/// The path with the most layers: TLS to the proxy, CONNECT, TLS to the load balancer, WebSocket,
+/// and mTLS.
 #[test]
 #[ignore = "needs HAProxy and Squid"]
 fn clients_work_through_proxies_and_a_balancer_that_terminates_tls() {

@@ -1,5 +1,5 @@
-//! How an agent connects to its gateway: through authenticating proxies, directly, and when some gateways are
-//! unreachable.
+//! How an agent connects to its gateway: through authenticating proxies, directly, and when some
+//! gateways are unreachable.
 
 use std::{fs, io::Write, net::TcpListener, time::Duration};
 
@@ -50,7 +50,8 @@ fn wait_for_log(agent: &AgentProcess, text: &str) {
 
 /// Enrolls an agent through a proxy, transfers data, and restarts the proxy.
 ///
-/// `start_agent` configures the proxy, and the agent must log `config_source` as the origin of that setting.
+/// `start_agent` configures the proxy, and the agent must log `config_source` as the origin of that
+/// setting.
 fn assert_agent_works_through_proxy(
     kind: ProxyKind,
     start_agent: impl FnOnce(&Site, &Proxy) -> AgentProcess,

@@ -137,7 +137,8 @@ fn oidc_discovery_uses_https_proxy() {
 fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
     require(&[Requirement::Root]);
     let server = ProxiedServer::start();
-    // The gateway checks the host's address itself. Only 127.0.0.1, which Squid uses, leads to the server.
+    // The gateway checks the host's address itself. Only 127.0.0.1, which Squid uses, leads to the
+    // server.
     let start_gateway = |address: &str, settings: &str| {
         let hosts = server.write_file(
             address,
@@ -195,7 +196,8 @@ fn webhook_uses_https_proxy_unless_listed_in_no_proxy() {
         .run(&["notifications", "test", "ops"])
         .assert_success();
 
-    // Unlike loopback, the unspecified address is proxied by default. Connecting to it stays on this host.
+    // Unlike loopback, the unspecified address is proxied by default. Connecting to it stays on
+    // this host.
     let config = notify("https://0.0.0.0:1");
     for (no_proxy, is_proxied) in [("", true), ("0.0.0.0", false)] {
         let error = server

@@ -77,7 +77,8 @@ fn total(site: &mut Site, name: &str, labels: &str) -> f64 {
     site.agents.iter_mut().map(sample).sum()
 }
 
-/// Waits until each of three agents reaches both of its peers over `path`, in its metrics and in status.
+/// Waits until each of three agents reaches both of its peers over `path`, in its metrics and in
+/// status.
 fn wait_for_path(site: &mut Site, path: &str) {
     eventually(
         &format!("every agent uses the {path} path"),

@@ -1,4 +1,5 @@
-//! Session resumption: when tunnels fail, callers and targets still receive every byte exactly once.
+//! Session resumption: when tunnels fail, callers and targets still receive every byte exactly
+//! once.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,8 @@ struct Load {
     interactive: InteractiveLoad,
 }
 
-/// Starts 20 interactive sessions, and 4 bulk sessions that transfer up to `mib` MiB each way in about 8 s.
+/// Starts 20 interactive sessions, and 4 bulk sessions that transfer up to `mib` MiB each way in
+/// about 8 s.
 fn start_load(site: &Site, mib: u64, seed: u64) -> Load {
     let rate = mib * MIB / 8;
     let exchange = BulkTarget::start(rate);

@@ -12,8 +12,8 @@ use warren_testkit::{
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 const MIB: u64 = 1 << 20;
-/// Maximum memory growth of each process, in bytes. It covers the flow control windows, but not kernel
-/// buffers.
+/// Maximum memory growth of each process, in bytes. It covers the flow control windows, but not
+/// kernel buffers.
 const MAX_BUFFERED_BYTES: u64 = 48 * MIB;
 
 #[test]

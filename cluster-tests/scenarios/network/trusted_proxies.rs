@@ -39,8 +39,8 @@ fn send(source: &str, to: SocketAddr, bytes: &[u8]) -> TcpStream {
     socket
 }
 
-/// Runs `connect` while the gateway is stopped, so that it finds the first bytes as soon as it accepts. A resource
-/// port waits only briefly for a header.
+/// Runs `connect` while the gateway is stopped, so that it finds the first bytes as soon as it
+/// accepts. A resource port waits only briefly for a header.
 fn before_accept(site: &Site, connect: impl FnOnce() -> TcpStream) -> TcpStream {
     site.gateway.freeze();
     let socket = connect();

@@ -17,7 +17,8 @@ const PING: u8 = 8;
 const NOT_ALIVE: u8 = 5;
 const RECYCLED: u8 = 7;
 
-/// Starts a gateway with a short echo interval, and returns the credentials of its only agent, now stopped.
+/// Starts a gateway with a short echo interval, and returns the credentials of its only agent, now
+/// stopped.
 fn start_site() -> (Site, AgentCredentials) {
     let mut site = Site::builder()
         .gateway_config("tunnel: {echo_interval: 1s}\n")
@@ -43,8 +44,8 @@ fn usable_tunnel_count(site: &Site) -> u64 {
 fn tunnel_that_answers_pings_but_carries_no_data_is_recycled() {
     let (site, credentials) = start_site();
     for answered in [&[PING][..], &[PING, OPEN]] {
-        // The first echo check succeeds. After that, the fake agent at most accepts sessions and sends no
-        // data.
+        // The first echo check succeeds. After that, the fake agent at most accepts sessions and
+        // sends no data.
         let hello = Hello {
             boot_id: u64::MAX,
             epoch: answered.len() as u64,

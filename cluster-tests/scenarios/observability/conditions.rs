@@ -1,4 +1,5 @@
-//! Status, `/readyz`, `doctor`, metrics and alerts agree on why something cannot serve, and name the fix.
+//! Status, `/readyz`, `doctor`, metrics and alerts agree on why something cannot serve, and name
+//! the fix.
 
 use std::{
     fs,

@@ -7,7 +7,8 @@ use warren_testkit::{CliOutput, Site, caller, eventually, target, warren};
 
 use crate::recovery::config_restore::wait_for_port_in_agents_file;
 
-/// Runs `warren doctor` with the first agent's data directory and the given gateway URLs, CA and extra flags.
+/// Runs `warren doctor` with the first agent's data directory and the given gateway URLs, CA and
+/// extra flags.
 fn run_doctor(site: &mut Site, gateways: &[&str], ca: &str, extra: &[&str]) -> CliOutput {
     let metrics = site.agents[0].process.address("metrics").to_string();
     let data = site.agents[0].data_dir();
@@ -135,7 +136,8 @@ fn doctor_reports_wrong_ca_certificate() {
     let other = Site::builder().start();
     let url = site.url();
     let ca = other.ca_path();
-    // An enrolled agent also trusts the CA that it received at enrollment. A new agent has only `--ca`.
+    // An enrolled agent also trusts the CA that it received at enrollment. A new agent has only
+    // `--ca`.
     let data = site.path("new");
     let new = [
         "--data-dir",

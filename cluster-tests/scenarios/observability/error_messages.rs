@@ -1,4 +1,5 @@
-//! What real clients show when a session fails: every protocol with every kind of failure, and certificates.
+//! What real clients show when a session fails: every protocol with every kind of failure, and
+//! certificates.
 
 use std::{
     fs,

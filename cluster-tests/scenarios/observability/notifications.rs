@@ -23,7 +23,8 @@ fn wait_for_webhook(hook: &WebhookReceiver, number: usize, timeout: Duration) ->
     .0
 }
 
-/// Returns the unresponsive agents that the message lists under `list`, which is `firing` or `resolved`.
+/// Returns the unresponsive agents that the message lists under `list`, which is `firing` or
+/// `resolved`.
 fn unresponsive_agent_names(message: &WebhookRequest, list: &str) -> Vec<String> {
     let groups = message.json()["data"]["groups"].clone();
     let groups = groups.as_array().unwrap().clone();

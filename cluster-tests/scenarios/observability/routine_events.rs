@@ -1,4 +1,5 @@
-//! Routine events are not failures: they leave no log line, failed session, rejection or audit entry.
+//! Routine events are not failures: they leave no log line, failed session, rejection or audit
+//! entry.
 
 use std::{
     io::{Read, Write},
@@ -15,7 +16,8 @@ use warren_testkit::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PROXY_V1: &[u8] = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n";
-/// A PROXY protocol v2 header with the `LOCAL` command, which load balancers use for their own checks.
+/// A PROXY protocol v2 header with the `LOCAL` command, which load balancers use for their own
+/// checks.
 const PROXY_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 const SSL_REQUEST: &[u8] = &[0, 0, 0, 8, 4, 210, 22, 47];
 

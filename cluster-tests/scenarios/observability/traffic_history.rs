@@ -1,4 +1,5 @@
-//! The gateways' traffic history: it agrees with their Prometheus metrics, marks changes, and respects scopes.
+//! The gateways' traffic history: it agrees with their Prometheus metrics, marks changes, and
+//! respects scopes.
 
 use std::{net::SocketAddr, process::Command, time::Duration};
 
@@ -68,7 +69,8 @@ fn series_totals(series: &Value) -> [f64; 4] {
         .map(|key| series[key].as_f64().unwrap_or(-1.0))
 }
 
-/// Returns the same totals from the metrics of all `gateways`, which count a session only when it ends.
+/// Returns the same totals from the metrics of all `gateways`, which count a session only when it
+/// ends.
 fn metric_totals(gateways: [SocketAddr; 2], open_sessions: f64) -> [f64; 4] {
     let metrics = gateways.map(http::metrics).join("\n");
     let sum = |name: &str, label: &str| {
@@ -90,7 +92,8 @@ fn metric_totals(gateways: [SocketAddr; 2], open_sessions: f64) -> [f64; 4] {
     ]
 }
 
-/// Returns the area under the chart of bytes to targets, without the step that is still in progress.
+/// Returns the area under the chart of bytes to targets, without the step that is still in
+/// progress.
 fn charted_bytes(traffic: &Value) -> f64 {
     let seconds = |key: &str| {
         traffic[key]
@@ -137,7 +140,8 @@ fn add_customer(site: &mut Site) -> String {
     eventually("the resource is created", TIMEOUT, || {
         site.run(&create).resource_exists().then_some(())
     });
-    // A resource that was created before the agent joined reaches the group's config a moment later.
+    // A resource that was created before the agent joined reaches the group's config a moment
+    // later.
     let (address, _) = eventually("the resource has a port", TIMEOUT, || {
         let resource = site
             .run(&["resources", "show", "erp", "--group", "acme/plant"])

@@ -32,7 +32,8 @@ fn received(hook: &WebhookReceiver) -> Vec<Value> {
     events
 }
 
-/// Returns the types of the received events, except for group state changes, whose number depends on timing.
+/// Returns the types of the received events, except for group state changes, whose number depends
+/// on timing.
 fn received_types(hook: &WebhookReceiver) -> Vec<String> {
     let types = received(hook)
         .into_iter()

@@ -1,4 +1,5 @@
-//! Agents or the gateway's store go back in time, and the newest config comes back without a manual step.
+//! Agents or the gateway's store go back in time, and the newest config comes back without a manual
+//! step.
 
 use std::{
     fs,

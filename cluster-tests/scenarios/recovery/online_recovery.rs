@@ -1,4 +1,5 @@
-//! Recovery from the gateway of a larger group that has lost its majority, while the survivors keep running.
+//! Recovery from the gateway of a larger group that has lost its majority, while the survivors keep
+//! running.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! One agent is cloned, restored from a snapshot or loses its Raft log, and the group heals by itself.
+//! One agent is cloned, restored from a snapshot or loses its Raft log, and the group heals by
+//! itself.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -11,7 +12,8 @@ fn group_of_two_heals_after_a_clone_is_gone() {
     let site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());
     let follower = 1 - site.leader_index();
-    // While the original is unreachable, the clone takes over its address in the group and acknowledges entries.
+    // While the original is unreachable, the clone takes over its address in the group and
+    // acknowledges entries.
     site.agents[follower].process.freeze();
     let mut clone = site.copy_agent(follower, "clone");
     let leader = &site.agents[1 - follower].process;

@@ -1,5 +1,5 @@
-//! `warren recover` after permanent loss of quorum: a survivor becomes the only voter, and a former member
-//! that returns rejoins.
+//! `warren recover` after permanent loss of quorum: a survivor becomes the only voter, and a former
+//! member that returns rejoins.
 
 use std::{fs, time::Duration};
 
@@ -78,8 +78,8 @@ fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
     let late = site.create_resource("late", target::echo());
     caller::open_echo(late).unwrap();
 
-    // Anyone with an agent's key could claim a recovery, so an admin confirms it. The former member then
-    // discards its log and rejoins with the same ID.
+    // Anyone with an agent's key could claim a recovery, so an admin confirms it. The former member
+    // then discards its log and rejoins with the same ID.
     let survivor = site.agents[0].id.clone();
     let lost = site.agents[1].id.clone();
     site.run(&["groups", "recover", GROUP, "--agent", &survivor, "--yes"])

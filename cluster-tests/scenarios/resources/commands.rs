@@ -187,7 +187,8 @@ commands:
 #[test]
 #[ignore = "needs Python and curl"]
 fn persistent_command_handles_concurrent_calls_and_restarts() {
-    // Responses may be out of order: this script answers a `wait` call after the call that follows it.
+    // Responses may be out of order: this script answers a `wait` call after the call that follows
+    // it.
     let program = r#"import sys, json, os
 print("here I am", file=sys.stderr)
 kept = []

@@ -1,5 +1,5 @@
-//! Differential tests: the same generated operations run directly and through Warren, and must give the same
-//! results.
+//! Differential tests: the same generated operations run directly and through Warren, and must give
+//! the same results.
 //!
 //! | Variable | Effect |
 //! |---|---|
@@ -31,7 +31,8 @@ const MAX_MISMATCHES: usize = 20;
 /// Maximum length of an operation or a result in a report, in bytes.
 const MAX_REPORTED_LEN: usize = 2_000;
 
-/// One run of a differential test. Call [`Self::next_case`] until it returns `false`, then [`Self::finish`].
+/// One run of a differential test. Call [`Self::next_case`] until it returns `false`, then
+/// [`Self::finish`].
 struct DifferentialRun {
     name: &'static str,
     seed: u64,
@@ -105,7 +106,8 @@ impl DifferentialRun {
         }
     }
 
-    /// Records that the test has adjusted or skipped a result because of the intended difference `id`.
+    /// Records that the test has adjusted or skipped a result because of the intended difference
+    /// `id`.
     #[track_caller]
     fn excuse(&mut self, id: &'static str) {
         assert!(

@@ -14,7 +14,8 @@ use super::http_resources::{create_caller_token, curl};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const FILES: usize = 5;
 
-/// Agents that each mount the directory `share` at their own mount point, and serve its subdirectory `in`.
+/// Agents that each mount the directory `share` at their own mount point, and serve its
+/// subdirectory `in`.
 struct MountedShare {
     site: Site,
     mounts: MountNamespace,
@@ -24,7 +25,8 @@ struct MountedShare {
 }
 
 impl MountedShare {
-    /// Starts one agent for each element of `mounted`, which says whether it has the share at first.
+    /// Starts one agent for each element of `mounted`, which says whether it has the share at
+    /// first.
     fn new(mount_options: &'static str, mounted: &[bool]) -> Self {
         require(&[
             Requirement::Namespaces,
@@ -85,7 +87,8 @@ impl MountedShare {
             .unmount(&self.site.path(&format!("mount-{agent}")));
     }
 
-    /// Returns whether `rclone sync` to the directory `copy` succeeds. Panics if the copy lacks a file afterward.
+    /// Returns whether `rclone sync` to the directory `copy` succeeds. Panics if the copy lacks a
+    /// file afterward.
     fn sync(&self) -> bool {
         let mut rclone = Command::new("rclone");
         rclone.args([

@@ -202,7 +202,8 @@ fn agent_injects_site_secret_and_strips_caller_token() {
         plaintext.contains("403") && plaintext.contains("requires TLS"),
         "{plaintext}"
     );
-    // The secret's policy must list the target, or an operator could direct the secret to any server.
+    // The secret's policy must list the target, or an operator could direct the secret to any
+    // server.
     let withheld = curl(&site, &["-H", &bearer(&token), &url]);
     assert!(
         withheld.contains("502") && withheld.contains("is not allowed to be sent to"),
@@ -309,7 +310,8 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
     );
 }
 
-/// An agent serves many requests on one session. A changed secret or target applies to the next request.
+/// An agent serves many requests on one session. A changed secret or target applies to the next
+/// request.
 #[test]
 #[ignore = "needs curl"]
 fn requests_reuse_sessions_and_pick_up_config_changes() {

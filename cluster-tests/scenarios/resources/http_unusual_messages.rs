@@ -1,4 +1,5 @@
-//! Unusual HTTP requests and responses work as they do directly, or fail with an error that names the cause.
+//! Unusual HTTP requests and responses work as they do directly, or fail with an error that names
+//! the cause.
 
 use std::{io::Write, net::SocketAddr, process::Command};
 

@@ -215,7 +215,8 @@ pub(crate) fn connect(address: SocketAddr) -> io::Result<WireStream> {
     caller::connect(address).map(BufReader::new)
 }
 
-/// Calls `respond` with the head of each request to `address`, and closes the connection if it returns `false`.
+/// Calls `respond` with the head of each request to `address`, and closes the connection if it
+/// returns `false`.
 pub(crate) fn serve(
     address: impl Into<SocketAddr>,
     respond: impl Fn(WireMessage, &mut WireStream) -> io::Result<bool> + Clone + Send + 'static,

@@ -12,7 +12,8 @@ const CLIENT_SCRIPT: &str = concat!(
     "/scenarios/resources/s3/client.py"
 );
 
-/// Runs the boto3 script against `address` with S3 keys derived from `token`, and returns its output.
+/// Runs the boto3 script against `address` with S3 keys derived from `token`, and returns its
+/// output.
 fn run_boto3_client(site: &Site, address: &str, token: &str, args: &[&str]) -> String {
     let keys = site.run_json(&["s3-keys", "--token", token]);
     let key = |name: &str| keys[name].as_str().unwrap().to_owned();

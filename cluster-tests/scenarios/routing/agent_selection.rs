@@ -1,6 +1,7 @@
 //! Resources that only some agents serve: by name, by label, by quick start and as active/standby.
 //!
-//! Agents use different loopback addresses as their source address, so a target can tell them apart.
+//! Agents use different loopback addresses as their source address, so a target can tell them
+//! apart.
 
 use std::{collections::BTreeSet, fs, net::SocketAddr, time::Duration};
 
@@ -9,7 +10,8 @@ use warren_testkit::{AgentProcess, GROUP, Site, assert_holds, caller, eventually
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Starts an agent as a container would be. `host` names its data directory, and `port` is `APP_PORT`.
+/// Starts an agent as a container would be. `host` names its data directory, and `port` is
+/// `APP_PORT`.
 fn quick_start(
     site: &Site,
     token: &str,

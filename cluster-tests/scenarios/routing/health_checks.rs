@@ -18,8 +18,8 @@ use crate::databases::mysql::{self, MysqlFixture};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Starts an echo server that closes its listener while it serves a client. The receiver gets a message each
-/// time the server listens again.
+/// Starts an echo server that closes its listener while it serves a client. The receiver gets a
+/// message each time the server listens again.
 fn single_slot_server() -> (SocketAddr, mpsc::Receiver<()>) {
     // No other test uses this address, so the port stays free while the listener is closed.
     let mut listener = TcpListener::bind("127.0.37.1:0").unwrap();

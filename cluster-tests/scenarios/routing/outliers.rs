@@ -31,8 +31,8 @@ fn is_from_outlier(socket: &TcpStream) -> io::Result<bool> {
     Ok(socket.peer_addr()?.ip().to_string() == OUTLIER)
 }
 
-/// Starts an HTTP server that sends what `respond` returns, given whether the request came through the first agent.
-/// It resets the connection for `None`.
+/// Starts an HTTP server that sends what `respond` returns, given whether the request came through
+/// the first agent. It resets the connection for `None`.
 fn http_server(
     respond: impl Fn(bool) -> Option<&'static [u8]> + Clone + Send + 'static,
 ) -> SocketAddr {

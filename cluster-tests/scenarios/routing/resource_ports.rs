@@ -11,7 +11,8 @@ use warren_testkit::{GROUP, Site, caller, eventually, target};
 /// Allows for three failed health checks, and for the result to reach the group and the gateway.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Returns whether a TCP connection to `port` is refused, as a load balancer's health check would see it.
+/// Returns whether a TCP connection to `port` is refused, as a load balancer's health check would
+/// see it.
 fn refuses_connections(port: SocketAddr) -> bool {
     TcpStream::connect_timeout(&port, Duration::from_secs(5))
         .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)

@@ -237,7 +237,8 @@ fn sessions_follow_the_writable_server() {
     assert_writes_to(&second);
 }
 
-/// Two names of one server play the two targets, so a `KILL` that is translated for the wrong one succeeds.
+/// Two names of one server play the two targets, so a `KILL` that is translated for the wrong one
+/// succeeds.
 #[test]
 #[ignore = "needs MariaDB"]
 fn mysql_kill_applies_only_to_the_target_that_runs_the_query() {

@@ -41,7 +41,8 @@ fn each_target_failure_has_distinct_outcome() {
     ];
     let cases_count = cases.len();
     for (name, target, result) in cases {
-        // Without this flag, the port would refuse connections once every member reports the target as down.
+        // Without this flag, the port would refuse connections once every member reports the target
+        // as down.
         let port = site.create_resource_with(name, target, &["--when-down", "accept"]);
         assert!(
             caller::closes_without_data(port),

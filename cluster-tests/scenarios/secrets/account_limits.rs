@@ -192,7 +192,8 @@ fn mysql_session_cannot_change_its_user() {
         read_packet()
     };
     read_packet();
-    // CLIENT_LONG_PASSWORD, CLIENT_PROTOCOL_41 and CLIENT_SECURE_CONNECTION, a packet size, and a character set.
+    // CLIENT_LONG_PASSWORD, CLIENT_PROTOCOL_41 and CLIENT_SECURE_CONNECTION, a packet size, and a
+    // character set.
     let response = [&b"\x01\x82\0\0\0\0\0\x01\x21"[..], &[0; 23], b"etl\0\0"].concat();
     assert_eq!(exchange(1, &response)[0], AUTH_SWITCH);
     assert_eq!(exchange(3, b"")[0], OK);
@@ -204,7 +205,8 @@ fn mysql_session_cannot_change_its_user() {
     );
     assert_eq!(exchange(0, b"\x03DO 1")[0], OK, "the session goes on");
 
-    // The agent takes what follows sequence number 255 for part of an upload, and relies on the server to check that.
+    // The agent takes what follows sequence number 255 for part of an upload, and relies on the
+    // server to check that.
     (&socket)
         .write_all(
             &[

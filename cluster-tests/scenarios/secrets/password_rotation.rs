@@ -1,6 +1,7 @@
 //! Site passwords that are wrong, or that change while callers log in.
 //!
-//! `differential::databases`, `ldap` and `vault` rotate the passwords of the other protocols and sources.
+//! `differential::databases`, `ldap` and `vault` rotate the passwords of the other protocols and
+//! sources.
 
 use std::{
     fs,
@@ -28,8 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const SERVERS: &str = "127.0.0.1:1024-65535";
 const CONCURRENT_CALLERS: usize = 6;
 
-/// Starts one agent. Each secret is a name, `file:` or `exec:cat `, and more settings. Its value is in the
-/// site's file of the same name, and starts as `first`.
+/// Starts one agent. Each secret is a name, `file:` or `exec:cat `, and more settings. Its value is
+/// in the site's file of the same name, and starts as `first`.
 fn start_site(secrets: &[(&str, &str, &str)]) -> Site {
     let mut site = Site::builder().start();
     let mut config = "health_check: {interval: 1h}\nsecrets:\n".to_owned();
@@ -223,7 +224,8 @@ fn sql_server_password_rotates_in_either_order_from_every_source() {
         set_secret("second");
         all_log_in("the secret has changed");
         server.set_password("second");
-        // The command's cached output is still the accepted password, so nothing tells logins to take turns.
+        // The command's cached output is still the accepted password, so nothing tells logins to
+        // take turns.
         if source == "exec" {
             client.query("SELECT 'x'").unwrap();
         }
@@ -348,7 +350,8 @@ impl GuardedApplication {
             Some(("Bearer", token)) => token == password || token == "granted",
             Some(("Basic", login)) => login == BASE64_STANDARD.encode(format!("app:{password}")),
             Some(("NTLM", message)) => {
-                // The time and the client's nonce follow the proof in the NTLMv2 response (MS-NLMP 2.2.2.7).
+                // The time and the client's nonce follow the proof in the NTLMv2 response (MS-NLMP
+                // 2.2.2.7).
                 let message = BASE64_STANDARD.decode(message).unwrap();
                 let response =
                     &message[usize::from(u16::from_le_bytes([message[24], message[25]]))..];

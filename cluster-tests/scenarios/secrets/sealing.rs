@@ -206,7 +206,8 @@ fn plaintext_is_rejected_everywhere(site: &mut Site) {
     }
 }
 
-/// Runs `secrets set` on a pseudoterminal and types `input`. Returns the exit code and the screen's text.
+/// Runs `secrets set` on a pseudoterminal and types `input`. Returns the exit code and the screen's
+/// text.
 fn set_in_terminal(site: &Site, name: &str, group: &str, input: &str) -> (i32, String) {
     let cli = site.cli();
     let file = site.path("value");

@@ -1,4 +1,5 @@
-//! An operator reconfigures resources to obtain the site's secrets, and the agent enforces each secret's policy.
+//! An operator reconfigures resources to obtain the site's secrets, and the agent enforces each
+//! secret's policy.
 
 use std::{
     fs,
@@ -211,8 +212,8 @@ fn secrets_are_used_only_as_their_policies_allow() {
     );
 }
 
-/// A PostgreSQL server without TLS that sends this authentication request, and uses one SCRAM iteration. Reports
-/// each message that is derived from a password.
+/// A PostgreSQL server without TLS that sends this authentication request, and uses one SCRAM
+/// iteration. Reports each message that is derived from a password.
 fn start_fake_postgres(request: &'static [u8]) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

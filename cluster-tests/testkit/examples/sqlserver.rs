@@ -1,7 +1,7 @@
 //! Runs the mock SQL Server for manual tests with real drivers, and prints each login.
 //!
-//! Usage: `sqlserver 127.0.0.1:1433 [site] [strict] [clear]`. The user is `app` and the password is `secret`.
-//! `site` also starts a gateway and two agents in front of the server.
+//! Usage: `sqlserver 127.0.0.1:1433 [site] [strict] [clear]`. The user is `app` and the password is
+//! `secret`. `site` also starts a gateway and two agents in front of the server.
 
 #![allow(
     clippy::print_stdout,

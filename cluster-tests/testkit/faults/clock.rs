@@ -6,8 +6,8 @@ use tempfile::TempDir;
 
 use crate::{LaunchEnv, requirements};
 
-/// A wall clock for processes started in its [`launch_env`](Self::launch_env). A test can step it while they run.
-/// Monotonic time is not affected. Requires libfaketime.
+/// A wall clock for processes started in its [`launch_env`](Self::launch_env). A test can step it
+/// while they run. Monotonic time is not affected. Requires libfaketime.
 #[derive(Debug)]
 pub struct FakeClock {
     dir: TempDir,

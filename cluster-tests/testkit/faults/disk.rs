@@ -17,8 +17,8 @@ use crate::{LaunchEnv, Process, faults::netns::Namespaces};
 
 const TRACED_NICENESS: i32 = -15;
 
-/// A small tmpfs that is visible only to processes in its [`launch_env`](Self::launch_env). Its contents survive
-/// process restarts and are discarded on drop.
+/// A small tmpfs that is visible only to processes in its [`launch_env`](Self::launch_env). Its
+/// contents survive process restarts and are discarded on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
     namespaces: Namespaces,
@@ -40,8 +40,8 @@ impl SmallDisk {
         }
     }
 
-    /// Like [`Self::mount`], and copies the directory's files to the disk. Processes outside the disk's
-    /// launch environment still see the original files.
+    /// Like [`Self::mount`], and copies the directory's files to the disk. Processes outside the
+    /// disk's launch environment still see the original files.
     pub fn mount_copy(mount_point: &Path, kib: u32) -> Self {
         let path = mount_point.display();
         // The working directory stays on the original file system.
@@ -67,7 +67,8 @@ impl SmallDisk {
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// Lowers the disk's inode limit to the number in use. To undo that, remount with a higher `nr_inodes`.
+    /// Lowers the disk's inode limit to the number in use. To undo that, remount with a higher
+    /// `nr_inodes`.
     pub fn exhaust_inodes(&self) {
         let disk =
             statvfs(self.filler_path().with_file_name("")).expect("the small disk is mounted");
@@ -159,7 +160,8 @@ impl MountNamespace {
     }
 }
 
-/// Injects a fault into every fsync of a process until dropped. Uses strace, which slows the process down.
+/// Injects a fault into every fsync of a process until dropped. Uses strace, which slows the
+/// process down.
 #[derive(Debug)]
 pub struct FsyncFault {
     tracer: Child,
@@ -178,8 +180,8 @@ impl FsyncFault {
 
     fn inject(process: &Process, action: &str) -> Self {
         let inject = format!("inject=fsync,fdatasync:{action}");
-        // strace stops the process at every system call. On a busy machine, waiting for a CPU after each stop would
-        // slow the whole process far more than the fault that is being tested.
+        // strace stops the process at every system call. On a busy machine, waiting for a CPU after
+        // each stop would slow the whole process far more than the fault that is being tested.
         let threads =
             fs::read_dir(format!("/proc/{}/task", process.pid())).expect("the process is running");
         for thread in threads.flatten() {

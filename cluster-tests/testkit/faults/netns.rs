@@ -1,9 +1,9 @@
-//! Kernel-level network faults: dropped or rejected packets, and killed sockets. They are confined to the
-//! test's own namespaces. Requires root, util-linux, iproute2 and nftables.
+//! Kernel-level network faults: dropped or rejected packets, and killed sockets. They are confined
+//! to the test's own namespaces. Requires root, util-linux, iproute2 and nftables.
 //!
-//! [`run_isolated`] runs a thread in a network namespace that has only a loopback interface. Child processes
-//! inherit the namespace. A [`Lan`] adds hosts with their own addresses, so that members can be partitioned
-//! from each other. A [`Wan`] adds one host behind a slow and lossy link.
+//! [`run_isolated`] runs a thread in a network namespace that has only a loopback interface. Child
+//! processes inherit the namespace. A [`Lan`] adds hosts with their own addresses, so that members
+//! can be partitioned from each other. A [`Wan`] adds one host behind a slow and lossy link.
 
 use std::{
     cell::Cell,
@@ -53,20 +53,22 @@ fn enter_namespace(network: &str) {
     IN_TEST_NAMESPACE.set(true);
 }
 
-/// Returns the address on which this thread's servers listen: loopback, the [`Lan`]'s bridge, or its end of
-/// the [`Wan`].
+/// Returns the address on which this thread's servers listen: loopback, the [`Lan`]'s bridge, or
+/// its end of the [`Wan`].
 pub fn local_ip() -> IpAddr {
     LOCAL_IP.get()
 }
 
-/// Linux namespaces, kept alive by an idle process that exits on drop or when the test process dies.
+/// Linux namespaces, kept alive by an idle process that exits on drop or when the test process
+/// dies.
 #[derive(Debug)]
 pub(crate) struct Namespaces {
     holder: Child,
 }
 
 impl Namespaces {
-    /// Creates the namespaces that the `unshare` flags in `kinds` select, and runs `script` in them.
+    /// Creates the namespaces that the `unshare` flags in `kinds` select, and runs `script` in
+    /// them.
     pub(crate) fn new(kinds: &[&str], script: &str) -> Self {
         // `cat` exits when its stdin closes, which happens when the test process exits.
         let script = format!("{script} && echo made && exec cat");

@@ -1,8 +1,8 @@
 //! A fault-injecting TCP relay between agents and the gateway.
 //!
-//! The relay forwards bytes without terminating TLS. It can cut a connection in the middle of a record,
-//! black-hole one direction, refuse connections, or add latency. Faults apply to [all](Relay) connections,
-//! including future ones, or to [one](RelayConnection).
+//! The relay forwards bytes without terminating TLS. It can cut a connection in the middle of a
+//! record, black-hole one direction, refuse connections, or add latency. Faults apply to
+//! [all](Relay) connections, including future ones, or to [one](RelayConnection).
 
 use std::{
     io,
@@ -110,8 +110,8 @@ impl Relay {
             .for_each(|connection| connection.cut(mode));
     }
 
-    /// Stops forwarding in these directions on all connections. Connections stay open, and new ones are
-    /// accepted.
+    /// Stops forwarding in these directions on all connections. Connections stay open, and new ones
+    /// are accepted.
     pub fn black_hole(&self, directions: &[Direction]) {
         self.update_faults(|state, direction| state.black_holed |= directions.contains(&direction));
     }
@@ -208,8 +208,8 @@ impl RelayInner {
     }
 }
 
-/// Reserves a port for a process that restarts. The kernel does not assign it to anyone else while the socket
-/// is open.
+/// Reserves a port for a process that restarts. The kernel does not assign it to anyone else while
+/// the socket is open.
 pub fn reserve_port() -> (OwnedFd, SocketAddr) {
     let port = bind_reusable(SocketAddr::new(netns::local_ip(), 0));
     let address = net::getsockname(&port).expect("a bound socket has an address");

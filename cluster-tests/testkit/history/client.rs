@@ -30,8 +30,8 @@ use crate::{
 const MARKER_RESOURCE: &str = "mark";
 /// Longer than the gateway's own timeout for requests to the group.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A revision that no group reaches. A write that expects it is always rejected, and the error reports the
-/// current revision.
+/// A revision that no group reaches. A write that expects it is always rejected, and the error
+/// reports the current revision.
 const IMPOSSIBLE_REVISION: Revision = 1 << 60;
 
 /// The number of clients that use the admin API, and the interval between each client's calls.
@@ -56,8 +56,8 @@ pub struct ConfigEditors {
 struct DocumentTemplate(String);
 
 impl ConfigEditors {
-    /// Adds a resource `mark` to the site's current config and edits it until `finish`. No other client may
-    /// edit the config meanwhile.
+    /// Adds a resource `mark` to the site's current config and edits it until `finish`. No other
+    /// client may edit the config meanwhile.
     pub fn start(
         site: &mut Site,
         target: impl ToString,
@@ -189,8 +189,8 @@ impl EditorClient {
         self.update_known_revision(outcome);
     }
 
-    /// Picks the next operation: `None` for a read (20%), or the revision that a write expects: the known one
-    /// (60%), none (10%) or an impossible one (10%).
+    /// Picks the next operation: `None` for a read (20%), or the revision that a write expects: the
+    /// known one (60%), none (10%) or an impossible one (10%).
     fn choose_operation(&mut self) -> Option<Option<Revision>> {
         match self.random.below(10) {
             0..6 => Some(Some(self.known_revision)),
@@ -245,7 +245,8 @@ fn set_config(
     }
 }
 
-/// Maps an error to an outcome. A write that the group reports as rejected must never become visible.
+/// Maps an error to an outcome. A write that the group reports as rejected must never become
+/// visible.
 fn classify_failure(failure: &RpcError) -> CallOutcome {
     match failure {
         RpcError::NotSent(_) => CallOutcome::Rejected,

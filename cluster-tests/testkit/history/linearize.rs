@@ -1,11 +1,11 @@
 //! A linearizability checker: the Wing and Gong search with Lowe's memoization.
 //!
-//! The search walks the history and linearizes a call if the model could return the call's response in its
-//! current state. When it reaches the response of a call that is not linearized yet, it backtracks. Each pair
-//! of linearized calls and model state is visited at most once.
+//! The search walks the history and linearizes a call if the model could return the call's response
+//! in its current state. When it reaches the response of a call that is not linearized yet, it
+//! backtracks. Each pair of linearized calls and model state is visited at most once.
 //!
-//! Existing crates do not fit: one needs a benchmark suite at run time, one recurses and keeps every dead
-//! end, and one is unmaintained. The tests compare this search with brute force.
+//! Existing crates do not fit: one needs a benchmark suite at run time, one recurses and keeps
+//! every dead end, and one is unmaintained. The tests compare this search with brute force.
 
 use std::{collections::HashSet, hash::Hash, mem};
 
@@ -35,8 +35,8 @@ pub(super) struct NoLinearization<S> {
 /// Maximum number of states to visit, which take about 100 MB of memory.
 const MAX_VISITED_STATES: usize = 1_000_000;
 
-/// Finds an order of the calls that explains all responses. `step` returns the state after a call, or `None`
-/// if the call's response is impossible in the given state.
+/// Finds an order of the calls that explains all responses. `step` returns the state after a call,
+/// or `None` if the call's response is impossible in the given state.
 pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     initial: S,
     calls: &[Call<O>],
@@ -58,14 +58,14 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
                 .minimal_calls()
                 .find(|call| step(&state, &calls[*call].op).as_ref() == Some(&state))
         {
-            // Linearize a call that leaves the state unchanged as early as possible. If a later position is
-            // valid, so is this one.
+            // Linearize a call that leaves the state unchanged as early as possible. If a later
+            // position is valid, so is this one.
             Some((call, state.clone()))
         } else if event.is_return {
             None
         } else {
-            // A fingerprint collision could hide a valid order, but never accept an invalid one. With 128
-            // bits it is practically impossible.
+            // A fingerprint collision could hide a valid order, but never accept an invalid one.
+            // With 128 bits it is practically impossible.
             let next = step(&state, &calls[event.call].op).filter(|next| {
                 *next != state
                     && visited.insert((fingerprint ^ fingerprints[event.call], next.clone()))
@@ -127,7 +127,8 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     Ok(order.into_iter().map(|(call, _)| call).collect())
 }
 
-/// Returns a random value for each call. The XOR of these values identifies a set of calls (Zobrist hashing).
+/// Returns a random value for each call. The XOR of these values identifies a set of calls (Zobrist
+/// hashing).
 fn call_fingerprints(count: usize) -> Vec<u128> {
     let mut random = SeededRng::new(0);
     let mut half = move || u128::from(random.next_u64());
@@ -140,8 +141,8 @@ struct TimelineEvent {
     is_return: bool,
 }
 
-/// Invocations and responses in time order, as a doubly linked list from which calls can be unlinked and
-/// relinked.
+/// Invocations and responses in time order, as a doubly linked list from which calls can be
+/// unlinked and relinked.
 struct Timeline {
     events: Vec<TimelineEvent>,
     next: Vec<usize>,

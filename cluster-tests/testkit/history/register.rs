@@ -102,7 +102,8 @@ fn documents_by_revision(
             )));
         }
     }
-    // The search would find this too, but only after trying every order of the indeterminate writes.
+    // The search would find this too, but only after trying every order of the indeterminate
+    // writes.
     for entry in entries
         .iter()
         .filter(|entry| entry.outcome == CallOutcome::Rejected)
@@ -130,8 +131,8 @@ fn apply(
                 expected.is_none_or(|expected| expected == revision) && applied == revision + 1;
             is_valid.then_some((applied, document))
         }
-        // An indeterminate write that cannot apply here is left out of the order. Knowing the next revision's
-        // document prunes most orders early.
+        // An indeterminate write that cannot apply here is left out of the order. Knowing the next
+        // revision's document prunes most orders early.
         (Op::Write { expected, document }, CallOutcome::Unknown) => {
             let is_valid = expected.is_none_or(|expected| expected == revision)
                 && documents
@@ -157,8 +158,8 @@ fn apply(
     }
 }
 
-/// Returns the calls that must be linearized. The final reads are of earlier revisions, so their intervals
-/// start when their documents were written.
+/// Returns the calls that must be linearized. The final reads are of earlier revisions, so their
+/// intervals start when their documents were written.
 fn calls_to_linearize(
     initial: DocumentId,
     entries: &[CallRecord],

@@ -111,8 +111,8 @@ fn stale_and_future_reads_are_detected() {
         entry(2, 3, write(None, 1), written(1)),
     ];
     assert!(assert_inconsistent(&future).contains("not yet written"));
-    // The read returned an uncommitted write: the write that precedes it in the order had not been invoked
-    // yet.
+    // The read returned an uncommitted write: the write that precedes it in the order had not been
+    // invoked yet.
     let undecided = [
         entry(0, 9, write(None, 2), written(2)),
         entry(1, 2, Op::Read, seen(2, 2)),
@@ -148,7 +148,8 @@ fn write_applied_twice_is_detected() {
         entry(0, 1, write(None, 1), written(1)),
         entry(2, 3, write(None, 2), written(3)),
     ]);
-    // The write was applied, but its response was lost. The retry conflicts with the write's own revision.
+    // The write was applied, but its response was lost. The retry conflicts with the write's own
+    // revision.
     assert_inconsistent(&[
         entry(0, 1, write(Some(0), 1), CallOutcome::Stale { actual: 1 }),
         entry(2, 3, Op::Read, seen(1, 1)),
@@ -262,7 +263,8 @@ fn search_agrees_with_brute_force() {
     );
 }
 
-/// Few calls with few revisions, so that consistent and inconsistent histories are about equally likely.
+/// Few calls with few revisions, so that consistent and inconsistent histories are about equally
+/// likely.
 fn random_history(random: &mut SeededRng) -> Vec<CallRecord> {
     let count = 2 + random.below(4);
     let mut entries: Vec<CallRecord> = Vec::new();

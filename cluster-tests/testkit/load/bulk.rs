@@ -23,8 +23,8 @@ use crate::{
 /// Length of a session's header: the seed, the upload size and the download size.
 const HEADER_LEN: usize = 24;
 const MAX_CHUNK_LEN: u64 = 64 << 10;
-/// The caller's EOF may reach the target late, because a session waits up to 30 s to resume after its tunnel
-/// is lost.
+/// The caller's EOF may reach the target late, because a session waits up to 30 s to resume after
+/// its tunnel is lost.
 const TARGET_RESULT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Parameters of one bulk session.
@@ -227,8 +227,8 @@ fn transfer(
             .join()
             .unwrap_or_else(|_| Err(TransferError::new("the sender panicked")));
         match (receive_result, send_result) {
-            // A socket reports its reset only once, to the first reader or writer. The other one sees a
-            // normal end.
+            // A socket reports its reset only once, to the first reader or writer. The other one
+            // sees a normal end.
             (Err(_), Err(send_result)) if send_result.is_reset => Err(send_result.reason),
             (receive_result, send_result) => receive_result
                 .and(send_result)

@@ -36,8 +36,8 @@ impl ConnectLoad {
         Self::start_with_failover(&[address], callers, interval)
     }
 
-    /// Like [`start`](Self::start), but each caller fails over to the next address, as multi-host database
-    /// drivers do. The first address rotates.
+    /// Like [`start`](Self::start), but each caller fails over to the next address, as multi-host
+    /// database drivers do. The first address rotates.
     pub fn start_with_failover(
         addresses: &[SocketAddr],
         callers: usize,

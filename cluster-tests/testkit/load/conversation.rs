@@ -1,5 +1,5 @@
-//! A request-response session with an [`InteractiveTarget`](super::InteractiveTarget). Every message is derived from
-//! the session's seed and a sequence number, so both sides can verify it.
+//! A request-response session with an [`InteractiveTarget`](super::InteractiveTarget). Every
+//! message is derived from the session's seed and a sequence number, so both sides can verify it.
 
 use std::{
     fmt,

@@ -59,7 +59,8 @@ impl InteractiveTarget {
                     _ => socket.read_exact(&mut received[1..])?,
                 }
                 let seed = read_u64(&received, 0);
-                // A lost, duplicated or corrupted request ends the session, which the caller reports.
+                // A lost, duplicated or corrupted request ends the session, which the caller
+                // reports.
                 if received != encode_request(seed, expected) {
                     return Ok(());
                 }
@@ -72,8 +73,8 @@ impl InteractiveTarget {
 }
 
 impl InteractiveLoad {
-    /// Opens `count` sessions that each send one request per `interval`. Waits until each has received a
-    /// response or failed.
+    /// Opens `count` sessions that each send one request per `interval`. Waits until each has
+    /// received a response or failed.
     pub fn start(address: SocketAddr, count: usize, interval: Duration, seed: u64) -> Self {
         let total_responses = Arc::new(AtomicU64::new(0));
         let total_started = Arc::new(AtomicU64::new(0));

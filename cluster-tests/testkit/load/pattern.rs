@@ -9,8 +9,8 @@ const SEARCH_RADIUS: u64 = 4 << 20;
 
 /// A deterministic byte stream that can be generated and verified at any offset.
 ///
-/// The stream consists of 4 KiB blocks. Each has a unique 8-byte marker, followed by noise that the marker
-/// selects.
+/// The stream consists of 4 KiB blocks. Each has a unique 8-byte marker, followed by noise that the
+/// marker selects.
 #[derive(Debug, Clone, Copy)]
 pub struct BytePattern {
     seed: u64,
@@ -120,8 +120,8 @@ fn noise_table() -> &'static [u8] {
     })
 }
 
-/// Splits `length` bytes at `offset` along block boundaries. Calls `visit` with each block's number, the
-/// range within the block, and the range within the bytes.
+/// Splits `length` bytes at `offset` along block boundaries. Calls `visit` with each block's
+/// number, the range within the block, and the range within the bytes.
 fn for_each_block(
     offset: u64,
     length: usize,

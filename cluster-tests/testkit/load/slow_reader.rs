@@ -58,7 +58,8 @@ impl FloodTarget {
         self.bytes_sent.load(SeqCst)
     }
 
-    /// Starts a caller that connects to this target through `address` and reads `rate` bytes per second.
+    /// Starts a caller that connects to this target through `address` and reads `rate` bytes per
+    /// second.
     pub fn start_slow_reader(&self, address: SocketAddr, rate: u64) -> SlowReader {
         let read = Arc::new(AtomicU64::new(0));
         let mut reader = ThreadGroup::default();
@@ -124,7 +125,8 @@ fn read_slowly(
 
 fn connect(address: SocketAddr) -> io::Result<std::net::TcpStream> {
     let socket = target::socket()?;
-    // This must be set before connecting, because it determines the window that the kernel announces.
+    // This must be set before connecting, because it determines the window that the kernel
+    // announces.
     sockopt::set_socket_recv_buffer_size(&socket, RECV_BUFFER_SIZE)?;
     net::connect(&socket, &address)?;
     let socket = std::net::TcpStream::from(socket);

@@ -49,7 +49,8 @@ impl WebhookRequest {
 }
 
 impl WebhookReceiver {
-    /// Starts a server that responds to the first requests with `statuses`, and to later ones with 204.
+    /// Starts a server that responds to the first requests with `statuses`, and to later ones
+    /// with 204.
     pub fn start(statuses: &[u16]) -> Self {
         let requests = Arc::default();
         let statuses = Arc::new(Mutex::new(VecDeque::from(statuses.to_vec())));

@@ -13,8 +13,8 @@ pub const LARGE_BODY_LEN: usize = 4_000_000;
 
 /// Starts a server that responds to each request with the request's own line and headers.
 ///
-/// `/away` redirects to another page, `/never` never responds, `/locked` returns 401, and `/large` returns 4
-/// MB. An `Upgrade` request turns the connection into an echo stream.
+/// `/away` redirects to another page, `/never` never responds, `/locked` returns 401, and `/large`
+/// returns 4 MB. An `Upgrade` request turns the connection into an echo stream.
 pub fn mirror() -> SocketAddr {
     target::serve(serve_mirror)
 }
@@ -37,8 +37,8 @@ fn serve_mirror(socket: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts a token endpoint for the client credentials grant (RFC 6749, section 4.4). It accepts only this
-/// `Authorization` header value, and numbers the tokens that it issues.
+/// Starts a token endpoint for the client credentials grant (RFC 6749, section 4.4). It accepts
+/// only this `Authorization` header value, and numbers the tokens that it issues.
 pub fn oauth_token_server(authorization: &'static str) -> SocketAddr {
     static ISSUED: AtomicU32 = AtomicU32::new(0);
     target::serve(move |mut socket| {

@@ -1,4 +1,5 @@
-//! A mock Kubernetes API server that reports the replica count of one StatefulSet, and serves fixed objects.
+//! A mock Kubernetes API server that reports the replica count of one StatefulSet, and serves fixed
+//! objects.
 
 use std::{
     collections::BTreeMap,

@@ -20,7 +20,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Program {
     Haproxy,
     Nginx,
-    /// The config is a dynamic configuration in YAML. See [`LoadBalancer::start_with_args`] for entry points.
+    /// The config is a dynamic configuration in YAML. See [`LoadBalancer::start_with_args`] for
+    /// entry points.
     Traefik,
     Caddy,
 }
@@ -48,8 +49,8 @@ pub struct LoadBalancer {
 }
 
 impl LoadBalancer {
-    /// Starts `program` in `dir` with the text of its config file, and waits until it accepts connections at
-    /// `listen`. Traefik gets the entry point `warren` at that address.
+    /// Starts `program` in `dir` with the text of its config file, and waits until it accepts
+    /// connections at `listen`. Traefik gets the entry point `warren` at that address.
     pub fn start(program: Program, dir: &Path, config: &str, listen: SocketAddr) -> Self {
         Self::start_with_args(program, dir, config, listen, &[])
     }

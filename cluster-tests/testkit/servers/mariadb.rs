@@ -1,5 +1,5 @@
-//! Runs a MariaDB server for one test, or the MySQL server binary that `WARREN_MYSQLD` names. Tests then
-//! also use the `mysql` client in the same directory.
+//! Runs a MariaDB server for one test, or the MySQL server binary that `WARREN_MYSQLD` names. Tests
+//! then also use the `mysql` client in the same directory.
 
 use std::{
     env,
@@ -18,8 +18,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const MARIADBD_PATH: &str = "/usr/sbin/mariadbd";
 const MYSQLD_ENV_VAR: &str = "WARREN_MYSQLD";
 
-/// A server on loopback, with TLS. It stops on drop, or when the test process dies and its wrapper shell
-/// reads EOF.
+/// A server on loopback, with TLS. It stops on drop, or when the test process dies and its wrapper
+/// shell reads EOF.
 #[derive(Debug)]
 pub struct MariaDb {
     dir: TempDir,
@@ -109,7 +109,8 @@ impl MariaDb {
         }
         serve.args(&self.options);
         let log = File::create(self.path("log")).expect("a log can be written");
-        // At startup, the server deletes all temporary tables in this directory, including other servers'.
+        // At startup, the server deletes all temporary tables in this directory, including other
+        // servers'.
         serve.env("TMPDIR", self.dir.path());
         serve
             .stdin(Stdio::piped())
@@ -177,8 +178,8 @@ pub fn is_mysql() -> bool {
     env::var_os(MYSQLD_ENV_VAR).is_some()
 }
 
-/// Returns the server's own client, in batch mode and without column names. `options` are those of `mariadb`,
-/// and are translated for `mysql`.
+/// Returns the server's own client, in batch mode and without column names. `options` are those of
+/// `mariadb`, and are translated for `mysql`.
 pub fn mysql_client(options: &[&str]) -> Command {
     let program = if is_mysql() {
         server_binary().with_file_name("mysql")

@@ -18,8 +18,8 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const ROOT_TOKEN: &str = "root-token-of-a-test";
 
-/// An unsealed in-memory server on loopback, with TLS. It stops on drop, or when the test process dies and
-/// its wrapper shell reads EOF.
+/// An unsealed in-memory server on loopback, with TLS. It stops on drop, or when the test process
+/// dies and its wrapper shell reads EOF.
 #[derive(Debug)]
 pub struct OpenBao {
     dir: TempDir,

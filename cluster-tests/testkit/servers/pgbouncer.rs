@@ -16,7 +16,8 @@ use crate::{
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A pooler on loopback. It stops on drop, or when the test process dies and its wrapper shell reads EOF.
+/// A pooler on loopback. It stops on drop, or when the test process dies and its wrapper shell
+/// reads EOF.
 #[derive(Debug)]
 pub struct PgBouncer {
     address: SocketAddr,
@@ -25,8 +26,8 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Starts a pooler for the database `postgres` of `server`, which must listen on loopback and trust its
-    /// clients. `user` logs in to the pooler with SCRAM.
+    /// Starts a pooler for the database `postgres` of `server`, which must listen on loopback and
+    /// trust its clients. `user` logs in to the pooler with SCRAM.
     pub fn start(server: &Postgres, user: &str, password: &str) -> Self {
         require(&[Requirement::Program("pgbouncer")]);
         let address = crate::ports::reserve();

@@ -1,5 +1,5 @@
-//! Runs a real PostgreSQL server for one test: the newest that Debian has installed, or the one in the
-//! directory that `WARREN_POSTGRES_BIN` names.
+//! Runs a real PostgreSQL server for one test: the newest that Debian has installed, or the one in
+//! the directory that `WARREN_POSTGRES_BIN` names.
 
 use std::{
     env,
@@ -21,8 +21,8 @@ const VERSIONS: std::ops::RangeInclusive<u32> = 12..=19;
 const USER: &str = "warren";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A server on a Unix socket in a temporary directory. It stops on drop, or when the test process dies and
-/// its wrapper shell reads EOF.
+/// A server on a Unix socket in a temporary directory. It stops on drop, or when the test process
+/// dies and its wrapper shell reads EOF.
 #[derive(Debug)]
 pub struct Postgres {
     dir: TempDir,
@@ -33,8 +33,8 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Starts a server with `settings` such as `listen_addresses=127.0.0.1`. Panics if PostgreSQL is not
-    /// installed.
+    /// Starts a server with `settings` such as `listen_addresses=127.0.0.1`. Panics if PostgreSQL
+    /// is not installed.
     pub fn start(settings: &[&str]) -> Self {
         Self::start_at(crate::ports::reserve().port(), settings)
     }

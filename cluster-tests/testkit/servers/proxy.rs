@@ -1,4 +1,5 @@
-//! Runs Squid, Tinyproxy or Dante as a forward proxy on loopback. Each requires a user name and password.
+//! Runs Squid, Tinyproxy or Dante as a forward proxy on loopback. Each requires a user name and
+//! password.
 
 use std::{
     fs::{self, File, Permissions},
@@ -238,7 +239,8 @@ fn tinyproxy_command(address: SocketAddr, dir: &Path) -> Command {
     command
 }
 
-/// Dante's users are system accounts. It gets its own accounts in a mount namespace, which needs root.
+/// Dante's users are system accounts. It gets its own accounts in a mount namespace, which needs
+/// root.
 fn dante_command(address: SocketAddr, dir: &Path) -> Command {
     let passwd = format!(
         "root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n{USER}:x:64999:65534::/:/bin/false\n"

@@ -1,7 +1,7 @@
 //! A mock SQL Server (TDS 7.2 to 8.0, specified in MS-TDS) for tests that cannot run the real one.
 //!
-//! It checks logins and supports a few statements. Like the real server, it requires each TLS record to hold
-//! exactly one packet.
+//! It checks logins and supports a few statements. Like the real server, it requires each TLS
+//! record to hold exactly one packet.
 
 use std::{
     io,

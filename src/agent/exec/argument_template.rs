@@ -1,7 +1,8 @@
 //! The syntax of a command's arguments.
 //!
-//! `{NAME}` is a placeholder if `NAME` is a declared parameter, and `{!NAME}` stands for the text `{NAME}`.
-//! Every other brace is ordinary text, so JSON, awk programs and `${HOME}` need no escaping.
+//! `{NAME}` is a placeholder if `NAME` is a declared parameter, and `{!NAME}` stands for the text
+//! `{NAME}`. Every other brace is ordinary text, so JSON, awk programs and `${HOME}` need no
+//! escaping.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ enum TemplatePart {
     Placeholder(String),
 }
 
-/// A parameter is written as `{{NAME}}`, which is a placeholder in some tools and an escape in others.
+/// A parameter is written as `{{NAME}}`, which is a placeholder in some tools and an escape in
+/// others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DoubledBraces(pub(crate) String);
 
@@ -61,7 +63,8 @@ impl ArgumentTemplate {
         })
     }
 
-    /// Inserts `values`, which are not scanned for placeholders. A parameter without a value is empty.
+    /// Inserts `values`, which are not scanned for placeholders. A parameter without a value is
+    /// empty.
     pub(crate) fn fill(&self, values: &BTreeMap<String, String>) -> String {
         let mut filled = String::new();
         for part in &self.0 {

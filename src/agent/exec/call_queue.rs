@@ -12,7 +12,8 @@ use crate::command_spec::CommandLimits;
 
 /// Name of the gauge of calls that are waiting, labeled by `command`.
 pub const COMMAND_QUEUE_LENGTH: &str = "warren_agent_command_queue_length";
-/// Name of the counter of calls that arrived at the concurrency limit, labeled by `command` and `result`.
+/// Name of the counter of calls that arrived at the concurrency limit, labeled by `command` and
+/// `result`.
 pub const COMMAND_QUEUE_CALLS_TOTAL: &str = "warren_agent_command_queue_calls_total";
 
 /// The calls of every command, by `SET/COMMAND`. Cheap to clone.

@@ -1,7 +1,7 @@
 //! Command definitions, and the substitution of callers' values into their arguments.
 //!
-//! Each value must match its parameter's pattern, and becomes part of exactly one argument. No shell is
-//! involved.
+//! Each value must match its parameter's pattern, and becomes part of exactly one argument. No
+//! shell is involved.
 
 use std::{
     collections::BTreeMap,
@@ -39,7 +39,8 @@ pub struct CommandSpec {
 /// One item of a command's `run` list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandArgument {
-    /// The argument. `{table}` is a placeholder if `table` is a parameter, and `{!table}` is the text `{table}`.
+    /// The argument. `{table}` is a placeholder if `table` is a parameter, and `{!table}` is the
+    /// text `{table}`.
     pub value: String,
     /// A parameter that must not be empty for the argument to be passed.
     pub condition: Option<String>,
@@ -67,8 +68,8 @@ pub struct CommandLimits {
     pub queue_timeout: Duration,
     /// The working directory. Default: `/`.
     pub working_dir: PathBuf,
-    /// Maximum combined size of stdout and stderr in bytes, above which the command is killed. Default:
-    /// unlimited.
+    /// Maximum combined size of stdout and stderr in bytes, above which the command is killed.
+    /// Default: unlimited.
     pub max_output: Option<u64>,
     /// The user to run as. Default: the agent's user.
     pub user: Option<UnixUser>,
@@ -154,8 +155,8 @@ impl CommandSpec {
     ///
     /// # Errors
     ///
-    /// Fails if the executable's path is not absolute, a pattern is invalid, or the placeholders do not match
-    /// the parameters.
+    /// Fails if the executable's path is not absolute, a pattern is invalid, or the placeholders do
+    /// not match the parameters.
     pub fn new(
         argv: Vec<CommandArgument>,
         description: String,
@@ -253,8 +254,8 @@ impl CommandSpec {
 
     /// Substitutes validated values into the command's arguments.
     ///
-    /// An argument that becomes empty is passed as an empty string, so that later arguments keep their
-    /// positions. Trailing arguments that consist only of omitted parameters are not passed.
+    /// An argument that becomes empty is passed as an empty string, so that later arguments keep
+    /// their positions. Trailing arguments that consist only of omitted parameters are not passed.
     ///
     /// # Errors
     ///
@@ -290,7 +291,8 @@ impl CommandSpec {
         Ok(arguments)
     }
 
-    /// Validates the JSON object of a caller's values, and returns those that are not `null`, by name.
+    /// Validates the JSON object of a caller's values, and returns those that are not `null`, by
+    /// name.
     ///
     /// A value that is not a string keeps its JSON text, so `1.10` does not become `1.1`.
     ///

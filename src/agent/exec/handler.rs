@@ -1,5 +1,5 @@
-//! The HTTP API of a command set: `GET /` lists the commands, `POST /NAME` runs one, and `POST /mcp` serves
-//! MCP.
+//! The HTTP API of a command set: `GET /` lists the commands, `POST /NAME` runs one, and
+//! `POST /mcp` serves MCP.
 
 use std::{convert::Infallible, fmt::Display, time::Instant};
 
@@ -263,7 +263,8 @@ async fn handle_mcp(
     }
 }
 
-/// Makes the gateway add the resource and the session ID to the error in the body, whatever the status.
+/// Makes the gateway add the resource and the session ID to the error in the body, whatever the
+/// status.
 fn mark_as_error(mut response: CommandResponse) -> CommandResponse {
     response
         .headers_mut()
@@ -271,7 +272,8 @@ fn mark_as_error(mut response: CommandResponse) -> CommandResponse {
     response
 }
 
-/// Returns the access log header for a call to a persistent command. It never includes the command's output.
+/// Returns the access log header for a call to a persistent command. It never includes the
+/// command's output.
 fn worker_access_log_header(name: &Name, result: &Result<WorkerReply, CallError>) -> HeaderMap {
     match result {
         Ok(_) => access_log_result_header(name, "succeeded"),

@@ -1,13 +1,13 @@
-//! Runs the commands that a site exposes to callers, over a JSON API and as Model Context Protocol (MCP)
-//! tools.
+//! Runs the commands that a site exposes to callers, over a JSON API and as Model Context Protocol
+//! (MCP) tools.
 //!
 //! ```text
 //! POST /reindex ─┬─▶ validate parameters ─┬─▶ new process ───────▶ output and exit code
 //! POST /mcp ─────┘                        └─▶ persistent worker ─▶ JSON result
 //! ```
-//! Only the agent's config file defines what a [`CommandSpec`] runs. Callers supply values for named parameters,
-//! which never pass through a shell. [`Executor::handle`] serves one request, and the gateway has already
-//! authenticated its caller.
+//! Only the agent's config file defines what a [`CommandSpec`] runs. Callers supply values for
+//! named parameters, which never pass through a shell. [`Executor::handle`] serves one request, and
+//! the gateway has already authenticated its caller.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,8 @@ pub enum NotRunnableError {
 }
 
 impl Executor {
-    /// Returns the number of running and waiting calls of each command that has any, by `SET/COMMAND`.
+    /// Returns the number of running and waiting calls of each command that has any, by
+    /// `SET/COMMAND`.
     pub fn count_calls(&self) -> BTreeMap<String, usize> {
         self.queues.count_calls()
     }

@@ -1,7 +1,9 @@
-//! Exposes commands as tools through the Model Context Protocol (Streamable HTTP transport, JSON-RPC 2.0).
+//! Exposes commands as tools through the Model Context Protocol (Streamable HTTP transport,
+//! JSON-RPC 2.0).
 //!
-//! Each call is one request with a JSON response. The server keeps no sessions, so any agent can respond.
-//! Clients start with `initialize`, or with `server/discover` from protocol version 2026-07-28.
+//! Each call is one request with a JSON response. The server keeps no sessions, so any agent can
+//! respond. Clients start with `initialize`, or with `server/discover` from protocol version
+//! 2026-07-28.
 
 use std::collections::BTreeMap;
 
@@ -118,8 +120,8 @@ pub(crate) fn tool_arguments(json: &str) -> &str {
 }
 
 impl ToolCall {
-    /// Builds the response. A command failure is a tool result rather than a protocol error, so that the
-    /// model can read it.
+    /// Builds the response. A command failure is a tool result rather than a protocol error, so
+    /// that the model can read it.
     pub(crate) fn response(&self, text: &str, is_error: bool) -> Value {
         let content = json!([{ "type": "text", "text": text }]);
         let result = json!({ "content": content, "isError": is_error, "resultType": "complete" });

@@ -34,7 +34,8 @@ impl RunningCommand {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns a body with one JSON line for each piece of output, and a final line with the exit status.
+    /// Returns a body with one JSON line for each piece of output, and a final line with the exit
+    /// status.
     pub(crate) fn into_ndjson_body(self) -> UnsyncBoxBody<Bytes, Infallible> {
         let start = Some((self, CharacterJoiner::default(), CharacterJoiner::default()));
         let lines = stream::unfold(start, async |state| {
@@ -81,8 +82,8 @@ pub(crate) fn access_log_result_header(name: &Name, termination: impl fmt::Displ
         .collect()
 }
 
-/// Sets the field `name` of `object` to a command's output. JSON strings cannot hold bytes that are not UTF-8,
-/// so such output is also added unchanged as `NAME_base64`.
+/// Sets the field `name` of `object` to a command's output. JSON strings cannot hold bytes that are
+/// not UTF-8, so such output is also added unchanged as `NAME_base64`.
 pub(crate) fn insert_output(object: &mut Value, name: &str, bytes: &[u8]) {
     object[name] = String::from_utf8_lossy(bytes).into();
     if str::from_utf8(bytes).is_err() {

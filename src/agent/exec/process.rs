@@ -24,11 +24,11 @@ use crate::{
     output_limit::OutputLimit,
 };
 
-/// How long to keep reading output after the process exits. A background child may hold the pipes open
-/// forever.
+/// How long to keep reading output after the process exits. A background child may hold the pipes
+/// open forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of bytes read from an output pipe after the process exits. This is more than a pipe can
-/// hold.
+/// Maximum number of bytes read from an output pipe after the process exits. This is more than a
+/// pipe can hold.
 const MAX_DRAIN_BYTES: usize = 2 << 20;
 const CHUNK_SIZE: usize = 16 << 10;
 /// Number of output chunks queued for a slow caller before backpressure reaches the process.
@@ -63,7 +63,8 @@ impl Termination {
         Self::Exited(status.code())
     }
 
-    /// Adds `exit_code`, which is null if the process was killed, and any `signal` to a JSON result.
+    /// Adds `exit_code`, which is null if the process was killed, and any `signal` to a JSON
+    /// result.
     pub(crate) fn insert_into(self, result: &mut Value) {
         result["exit_code"] = Value::Null;
         match self {
@@ -113,7 +114,8 @@ pub(crate) fn spawn_command(
     Ok(receiver)
 }
 
-/// Configures the executable, environment, working directory, user and process group, but not the arguments.
+/// Configures the executable, environment, working directory, user and process group, but not the
+/// arguments.
 pub(crate) fn configure_process(command: &CommandSpec) -> Command {
     let mut process = Command::new(command.executable());
     // The agent's environment may contain its registration token.
@@ -220,8 +222,8 @@ struct Forwarder {
 }
 
 impl Forwarder {
-    /// Sends the output from `pipe` as events. After the process exits, limits how long and how much it
-    /// reads.
+    /// Sends the output from `pipe` as events. After the process exits, limits how long and how
+    /// much it reads.
     async fn run(self, pipe: Option<impl AsyncRead + Unpin>, event: fn(Bytes) -> ProcessEvent) {
         let Self {
             events,

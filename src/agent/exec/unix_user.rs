@@ -41,8 +41,8 @@ pub fn find_user(name: &str) -> Result<UnixUser, UserError> {
 
 /// Checks that the agent can run a process as `user`.
 ///
-/// `CAP_SETUID` is not accepted, because the command would inherit it and could become any user. Root loses
-/// all capabilities when it switches.
+/// `CAP_SETUID` is not accepted, because the command would inherit it and could become any user.
+/// Root loses all capabilities when it switches.
 #[cfg(unix)]
 pub(crate) fn check_can_run_as(user: &UnixUser) -> Result<(), UserError> {
     let euid = rustix::process::geteuid();

@@ -1,11 +1,12 @@
-//! Persistent commands: long-running worker processes that exchange JSON lines over stdin and stdout.
+//! Persistent commands: long-running worker processes that exchange JSON lines over stdin and
+//! stdout.
 //!
 //! ```text
 //! stdin:   {"id": 7, "command": "rate", "caller": "etl", "parameters": {"from": "EUR"}}
 //! stdout:  {"id": 7, "result": 1.08}  or  {"id": 7, "error": "no such currency"}, in any order
 //! ```
-//! The first call starts the worker, and it is killed after an idle period. If it exits, the next call starts
-//! it again.
+//! The first call starts the worker, and it is killed after an idle period. If it exits, the next
+//! call starts it again.
 
 use std::{collections::BTreeMap, io, process::Stdio, sync::Arc, time::Duration};
 
@@ -70,8 +71,8 @@ impl WorkerError {
 }
 
 impl WorkerPool {
-    /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the result,
-    /// which is the JSON text that the worker wrote.
+    /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the
+    /// result, which is the JSON text that the worker wrote.
     pub(crate) async fn call(
         &self,
         name: &str,

@@ -1,8 +1,9 @@
 //! WebDAV `COPY` and `MOVE` (RFC 4918, sections 9.8 and 9.9) that either succeed or change nothing.
 //!
-//! dav-server checks the headers, preconditions and locks, but then deletes the destination before it knows
-//! whether the operation can succeed. So it gets [`CopyMoveFs`] as its file system for these requests. The
-//! first call that would change something performs the whole operation, and the remaining calls do nothing.
+//! dav-server checks the headers, preconditions and locks, but then deletes the destination before
+//! it knows whether the operation can succeed. So it gets [`CopyMoveFs`] as its file system for
+//! these requests. The first call that would change something performs the whole operation, and the
+//! remaining calls do nothing.
 
 use std::{
     io,
@@ -173,7 +174,8 @@ impl DavFileSystem for CopyMoveFs {
         Box::pin(std::future::ready(Err(FsError::NotImplemented)))
     }
 
-    /// Returns an empty listing, so that dav-server does not copy the directory's contents a second time.
+    /// Returns an empty listing, so that dav-server does not copy the directory's contents a second
+    /// time.
     fn read_dir<'a>(
         &'a self,
         _: &'a DavPath,
@@ -186,8 +188,8 @@ impl DavFileSystem for CopyMoveFs {
         self.folder.metadata(path)
     }
 
-    /// Returns the metadata of `path`, but reports a directory as a file. dav-server then deletes the
-    /// destination with one call instead of recursively.
+    /// Returns the metadata of `path`, but reports a directory as a file. dav-server then deletes
+    /// the destination with one call instead of recursively.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
             let info = FileInfo::from_metadata(
@@ -262,8 +264,8 @@ fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> i
     if !overwrite || !(dir.is_dir(from) || dir.is_dir(to)) {
         return dir.rename(from, dir, to);
     }
-    // The system replaces only files atomically, so the destination is moved aside first. Its parent is held
-    // open, because the path to it may lead through a link inside the destination.
+    // The system replaces only files atomically, so the destination is moved aside first. Its
+    // parent is held open, because the path to it may lead through a link inside the destination.
     let (Some(parent), Some(name)) = (to.parent(), to.file_name().map(Path::new)) else {
         return Err(io::ErrorKind::PermissionDenied.into());
     };

@@ -54,8 +54,8 @@ impl FolderFs {
         })
     }
 
-    /// Lists a directory, sorted by name. Fails if any entry is unreadable, because sync clients delete their
-    /// copy of whatever a listing omits.
+    /// Lists a directory, sorted by name. Fails if any entry is unreadable, because sync clients
+    /// delete their copy of whatever a listing omits.
     pub(crate) async fn list_dir(&self, path: &DavPath) -> FsResult<Vec<ListedEntry>> {
         let should_clean = self.writable;
         let list = move |dir: &Dir, path: &Path| -> io::Result<Vec<ListedEntry>> {
@@ -153,7 +153,8 @@ impl DavFileSystem for FolderFs {
         })
     }
 
-    /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points to.
+    /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points
+    /// to.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(self.run_blocking(path, |dir, path| {
             let entry = dir.symlink_metadata(path)?;
@@ -220,7 +221,8 @@ impl DavFileSystem for FolderFs {
     }
 }
 
-/// Removes a directory that callers see as empty. dav-server has deleted only the entries that they can list.
+/// Removes a directory that callers see as empty. dav-server has deleted only the entries that they
+/// can list.
 fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
     match dir.remove_dir(path) {
         // The root holds the lock table.
@@ -355,7 +357,8 @@ impl DavFile for OpenFile {
 }
 
 impl ListedEntry {
-    /// Converts a directory entry for a listing. Returns `None` if it is hidden or has just been removed.
+    /// Converts a directory entry for a listing. Returns `None` if it is hidden or has just been
+    /// removed.
     fn from_dir_entry(entry: &DirEntry) -> io::Result<Option<Self>> {
         let name = entry.file_name().into_encoded_bytes();
         if is_reserved_temp_name(&name) {

@@ -1,6 +1,8 @@
-//! WebDAV dead properties (RFC 4918, section 4), such as the timestamps and attributes that Windows sets.
+//! WebDAV dead properties (RFC 4918, section 4), such as the timestamps and attributes that Windows
+//! sets.
 //!
-//! They are stored in an extended attribute of the file, so every agent that shares the folder sees them.
+//! They are stored in an extended attribute of the file, so every agent that shares the folder sees
+//! them.
 
 use std::{io, path::Path};
 
@@ -9,7 +11,8 @@ use dav_server::fs::DavProp;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of one file's properties, in bytes. Some file systems allow only 4 KiB for all attributes.
+/// Maximum size of one file's properties, in bytes. Some file systems allow only 4 KiB for all
+/// attributes.
 const MAX_ATTRIBUTE_SIZE: usize = 64 << 10;
 const ATTRIBUTE_NAME: &str = "user.warren.properties";
 
@@ -59,7 +62,8 @@ pub(crate) fn get_one(dir: &Dir, path: &Path, name: &DavProp) -> io::Result<Vec<
     Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
 }
 
-/// Applies a `PROPPATCH` request atomically. Each change sets (`true`) or removes (`false`) one property.
+/// Applies a `PROPPATCH` request atomically. Each change sets (`true`) or removes (`false`) one
+/// property.
 pub(crate) fn patch(
     dir: &Dir,
     path: &Path,

@@ -1,8 +1,10 @@
-//! Tells a folder's directory from whatever else can appear at its path, such as an empty mount point.
+//! Tells a folder's directory from whatever else can appear at its path, such as an empty mount
+//! point.
 //!
-//! A directory is identified by the random ID in its marker file or, if it has none, by its [`location`]. The agent
-//! records that identity in its data directory, and compares it with the open directory handle that then serves the
-//! request. An unmount between the check and the use therefore cannot redirect a request.
+//! A directory is identified by the random ID in its marker file or, if it has none, by its
+//! [`location`]. The agent records that identity in its data directory, and compares it with the
+//! open directory handle that then serves the request. An unmount between the check and the use
+//! therefore cannot redirect a request.
 
 use std::{
     fs,
@@ -34,7 +36,8 @@ const MAX_MARKER_LEN: u64 = 256;
 /// What an agent remembers about the directory that it serves as a folder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FolderRecord {
-    /// The configured path. A record for another path does not apply, because the site has chosen a new directory.
+    /// The configured path. A record for another path does not apply, because the site has chosen a
+    /// new directory.
     path: PathBuf,
     marker: Option<String>,
     location: u64,
@@ -61,8 +64,8 @@ pub(crate) struct RecordFile {
     pub(crate) may_repair: bool,
 }
 
-/// Removes the record of `folder`, so that the agent accepts the directory that is at the folder's path. Returns
-/// whether there was a record.
+/// Removes the record of `folder`, so that the agent accepts the directory that is at the folder's
+/// path. Returns whether there was a record.
 pub fn forget_folder(data_dir: &Path, folder: &Name) -> io::Result<bool> {
     Ok(ignore_not_found(fs::remove_file(data_dir.join(record_name(folder))))?.is_some())
 }
@@ -99,7 +102,8 @@ impl FolderRecord {
 }
 
 impl RecordFile {
-    /// Checks that `dir` is the recorded directory, and returns its identity. Returns `None` if there is no record.
+    /// Checks that `dir` is the recorded directory, and returns its identity. Returns `None` if
+    /// there is no record.
     pub(crate) fn verify(
         &self,
         dir: &Arc<Dir>,
@@ -195,7 +199,8 @@ fn check_mounted(dir: &Dir, config: &FolderConfig) -> Result<(), OpenFolderError
     Ok(())
 }
 
-/// Creates the marker if the file system allows it. If several agents try at once, the first one succeeds.
+/// Creates the marker if the file system allows it. If several agents try at once, the first one
+/// succeeds.
 fn create_marker(dir: &Arc<Dir>, config: &FolderConfig, marker: &str) {
     let path = config.path.display();
     match write_marker(dir, marker) {

@@ -1,11 +1,13 @@
 //! Serves local directories to callers over HTTP, WebDAV (RFC 4918) and the S3 API.
 //!
-//! The agent's config file defines each [`FolderConfig`]. [`FolderRegistry::open`] returns a [`FolderHandler`] that serves one
-//! connection's requests. The gateway has already authenticated the caller.
+//! The agent's config file defines each [`FolderConfig`]. [`FolderRegistry::open`] returns a
+//! [`FolderHandler`] that serves one connection's requests. The gateway has already authenticated
+//! the caller.
 //!
-//! All file access is relative to an open directory handle (`cap-std`), so neither a path nor a symbolic link
-//! can escape the folder. Uploads are written to a temporary file and renamed when complete, so readers never
-//! see a partial file and a failed upload leaves the previous version in place.
+//! All file access is relative to an open directory handle (`cap-std`), so neither a path nor a
+//! symbolic link can escape the folder. Uploads are written to a temporary file and renamed when
+//! complete, so readers never see a partial file and a failed upload leaves the previous version in
+//! place.
 
 use std::{
     collections::BTreeMap,
@@ -97,9 +99,11 @@ pub struct FolderConfig {
     pub protected: Vec<ProtectedPath>,
 }
 
-/// Opens folders, and holds the state that all connections to the same folder share. Cheap to clone.
+/// Opens folders, and holds the state that all connections to the same folder share. Cheap to
+/// clone.
 ///
-/// In each method, `name` is the folder's key in the agent's config file, and `limit` is the timeout.
+/// In each method, `name` is the folder's key in the agent's config file, and `limit` is the
+/// timeout.
 #[derive(Debug, Clone)]
 pub struct FolderRegistry {
     shared: Arc<Mutex<BTreeMap<Name, Arc<FolderShared>>>>,
@@ -111,7 +115,8 @@ pub struct FolderRegistry {
 #[derive(Debug)]
 pub struct OpenFolder {
     pub handler: FolderHandler,
-    /// The verified identity. `None` if the agent has no record of the folder, and so must not serve it yet.
+    /// The verified identity. `None` if the agent has no record of the folder, and so must not
+    /// serve it yet.
     pub identity: Option<FolderIdentity>,
 }
 
@@ -148,7 +153,8 @@ impl FolderRegistry {
         }
     }
 
-    /// Like [`Self::new`], for a process other than the agent. Opening or probing a folder then writes nothing.
+    /// Like [`Self::new`], for a process other than the agent. Opening or probing a folder then
+    /// writes nothing.
     pub fn for_diagnosis(data_dir: &Path) -> Self {
         Self {
             may_repair: false,
@@ -160,7 +166,8 @@ impl FolderRegistry {
     ///
     /// # Errors
     ///
-    /// Fails if the directory overlaps a protected path, is not the recorded one, or cannot be opened in time.
+    /// Fails if the directory overlaps a protected path, is not the recorded one, or cannot be
+    /// opened in time.
     pub async fn open(
         &self,
         name: &Name,
@@ -211,7 +218,8 @@ impl FolderRegistry {
         self.run_blocking(name, folder, limit, list).await
     }
 
-    /// Describes the directory that is at the folder's path. If `should_mark` is set, first tries to give it a marker.
+    /// Describes the directory that is at the folder's path. If `should_mark` is set, first tries
+    /// to give it a marker.
     ///
     /// # Errors
     ///
@@ -374,7 +382,8 @@ impl FolderConfig {
     /// Opens the directory and creates a request handler for it.
     fn create_handler(&self, shared: Arc<FolderShared>) -> io::Result<FolderHandler> {
         let dir = Arc::new(self.open_dir()?);
-        // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute their own.
+        // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute
+        // their own.
         let locks = RequestLocks::new(dir.clone(), shared.clone(), "");
         let fs = FolderFs {
             dir,
@@ -426,8 +435,8 @@ pub struct FolderHandler {
 type FolderResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 impl FolderHandler {
-    /// Serves one WebDAV or S3 request. `name` is the folder's key in the agent's config file, which S3
-    /// clients may use as the bucket name. Failures are reported in the response.
+    /// Serves one WebDAV or S3 request. `name` is the folder's key in the agent's config file,
+    /// which S3 clients may use as the bucket name. Failures are reported in the response.
     pub async fn handle(&self, name: &str, request: Request<Incoming>) -> FolderResponse {
         let bucket = request.headers().get(BUCKET_HEADER).cloned();
         if let Some(bucket) = bucket.filter(|_| request.uri().path().starts_with(PATH_PREFIX)) {
@@ -490,7 +499,8 @@ impl FolderFs {
     }
 }
 
-/// Makes the gateway add the resource and the session ID to the errors in the body, whatever the status.
+/// Makes the gateway add the resource and the session ID to the errors in the body, whatever the
+/// status.
 fn mark_as_error(response: &mut FolderResponse, message: &str) {
     // The message can quote a long key.
     let message = &message[..message.floor_char_boundary(MAX_MESSAGE_LEN)];
@@ -499,7 +509,8 @@ fn mark_as_error(response: &mut FolderResponse, message: &str) {
         .insert(ERROR_HEADER, error_header_value(message));
 }
 
-/// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component is hidden.
+/// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component
+/// is hidden.
 fn relative_path(path: &DavPath) -> FsResult<PathBuf> {
     let path = path.as_rel_ospath();
     if path
@@ -515,13 +526,15 @@ fn relative_path(path: &DavPath) -> FsResult<PathBuf> {
     })
 }
 
-/// Returns whether `name` is reserved for temporary files. Ignores case, because some file systems do.
+/// Returns whether `name` is reserved for temporary files. Ignores case, because some file systems
+/// do.
 fn is_reserved_temp_name(name: &[u8]) -> bool {
     name.get(..TEMP_PREFIX.len())
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case(TEMP_PREFIX.as_bytes()))
 }
 
-/// Returns the metadata of a regular file or directory. Pipes and devices are reported as not found.
+/// Returns the metadata of a regular file or directory. Pipes and devices are reported as not
+/// found.
 fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     let metadata = dir.metadata(path)?;
     if metadata.is_dir() || metadata.is_file() {
@@ -531,7 +544,8 @@ fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     }
 }
 
-/// Removes a temporary file or directory that a killed agent or a client abandoned more than a day ago.
+/// Removes a temporary file or directory that a killed agent or a client abandoned more than a day
+/// ago.
 fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     // Never remove the lock table, which may be in use, or the marker.
     if entry.file_name() == LOCK_DIR || entry.file_name() == MARKER_FILE {
@@ -575,8 +589,8 @@ struct FileInfo {
     length: u64,
     modified: Option<SystemTime>,
     is_dir: bool,
-    /// The inode number and the status change time, in seconds and nanoseconds. Unlike the modification time,
-    /// they cannot be set, so they change with the content. Zero on Windows.
+    /// The inode number and the status change time, in seconds and nanoseconds. Unlike the
+    /// modification time, they cannot be set, so they change with the content. Zero on Windows.
     revision: (u64, i64, i64),
 }
 
@@ -618,7 +632,8 @@ impl DavMetaData for FileInfo {
         self.is_dir
     }
 
-    /// Always includes a hyphen, because some S3 clients treat an ETag without one as an MD5 digest.
+    /// Always includes a hyphen, because some S3 clients treat an ETag without one as an MD5
+    /// digest.
     fn etag(&self) -> Option<String> {
         let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         let (inode, changed_s, changed_ns) = self.revision;

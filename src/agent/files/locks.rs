@@ -3,8 +3,8 @@
 //! ```text
 //! LOCK ─▶ agent 1 ─▶ lock table in the folder ◀─ agent 2 ◀─ PUT
 //! ```
-//! Each request may be routed to a different agent, so locks are stored on the folder's disk rather than in
-//! memory. They also survive the loss of an agent.
+//! Each request may be routed to a different agent, so locks are stored on the folder's disk rather
+//! than in memory. They also survive the loss of an agent.
 
 use std::{
     io,
@@ -45,8 +45,8 @@ struct RequestLockState {
     caller: String,
     /// The lock tokens that the request submitted.
     tokens: OnceLock<Vec<String>>,
-    /// The folder's lock table. It is read only once per request, because a listing looks up the locks of
-    /// every file.
+    /// The folder's lock table. It is read only once per request, because a listing looks up the
+    /// locks of every file.
     table: OnceCell<Result<LockTable, LockError>>,
     error: OnceLock<LockError>,
 }
@@ -82,7 +82,8 @@ impl RequestLocks {
         }
     }
 
-    /// Checks that no lock prevents this request from making `change` at `path`. Blocks on disk I/O.
+    /// Checks that no lock prevents this request from making `change` at `path`. Blocks on disk
+    /// I/O.
     pub(crate) fn check_write(&self, path: &Path, change: WriteKind) -> Result<(), LockError> {
         let table = storage::read_table(&self.dir)?;
         if table.locks.is_empty() {
@@ -128,7 +129,8 @@ impl RequestLocks {
     }
 }
 
-/// Splits `path` into NFC-normalized components, so that both Unicode forms of a name share one lock.
+/// Splits `path` into NFC-normalized components, so that both Unicode forms of a name share one
+/// lock.
 fn normalized_components(path: &Path) -> Vec<String> {
     path.iter()
         .map(|name| name.to_string_lossy().nfc().collect())
@@ -136,7 +138,8 @@ fn normalized_components(path: &Path) -> Vec<String> {
 }
 
 impl LockError {
-    /// Returns the HTTP status for this error, or `None` if the status depends on the request method.
+    /// Returns the HTTP status for this error, or `None` if the status depends on the request
+    /// method.
     pub(crate) const fn status(self) -> Option<StatusCode> {
         Some(match self {
             Self::TokenNotFound => return None,

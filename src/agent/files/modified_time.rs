@@ -5,8 +5,9 @@
 //! | WebDAV `PUT` with `X-OC-Mtime`, S3 upload or copy with `x-amz-meta-mtime` | Unix time |
 //! | `PROPPATCH` of `lastmodified`, `getlastmodified` or `Win32LastModifiedTime` | Unix time or HTTP date |
 //!
-//! dav-server refuses or discards these properties. They are therefore moved to a private namespace for the
-//! duration of the request, so that it checks locks and preconditions and then passes them on.
+//! dav-server refuses or discards these properties. They are therefore moved to a private namespace
+//! for the duration of the request, so that it checks locks and preconditions and then passes them
+//! on.
 
 use std::{
     fs::FileTimes,
@@ -58,8 +59,9 @@ pub(crate) fn format_unix_time(time: SystemTime) -> String {
     format!("{}.{:09}", since.as_secs(), since.subsec_nanos())
 }
 
-/// Sets the modification time of an upload whose content has been synced. A failure does not fail the upload,
-/// because some mounts never allow this. The client then sees another time, and uploads the file again.
+/// Sets the modification time of an upload whose content has been synced. A failure does not fail
+/// the upload, because some mounts never allow this. The client then sees another time, and uploads
+/// the file again.
 pub(crate) fn set_for_upload(dir: &Dir, path: &Path, time: SystemTime) {
     if let Err(error) = set(dir, path, time) {
         tracing::debug!(%error, "failed to set the modification time of an upload");
@@ -67,7 +69,8 @@ pub(crate) fn set_for_upload(dir: &Dir, path: &Path, time: SystemTime) {
 }
 
 fn set(dir: &Dir, path: &Path, time: SystemTime) -> io::Result<()> {
-    // Check the file type first: opening a pipe would block forever. Windows cannot open a directory.
+    // Check the file type first: opening a pipe would block forever. Windows cannot open a
+    // directory.
     if file_or_dir_metadata(dir, path)?.is_dir() && cfg!(windows) {
         return Ok(());
     }
@@ -80,7 +83,8 @@ fn set(dir: &Dir, path: &Path, time: SystemTime) -> io::Result<()> {
     )
 }
 
-/// Returns a `PROPPATCH` body with its modification times in the private namespace, or `None` if it sets none.
+/// Returns a `PROPPATCH` body with its modification times in the private namespace, or `None` if it
+/// sets none.
 pub(crate) fn to_private_namespace(body: &[u8]) -> Option<Vec<u8>> {
     let mut update = Element::parse(body).ok()?;
     let mut has_time = false;

@@ -1,8 +1,8 @@
 //! The rules for overwriting a file.
 //!
-//! An upload is renamed into place, which needs only write access to the directory and creates a new inode.
-//! The functions here add what writing to the file itself would do: they follow a symbolic link, check the
-//! file's permissions, and keep its attributes.
+//! An upload is renamed into place, which needs only write access to the directory and creates a
+//! new inode. The functions here add what writing to the file itself would do: they follow a
+//! symbolic link, check the file's permissions, and keep its attributes.
 
 use std::{
     fs::File,
@@ -48,7 +48,8 @@ impl From<OverwriteError> for io::Error {
     }
 }
 
-/// Returns the path and metadata of the file that a write to `path` changes, or `None` if nothing is there.
+/// Returns the path and metadata of the file that a write to `path` changes, or `None` if nothing
+/// is there.
 ///
 /// # Errors
 ///
@@ -60,7 +61,8 @@ pub(crate) fn find_writable_file(
     let path = match dir.symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
-        // `canonicalize` fails if a link leaves the folder. Later calls resolve the result within it again.
+        // `canonicalize` fails if a link leaves the folder. Later calls resolve the result within
+        // it again.
         Ok(entry) if entry.is_symlink() => dir
             .canonicalize(path)
             .ok()
@@ -86,8 +88,8 @@ pub(crate) fn find_writable_file(
     Ok(Some((path, metadata)))
 }
 
-/// Checks that the agent may write to the file at `path`. It does not open the file, because programs that
-/// watch the folder would take that for a finished write.
+/// Checks that the agent may write to the file at `path`. It does not open the file, because
+/// programs that watch the folder would take that for a finished write.
 #[cfg(unix)]
 pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
     use rustix::{
@@ -123,7 +125,8 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Gives `new` the mode, group, ACL and extended attributes of the file at `path`, whose metadata is `old`.
+/// Gives `new` the mode, group, ACL and extended attributes of the file at `path`, whose metadata
+/// is `old`.
 ///
 /// # Errors
 ///
@@ -153,14 +156,15 @@ pub(crate) fn keep_attributes(
     if old.gid() != 0 || old.uid() != new.metadata()?.uid() || !acl.is_empty() {
         return Err(OverwriteError::ForeignGroup(old.gid()).into());
     }
-    // `chown -R USER` leaves root's group, and root needs no permissions. The agent's group must not gain them.
+    // `chown -R USER` leaves root's group, and root needs no permissions. The agent's group must
+    // not gain them.
     new.set_permissions(std::fs::Permissions::from_mode(
         (old.mode() & 0o707) | (other_permissions << 3),
     ))
 }
 
-/// Gives `new` the owner of the file that it replaces, which only a privileged agent can do. Call this last,
-/// because the agent may then be unable to set the file's time and attributes.
+/// Gives `new` the owner of the file that it replaces, which only a privileged agent can do. Call
+/// this last, because the agent may then be unable to set the file's time and attributes.
 #[cfg(unix)]
 pub(crate) fn keep_owner(old: &Metadata, new: &File) {
     if let Err(error) =
@@ -178,8 +182,9 @@ pub(crate) fn keep_attributes(_: &Dir, _: &Path, old: &Metadata, new: &File) -> 
     new.set_permissions(permissions_without_setuid(old).into_std(new)?)
 }
 
-/// Returns the permissions of the `ACL_GROUP_OBJ` entry of a POSIX ACL as Linux stores it: a 4-byte version,
-/// then a 16-bit tag, 16-bit permissions and a 32-bit ID for each entry, all little-endian.
+/// Returns the permissions of the `ACL_GROUP_OBJ` entry of a POSIX ACL as Linux stores it: a 4-byte
+/// version, then a 16-bit tag, 16-bit permissions and a 32-bit ID for each entry, all
+/// little-endian.
 #[cfg(unix)]
 fn owning_group_permissions(acl: &[u8]) -> Option<u32> {
     acl.get(4..)?.chunks(8).find_map(|entry| match entry {
@@ -188,8 +193,8 @@ fn owning_group_permissions(acl: &[u8]) -> Option<u32> {
     })
 }
 
-/// Copies the extended attributes that do not depend on the content, which excludes file capabilities and S3
-/// metadata. Returns the POSIX ACL, which is empty if there is none.
+/// Copies the extended attributes that do not depend on the content, which excludes file
+/// capabilities and S3 metadata. Returns the POSIX ACL, which is empty if there is none.
 #[cfg(target_os = "linux")]
 fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Vec<u8>> {
     use cap_std::fs::{OpenOptions, OpenOptionsExt};

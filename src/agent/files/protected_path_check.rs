@@ -36,8 +36,8 @@ impl FolderConfig {
     ///
     /// # Errors
     ///
-    /// Fails if the folder contains a protected path or is inside one. A symbolic link on the way to a
-    /// protected path counts too, because a caller could replace it.
+    /// Fails if the folder contains a protected path or is inside one. A symbolic link on the way
+    /// to a protected path counts too, because a caller could replace it.
     pub fn check_overlap(&self) -> Result<(), OverlapError> {
         let root = resolve_symlinks(&self.path, &mut Vec::new());
         for protected in self
@@ -59,8 +59,8 @@ impl FolderConfig {
     }
 }
 
-/// Makes `path` absolute and resolves symbolic links as far as it exists. Adds each link's location to
-/// `links`.
+/// Makes `path` absolute and resolves symbolic links as far as it exists. Adds each link's location
+/// to `links`.
 fn resolve_symlinks(path: &Path, links: &mut Vec<PathBuf>) -> PathBuf {
     let mut real = PathBuf::new();
     for component in path::absolute(path)

@@ -7,8 +7,8 @@
 //! ```
 //! Unsupported features are rejected explicitly, because clients would take silence for success.
 //!
-//! The gateway verifies the SigV4 signature, and the agent decodes the body. The `s3s` crate is not used
-//! because it does both in one place.
+//! The gateway verifies the SigV4 signature, and the agent decodes the body. The `s3s` crate is not
+//! used because it does both in one place.
 
 use std::{collections::BTreeMap, convert::Infallible, io, time::Duration};
 
@@ -46,7 +46,8 @@ use super::{FolderFs, FolderHandler, FolderResponse, file_or_dir_metadata, mark_
 
 /// Maximum number of entries in one listing response.
 const MAX_PAGE_SIZE: usize = 1_000;
-/// Interval between keepalive bytes during a slow operation. Some clients time out after 10 s of silence.
+/// Interval between keepalive bytes during a slow operation. Some clients time out after 10 s of
+/// silence.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const REGION: &str = "us-east-1";
 
@@ -63,8 +64,8 @@ struct S3Request {
 
 type S3Result = Result<FolderResponse, S3Error>;
 
-/// Serves one S3 request. `bucket_names` holds the resource's name and the folder's name, either of which
-/// clients may use.
+/// Serves one S3 request. `bucket_names` holds the resource's name and the folder's name, either of
+/// which clients may use.
 pub(crate) async fn handle_request(
     folder: &FolderHandler,
     bucket_names: [&[u8]; 2],
@@ -247,8 +248,8 @@ impl FolderFs {
 }
 
 impl S3Request {
-    /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example, would
-    /// overwrite the object.
+    /// Rejects query parameters other than `names`. Otherwise `PUT /key?tagging`, for example,
+    /// would overwrite the object.
     fn allow_only_parameters(&self, names: &[&str]) -> Result<(), S3Error> {
         let other = self
             .query
@@ -261,8 +262,8 @@ impl S3Request {
         })
     }
 
-    /// Rejects headers that request a feature the client would then rely on, such as encryption or object
-    /// lock.
+    /// Rejects headers that request a feature the client would then rely on, such as encryption or
+    /// object lock.
     fn reject_unsupported_headers(&self) -> Result<(), S3Error> {
         const UNSUPPORTED_PREFIXES: [&str; 6] = [
             "x-amz-if-match-",
@@ -486,8 +487,8 @@ fn full_body(bytes: Bytes) -> http_body_util::combinators::UnsyncBoxBody<Bytes, 
         .boxed_unsync()
 }
 
-/// Responds with the XML result of a slow operation. Like S3, this sends whitespace to keep the connection
-/// alive, after which an error can be reported only in the body.
+/// Responds with the XML result of a slow operation. Like S3, this sends whitespace to keep the
+/// connection alive, after which an error can be reported only in the body.
 async fn respond_with_keepalive(
     fs: &FolderFs,
     task: impl Future<Output = Result<String, S3Error>> + Send + 'static,

@@ -39,8 +39,8 @@ impl TempFile {
         ))
     }
 
-    /// Creates a temporary file for a caller's write to `path`, following the rules in [`overwrite`]. If `path`
-    /// is a symbolic link, the destination is its target.
+    /// Creates a temporary file for a caller's write to `path`, following the rules in
+    /// [`overwrite`]. If `path` is a symbolic link, the destination is its target.
     pub(crate) fn create_for_upload(
         dir: Arc<Dir>,
         path: &Path,
@@ -98,8 +98,8 @@ impl TempFile {
     }
 }
 
-/// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so that the
-/// file cannot run as the agent's user, which may be root.
+/// Returns the permissions to copy to a caller's file. The setuid and setgid bits are dropped, so
+/// that the file cannot run as the agent's user, which may be root.
 pub(crate) fn permissions_without_setuid(existing: &Metadata) -> Permissions {
     #[cfg(unix)]
     {
@@ -125,7 +125,8 @@ pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
     dir.open(parent_or_dot(path))
         .and_then(|parent| parent.sync_all())
         .or_else(|error| match error.kind() {
-            // Some file systems cannot sync directories, and some directories are writable but not readable.
+            // Some file systems cannot sync directories, and some directories are writable but not
+            // readable.
             io::ErrorKind::InvalidInput
             | io::ErrorKind::Unsupported
             | io::ErrorKind::PermissionDenied => Ok(()),

@@ -1,5 +1,5 @@
-//! Tests that send complete requests. Each request gets a new handler that shares only the disk with the
-//! others, as if it had been routed to a different agent.
+//! Tests that send complete requests. Each request gets a new handler that shares only the disk
+//! with the others, as if it had been routed to a different agent.
 
 use std::{convert::Infallible, fs};
 
@@ -511,7 +511,8 @@ async fn written_files_lose_setuid_bit() {
     );
 }
 
-/// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
+/// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no
+/// content.
 pub(crate) fn snapshot_tree(root: &Path) -> Vec<String> {
     let mut entries = Vec::new();
     let mut pending = vec![root.to_owned()];

@@ -1,15 +1,15 @@
 //! Matches file names across Unicode normalization forms.
 //!
-//! `Ü` can be one code point (NFC) or two (NFD). macOS clients send NFD for files that most disks store as
-//! NFC.
+//! `Ü` can be one code point (NFC) or two (NFD). macOS clients send NFD for files that most disks
+//! store as NFC.
 
 use std::path::{Path, PathBuf};
 
 use cap_std::fs::Dir;
 use unicode_normalization::UnicodeNormalization;
 
-/// Returns `path` with each component in the form in which it exists on disk. Missing components are
-/// unchanged.
+/// Returns `path` with each component in the form in which it exists on disk. Missing components
+/// are unchanged.
 pub(crate) fn match_unicode_form_on_disk(dir: &Dir, path: &Path) -> PathBuf {
     if path.to_str().is_none_or(str::is_ascii) {
         return path.to_owned();

@@ -1,4 +1,5 @@
-//! Verifies the checksums that a WebDAV `PUT` declares in `Content-MD5` (RFC 1864) and ownCloud's `OC-Checksum`.
+//! Verifies the checksums that a WebDAV `PUT` declares in `Content-MD5` (RFC 1864) and ownCloud's
+//! `OC-Checksum`.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::HeaderMap;

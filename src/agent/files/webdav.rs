@@ -1,4 +1,5 @@
-//! Serves WebDAV requests (RFC 4918) through dav-server, adding request validation and descriptive errors.
+//! Serves WebDAV requests (RFC 4918) through dav-server, adding request validation and descriptive
+//! errors.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ use super::{
 const MAX_XML_SIZE: usize = 64 << 10;
 /// Maximum nesting depth of an XML request body.
 const MAX_XML_DEPTH: usize = 32;
-/// The ownCloud extension with which a `PUT` sets the modification time, and its response confirms that.
+/// The ownCloud extension with which a `PUT` sets the modification time, and its response confirms
+/// that.
 const OC_MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
 /// The bytes in `Destination` that dav-server would drop, or take for a slash.
 const ESCAPED_IN_DESTINATION: &AsciiSet = &CONTROLS.add(b'\\');
@@ -174,7 +176,8 @@ pub(crate) async fn handle_request(
     }
 }
 
-/// Returns a message for the errors that dav-server sends without a body, and the gateway does not explain.
+/// Returns a message for the errors that dav-server sends without a body, and the gateway does not
+/// explain.
 fn describe_status(status: StatusCode, method: &Method) -> Option<&'static str> {
     match status {
         StatusCode::CONFLICT if method == Method::DELETE => Some("the directory is not empty"),
@@ -188,8 +191,8 @@ fn describe_status(status: StatusCode, method: &Method) -> Option<&'static str> 
     }
 }
 
-/// Rewrites `Destination` and `Overwrite` so that dav-server reads them correctly. Returns `false` if
-/// `Overwrite` is invalid, which it would take for `T`.
+/// Rewrites `Destination` and `Overwrite` so that dav-server reads them correctly. Returns `false`
+/// if `Overwrite` is invalid, which it would take for `T`.
 fn normalize_copy_headers(headers: &mut HeaderMap) -> bool {
     if let Some(destination) = headers.get_mut("destination")
         && let Ok(escaped) = percent_encode(destination.as_bytes(), ESCAPED_IN_DESTINATION)
@@ -243,8 +246,8 @@ fn error_response(status: StatusCode, message: &str) -> FolderResponse {
     response
 }
 
-/// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion attacks. Also
-/// returns `true` if there is a NUL byte, because UTF-16 text could hide a DOCTYPE.
+/// Returns whether an XML document may contain a DOCTYPE, which would allow entity expansion
+/// attacks. Also returns `true` if there is a NUL byte, because UTF-16 text could hide a DOCTYPE.
 pub(crate) fn may_have_doctype(text: &[u8]) -> bool {
     const DOCTYPE: &[u8] = b"<!DOCTYPE";
     text.contains(&0) || text.windows(DOCTYPE.len()).any(|part| part == DOCTYPE)

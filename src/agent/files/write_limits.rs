@@ -1,7 +1,7 @@
 //! Limits on what callers may write to a folder.
 //!
-//! Both limits depend only on one file's size and on the disk's free space, so agents that share a folder
-//! need no shared counter.
+//! Both limits depend only on one file's size and on the disk's free space, so agents that share a
+//! folder need no shared counter.
 
 use std::{io, sync::Arc};
 

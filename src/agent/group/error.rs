@@ -1,5 +1,5 @@
-//! Errors from opening the log, proposing changes and joining a group. Each message tells the operator what
-//! to do.
+//! Errors from opening the log, proposing changes and joining a group. Each message tells the
+//! operator what to do.
 
 use std::{io, path::PathBuf};
 
@@ -91,8 +91,9 @@ pub(crate) fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> S
 #[non_exhaustive]
 #[strum(serialize_all = "snake_case")]
 pub enum ProposeError {
-    /// A majority of the voters is unreachable. If `sent` is true, the proposal reached the leader's log and
-    /// may still be applied when quorum returns. Retrying with the same request ID is safe.
+    /// A majority of the voters is unreachable. If `sent` is true, the proposal reached the
+    /// leader's log and may still be applied when quorum returns. Retrying with the same request ID
+    /// is safe.
     #[error(
         "no quorum: {reachable} of {voters} voters are reachable and config changes need {}; sessions are not \
          affected; {}{}",

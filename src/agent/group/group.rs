@@ -57,10 +57,12 @@ const SAVE_TRUST_TIMEOUT: Duration = Duration::from_secs(3);
 /// A handle to this agent's member of the Raft group. Clones share one member, which runs until
 /// [`Group::shutdown`].
 ///
-/// The member is restarted after a failure, and when its log is replaced. The handle, its view and its peer
-/// service stay valid, and the view keeps the last config. Meanwhile, requests fail with a `Stopped` error.
+/// The member is restarted after a failure, and when its log is replaced. The handle, its view and
+/// its peer service stay valid, and the view keeps the last config. Meanwhile, requests fail with a
+/// `Stopped` error.
 ///
-/// Most methods return boxed futures, so that openraft's generic code is compiled in this crate only.
+/// Most methods return boxed futures, so that openraft's generic code is compiled in this crate
+/// only.
 #[derive(Debug, Clone)]
 pub struct Group {
     id: GroupId,
@@ -88,12 +90,12 @@ impl Drop for ReleasedLog {
 }
 
 impl Group {
-    /// Opens and replays the Raft log, and resumes participation if this agent is already a member. The
-    /// caller must start serving [`Self::peer_service`] soon afterward, or the peers will mark this member as
-    /// down.
+    /// Opens and replays the Raft log, and resumes participation if this agent is already a member.
+    /// The caller must start serving [`Self::peer_service`] soon afterward, or the peers will mark
+    /// this member as down.
     ///
-    /// A corrupt log is replaced. If the disk is full or read-only, the view has the last config that could
-    /// be read, and the member starts once the disk is writable.
+    /// A corrupt log is replaced. If the disk is full or read-only, the view has the last config
+    /// that could be read, and the member starts once the disk is writable.
     ///
     /// # Errors
     ///
@@ -167,8 +169,8 @@ impl Group {
         })
     }
 
-    /// Returns whether this agent's log has entries. That is not the case before the agent first joins, and
-    /// after it has lost or discarded its log.
+    /// Returns whether this agent's log has entries. That is not the case before the agent first
+    /// joins, and after it has lost or discarded its log.
     pub fn has_log(&self) -> bool {
         match self.member() {
             Ok(member) => {
@@ -178,26 +180,28 @@ impl Group {
         }
     }
 
-    /// Returns whether a gateway has reported a later epoch than that of this member's log. The member then
-    /// needs [current peer addresses](Self::set_peer_hints), even if it has quorum.
+    /// Returns whether a gateway has reported a later epoch than that of this member's log. The
+    /// member then needs [current peer addresses](Self::set_peer_hints), even if it has quorum.
     pub fn is_epoch_outdated(&self) -> bool {
         self.context
             .trust
             .is_epoch_outdated(self.view.borrow().epoch)
     }
 
-    /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly one agent
-    /// per group does this. If this agent is already a member, it only announces itself again.
+    /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly
+    /// one agent per group does this. If this agent is already a member, it only announces itself
+    /// again.
     ///
     /// # Errors
     ///
-    /// Fails if the log belongs to a group that does not list this agent, Raft stops, or the disk is too
-    /// slow.
+    /// Fails if the log belongs to a group that does not list this agent, Raft stops, or the disk
+    /// is too slow.
     pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), JoinError>> {
         self.bootstrap_at(1)
     }
 
-    /// Bootstraps the group in `epoch`, which must be later than that of any earlier log of the group.
+    /// Bootstraps the group in `epoch`, which must be later than that of any earlier log of the
+    /// group.
     ///
     /// # Errors
     ///
@@ -215,13 +219,15 @@ impl Group {
         })
     }
 
-    /// Sets the address (`host:port`) at which peers reach this member. [`Self::join`] announces it to them.
+    /// Sets the address (`host:port`) at which peers reach this member. [`Self::join`] announces it
+    /// to them.
     pub fn set_peer_address(&self, address: &str) {
         address.clone_into(&mut self.context.address.lock());
     }
 
-    /// Stops Raft while another process holds this member's identity, or starts it again. Two processes that
-    /// vote under one ID can form two quorums, and the peers replicate to only one of them.
+    /// Stops Raft while another process holds this member's identity, or starts it again. Two
+    /// processes that vote under one ID can form two quorums, and the peers replicate to only one
+    /// of them.
     pub fn set_suspended(&self, is_suspended: bool) {
         self.context.suspended.send_replace(is_suspended);
     }
@@ -231,18 +237,19 @@ impl Group {
         self.context.has_tunnel.store(has_tunnel, Ordering::Relaxed);
     }
 
-    /// Sets the addresses at which to look for peers while this member hears no leader, besides those in its
-    /// log.
+    /// Sets the addresses at which to look for peers while this member hears no leader, besides
+    /// those in its log.
     pub fn set_peer_hints(&self, peers: &[(AgentId, String)]) {
         *self.context.peer_hints.lock() = peers.to_vec();
     }
 
-    /// Joins the group through `peers`, or announces the address of a returning member. Returns once this
-    /// member's own view lists it.
+    /// Joins the group through `peers`, or announces the address of a returning member. Returns
+    /// once this member's own view lists it.
     ///
     /// # Errors
     ///
-    /// Fails if there is no peer to contact, the group rejects this agent, Raft stops, or `timeout` expires.
+    /// Fails if there is no peer to contact, the group rejects this agent, Raft stops, or `timeout`
+    /// expires.
     pub fn join<'a>(
         &'a self,
         peers: &'a [(AgentId, String)],
@@ -255,10 +262,11 @@ impl Group {
         })
     }
 
-    /// Proposes a change. Followers forward it to the leader, and a repeated request ID returns the original
-    /// result (Raft thesis, section 6.3).
+    /// Proposes a change. Followers forward it to the leader, and a repeated request ID returns the
+    /// original result (Raft thesis, section 6.3).
     ///
-    /// The leader accepts only configs that a gateway has signed, and changes that a member may make about itself.
+    /// The leader accepts only configs that a gateway has signed, and changes that a member may
+    /// make about itself.
     ///
     /// # Errors
     ///
@@ -281,7 +289,8 @@ impl Group {
         .await
     }
 
-    /// Serves from a config that the group has replicated before, without waiting for a quorum to get it from.
+    /// Serves from a config that the group has replicated before, without waiting for a quorum to
+    /// get it from.
     ///
     /// # Errors
     ///
@@ -298,7 +307,8 @@ impl Group {
         Ok(())
     }
 
-    /// Permanently removes an agent at a gateway's request. Its ID is banned, even if the agent has not joined yet.
+    /// Permanently removes an agent at a gateway's request. Its ID is banned, even if the agent has
+    /// not joined yet.
     ///
     /// # Errors
     ///
@@ -312,9 +322,9 @@ impl Group {
             .await
     }
 
-    /// Tells the peers that this agent is shutting down. Returns those that respond within a second, have a
-    /// tunnel, and are not shutting down themselves. Of two agents that call this at the same time, at least one
-    /// excludes the other.
+    /// Tells the peers that this agent is shutting down. Returns those that respond within a
+    /// second, have a tunnel, and are not shutting down themselves. Of two agents that call this at
+    /// the same time, at least one excludes the other.
     pub fn announce_shutdown(&self) -> BoxFuture<'_, BTreeSet<AgentId>> {
         Box::pin(async move {
             self.context.shutting_down.store(true, Ordering::SeqCst);
@@ -325,8 +335,8 @@ impl Group {
         })
     }
 
-    /// Permanently removes this member. An ordinary shutdown does not need this: a stopped agent stays a
-    /// member.
+    /// Permanently removes this member. An ordinary shutdown does not need this: a stopped agent
+    /// stays a member.
     ///
     /// # Errors
     ///
@@ -348,8 +358,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::Stopped`] if the log cannot be written. The update is in effect all the same,
-    /// and is saved once the disk recovers.
+    /// Returns [`ProposeError::Stopped`] if the log cannot be written. The update is in effect all
+    /// the same, and is saved once the disk recovers.
     pub async fn update_trust(&self, update: &TrustUpdate) -> Result<(), ProposeError> {
         let trust = &self.context.trust;
         let view = self.view.borrow().clone();
@@ -372,8 +382,8 @@ impl Group {
         saved.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
-    /// Deletes the Raft log and the config of a member that was permanently removed, if they exist. No process may
-    /// have the log open.
+    /// Deletes the Raft log and the config of a member that was permanently removed, if they exist.
+    /// No process may have the log open.
     ///
     /// # Errors
     ///
@@ -385,12 +395,14 @@ impl Group {
         }
     }
 
-    /// Subscribes to this member's view of the group. The view may be stale while `quorum` is false.
+    /// Subscribes to this member's view of the group. The view may be stale while `quorum` is
+    /// false.
     pub fn watch_view(&self) -> watch::Receiver<Arc<GroupView>> {
         self.view.clone()
     }
 
-    /// Tells the other members how much of each bandwidth limit this agent needs. Delivery is not guaranteed.
+    /// Tells the other members how much of each bandwidth limit this agent needs. Delivery is not
+    /// guaranteed.
     pub fn report_bandwidth_demand(&self, report: &DemandReport) {
         if let Ok(member) = self.member() {
             bandwidth_exchange::broadcast(&member, report);
@@ -407,9 +419,9 @@ impl Group {
         SizeLimitedPeerService::new(self.current.clone())
     }
 
-    /// Transfers leadership to another voter, if this member is the leader (Raft thesis, section 3.10). Call
-    /// this before a planned shutdown, so that changes keep succeeding. If no voter can take over, this
-    /// member stays the leader.
+    /// Transfers leadership to another voter, if this member is the leader (Raft thesis, section
+    /// 3.10). Call this before a planned shutdown, so that changes keep succeeding. If no voter can
+    /// take over, this member stays the leader.
     ///
     /// After this call, this member starts an election only if no other voter does.
     pub fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
@@ -420,8 +432,9 @@ impl Group {
         })
     }
 
-    /// Transfers leadership, stops Raft and closes the log, so that another process can open it. The view stays as
-    /// it was. Raft starts again when the result is dropped, or if this future is.
+    /// Transfers leadership, stops Raft and closes the log, so that another process can open it.
+    /// The view stays as it was. Raft starts again when the result is dropped, or if this future
+    /// is.
     pub fn release_log(&self) -> BoxFuture<'_, ReleasedLog> {
         Box::pin(async {
             let mut released = ReleasedLog {
@@ -435,7 +448,8 @@ impl Group {
         })
     }
 
-    /// Stops Raft and closes the log, so that it can be opened again. The agent stays a member of its group.
+    /// Stops Raft and closes the log, so that it can be opened again. The agent stays a member of
+    /// its group.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.shutdown.cancel();

@@ -1,7 +1,7 @@
 //! The Raft group that replicates a site's configuration and health among its agents.
 //!
-//! [`Group`] is the public API. No other crate uses openraft. References to the Raft thesis mean Diego
-//! Ongaro, "Consensus: Bridging Theory and Practice" (2014).
+//! [`Group`] is the public API. No other crate uses openraft. References to the Raft thesis mean
+//! Diego Ongaro, "Consensus: Bridging Theory and Practice" (2014).
 //!
 //! ```text
 //! propose ─▶ leader's Raft ─▶ log (fsync) ─▶ state machine (GroupState) ─▶ view ─▶ watch
@@ -11,8 +11,8 @@
 //! ```
 //! The `supervisor` module restarts all of this after a failure or an epoch grant.
 //!
-//! Invariant: only `warren_core::group::state` decides what a proposal changes. This crate orders, stores and
-//! replicates proposals.
+//! Invariant: only `warren_core::group::state` decides what a proposal changes. This crate orders,
+//! stores and replicates proposals.
 
 mod error;
 mod group;

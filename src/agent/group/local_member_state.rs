@@ -33,8 +33,9 @@ use crate::{
 
 /// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
 pub(crate) const MAX_PROPOSALS: usize = 256;
-/// Maximum number of writes that the leader has passed to Raft at one time. openraft syncs queued writes one
-/// by one before it handles heartbeats, so a long queue would cost the leader its quorum.
+/// Maximum number of writes that the leader has passed to Raft at one time. openraft syncs queued
+/// writes one by one before it handles heartbeats, so a long queue would cost the leader its
+/// quorum.
 pub(crate) const MAX_CONCURRENT_WRITES: u32 = 4;
 
 /// The running member, or why there is none.
@@ -55,14 +56,16 @@ pub(crate) struct MemberContext {
     pub(crate) config: watch::Sender<Arc<SignedConfig>>,
     pub(crate) peer_demands: watch::Sender<PeerDemands>,
     pub(crate) trust: Arc<PeerTrust>,
-    /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
-    /// if no other voter does.
+    /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it
+    /// campaigns only if no other voter does.
     pub(crate) shutting_down: AtomicBool,
-    /// Whether the agent has a tunnel to a gateway. Peers do not hand over their sessions to it otherwise.
+    /// Whether the agent has a tunnel to a gateway. Peers do not hand over their sessions to it
+    /// otherwise.
     pub(crate) has_tunnel: AtomicBool,
     /// Set while another process holds this member's identity. Raft does not run meanwhile.
     pub(crate) suspended: watch::Sender<bool>,
-    /// Held by the supervisor while it may have the log open, and by a [`ReleasedLog`](crate::ReleasedLog).
+    /// Held by the supervisor while it may have the log open, and by a
+    /// [`ReleasedLog`](crate::ReleasedLog).
     pub(crate) log_lock: Arc<tokio::sync::Mutex<()>>,
     /// Asks the supervisor to close the log and give up `log_lock`.
     pub(crate) is_log_wanted: AtomicBool,
@@ -111,25 +114,27 @@ pub(crate) struct LocalMember {
     pub(crate) election_timer: ElectionTimer,
     pub(crate) peers: PeerTable,
     pub(crate) trust: Arc<PeerTrust>,
-    /// Held during a membership change, including the write of the member's record. Raft allows one change at
-    /// a time.
+    /// Held during a membership change, including the write of the member's record. Raft allows one
+    /// change at a time.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    /// Each append to the log holds one of [`MAX_CONCURRENT_WRITES`] read locks. A leadership transfer takes
-    /// the write lock to pause them.
+    /// Each append to the log holds one of [`MAX_CONCURRENT_WRITES`] read locks. A leadership
+    /// transfer takes the write lock to pause them.
     pub(crate) write_gate: RwLock<()>,
     pub(crate) proposal_permits: Semaphore,
     /// Snapshots are buffered in memory, so only one is received at a time.
     pub(crate) snapshot_permits: Semaphore,
     /// Number of elections that this member has started.
     pub(crate) elections_started: AtomicU64,
-    /// Set during a leadership transfer. The member then neither accepts proposals as leader nor campaigns.
+    /// Set during a leadership transfer. The member then neither accepts proposals as leader nor
+    /// campaigns.
     pub(crate) transferring: AtomicBool,
     /// Set once the committed entries are known to contradict those of the leader of this term.
     pub(crate) diverged_in_term: OnceLock<u64>,
     pub(crate) stop: CancellationToken,
 }
 
-/// A member's role in the Raft group, taking recent contact with the leader or the quorum into account.
+/// A member's role in the Raft group, taking recent contact with the leader or the quorum into
+/// account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RaftStatus {
     /// The member has neither bootstrapped nor joined a group.
@@ -203,8 +208,8 @@ impl LocalMember {
         self.context.address.lock().clone()
     }
 
-    /// Returns whether the applied state includes everything that was committed before the log was created or
-    /// emptied.
+    /// Returns whether the applied state includes everything that was committed before the log was
+    /// created or emptied.
     pub(crate) fn has_caught_up(&self) -> bool {
         let log_id = self.log.identity().log_id;
         let resync_term = self.log.resync_term();
@@ -225,8 +230,8 @@ impl LocalMember {
         )
     }
 
-    /// Returns whether this member may start an election: its log is admitted, and not known to lack
-    /// committed entries.
+    /// Returns whether this member may start an election: its log is admitted, and not known to
+    /// lack committed entries.
     pub(crate) fn may_campaign(&self) -> bool {
         let log = self.describe_log();
         !log.voters.is_empty()
@@ -286,16 +291,17 @@ impl LocalMember {
         }
     }
 
-    /// Returns how long after the leader's last heartbeat no other member can be elected (Raft thesis,
-    /// section 4.2.3). The lease is longer on slow disks, because a leader sends no heartbeats while it
-    /// writes, and over the gateway's relay.
+    /// Returns how long after the leader's last heartbeat no other member can be elected (Raft
+    /// thesis, section 4.2.3). The lease is longer on slow disks, because a leader sends no
+    /// heartbeats while it writes, and over the gateway's relay.
     pub(crate) fn leader_lease(&self) -> Duration {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         self.timing.lease().max(self.write_latency(&metrics) * 3) + self.relay_delay(&metrics)
     }
 
-    /// Returns the time that the relay adds on the path to the leader or, on the leader, to the voters.
+    /// Returns the time that the relay adds on the path to the leader or, on the leader, to the
+    /// voters.
     fn relay_delay(&self, metrics: &RaftMetrics) -> Duration {
         if metrics.state == ServerState::Leader {
             self.pool
@@ -306,7 +312,8 @@ impl LocalMember {
         }
     }
 
-    /// Returns the recent latency of this member's disk or, on the leader, of a write to a majority.
+    /// Returns the recent latency of this member's disk or, on the leader, of a write to a
+    /// majority.
     fn write_latency(&self, metrics: &RaftMetrics) -> Duration {
         if metrics.state != ServerState::Leader {
             return self.log.write_latency();
@@ -323,8 +330,8 @@ impl LocalMember {
         disk_latency::quorum_latency(self.log.write_latency(), others, voters.len() / 2 + 1)
     }
 
-    /// Runs `work`, which appends to the log as leader. A leadership transfer waits for running writes and
-    /// blocks new ones.
+    /// Runs `work`, which appends to the log as leader. A leadership transfer waits for running
+    /// writes and blocks new ones.
     pub(crate) async fn with_write_gate<T>(&self, work: impl Future<Output = T>) -> T {
         let _guard = self.write_gate.read().await;
         work.await
@@ -334,8 +341,8 @@ impl LocalMember {
         self.transferring.load(Relaxed)
     }
 
-    /// Returns whether this member is the leader with quorum or follows a live leader, so that its log is
-    /// current.
+    /// Returns whether this member is the leader with quorum or follows a live leader, so that its
+    /// log is current.
     pub(crate) fn has_live_leader(&self) -> bool {
         matches!(self.status(), RaftStatus::Leader | RaftStatus::Follower(_))
     }
@@ -344,16 +351,16 @@ impl LocalMember {
         self.status() == RaftStatus::Leader
     }
 
-    /// Returns the error for a proposal that failed because there is no leader. `sent` is whether the
-    /// proposal may already have been appended to a previous leader's log.
+    /// Returns the error for a proposal that failed because there is no leader. `sent` is whether
+    /// the proposal may already have been appended to a previous leader's log.
     pub(crate) fn no_leader_error(&self, sent: bool) -> ProposeError {
         let membership = self.membership();
         let reachable = self.peers.count_responsive(&membership.voters, self.me());
         leaderless_error(&membership, reachable, sent)
     }
 
-    /// Returns the error for a leader that has lost quorum. Raft notices the loss before the pings do, so the
-    /// number of reachable voters is capped below a majority.
+    /// Returns the error for a leader that has lost quorum. Raft notices the loss before the pings
+    /// do, so the number of reachable voters is capped below a majority.
     pub(crate) fn no_quorum_error(&self, sent: bool) -> ProposeError {
         let membership = self.membership();
         let reachable = self

@@ -1,11 +1,11 @@
-//! Membership changes on the leader: adding, updating, promoting, demoting and removing members (Raft thesis,
-//! chapter 4). Voter changes use joint consensus (section 4.3).
+//! Membership changes on the leader: adding, updating, promoting, demoting and removing members
+//! (Raft thesis, chapter 4). Voter changes use joint consensus (section 4.3).
 //!
-//! Each member is both a node in the Raft membership and a record in the state machine, which users see. A
-//! joining member gets its node first, then its record. A departing member loses its record first, which bans
-//! its ID, then its node. Both steps run under one lock, and if the leader dies between them, the next
-//! leader's autopilot finishes the change. Every record therefore has a node, and only an explicit removal
-//! bans an agent.
+//! Each member is both a node in the Raft membership and a record in the state machine, which users
+//! see. A joining member gets its node first, then its record. A departing member loses its record
+//! first, which bans its ID, then its node. Both steps run under one lock, and if the leader dies
+//! between them, the next leader's autopilot finishes the change. Every record therefore has a
+//! node, and only an explicit removal bans an agent.
 
 pub(crate) mod autopilot;
 pub(crate) mod join;
@@ -49,11 +49,12 @@ pub(crate) struct JoiningMember {
     pub(crate) level: FeatureLevel,
 }
 
-/// Adds an agent as a learner (Raft thesis, section 4.2.1), or updates an existing member's address, name and
-/// version. Does nothing if they are unchanged. A voter that returns with another log is demoted first.
+/// Adds an agent as a learner (Raft thesis, section 4.2.1), or updates an existing member's
+/// address, name and version. Does nothing if they are unchanged. A voter that returns with another
+/// log is demoted first.
 ///
-/// The inner error rejects an agent that was removed or is too old, or one that would exceed the group's size
-/// limit.
+/// The inner error rejects an agent that was removed or is too old, or one that would exceed the
+/// group's size limit.
 pub(crate) async fn add_member(
     member: &Arc<LocalMember>,
     joining: &JoiningMember,
@@ -107,13 +108,15 @@ pub(crate) async fn add_member(
             && existing.version == *version
     });
     if !recorded && let Err(rejection) = write_member_record(member, joining, deadline).await? {
-        // A new leader may not have applied its whole log yet. Its autopilot will remove the node again.
+        // A new leader may not have applied its whole log yet. Its autopilot will remove the node
+        // again.
         return Ok(Err(rejection));
     }
     Ok(Ok(member.membership()))
 }
 
-/// Demotes `agent` if it is a voter. It has forgotten its votes, so the others must form a quorum without it.
+/// Demotes `agent` if it is a voter. It has forgotten its votes, so the others must form a quorum
+/// without it.
 async fn demote_voter_without_log(
     member: &LocalMember,
     agent: AgentId,
@@ -189,8 +192,8 @@ pub(crate) async fn remove_member(
     Ok(result)
 }
 
-/// Removes an agent from the Raft membership, first as a voter and then as a learner. The caller must hold
-/// the membership lock.
+/// Removes an agent from the Raft membership, first as a voter and then as a learner. The caller
+/// must hold the membership lock.
 pub(crate) async fn remove_raft_node(
     member: &LocalMember,
     membership: &RaftMembership,
@@ -251,8 +254,8 @@ pub(crate) async fn demote_voter(
     .await
 }
 
-/// Completes a joint consensus that a previous leader started. Voters that are not in the new configuration
-/// become learners.
+/// Completes a joint consensus that a previous leader started. Voters that are not in the new
+/// configuration become learners.
 pub(crate) async fn leave_joint_consensus(
     member: &LocalMember,
     deadline: Instant,
@@ -269,7 +272,8 @@ pub(crate) async fn leave_joint_consensus(
     .await
 }
 
-/// Serializes membership changes. A local lock is enough, because only the leader changes the membership.
+/// Serializes membership changes. A local lock is enough, because only the leader changes the
+/// membership.
 async fn lock_membership(
     member: &LocalMember,
     deadline: Instant,
@@ -293,8 +297,8 @@ async fn commit_membership_change(
     changed.map(drop).map_err(map_write_error)
 }
 
-/// Commits a change that removes the leader's own vote (Raft thesis, section 4.2.2). Losing leadership along
-/// the way is expected.
+/// Commits a change that removes the leader's own vote (Raft thesis, section 4.2.2). Losing
+/// leadership along the way is expected.
 async fn commit_self_demotion(
     member: &LocalMember,
     change: ChangeMembers<u64, RaftNode>,

@@ -19,11 +19,13 @@ pub struct Options {
     pub me: AgentId,
     /// The agent's display name.
     pub name: String,
-    /// The address (`host:port`) at which peers reach this member. It may differ from the listen address.
+    /// The address (`host:port`) at which peers reach this member. It may differ from the listen
+    /// address.
     pub peer_address: String,
     /// The agent's software version.
     pub version: String,
-    /// The directory that holds `group.redb`, created if missing. It must not be shared with another agent.
+    /// The directory that holds `group.redb`, created if missing. It must not be shared with
+    /// another agent.
     pub data_dir: PathBuf,
     pub profile: RaftProfile,
 }
@@ -44,8 +46,9 @@ pub(crate) struct Tuning {
 }
 
 impl Default for Tuning {
-    /// Returns the production settings. A snapshot is taken every 1,000 entries, so that replaying the log at
-    /// startup takes well under a second. The log is kept in memory, at several times its encoded size.
+    /// Returns the production settings. A snapshot is taken every 1,000 entries, so that replaying
+    /// the log at startup takes well under a second. The log is kept in memory, at several times
+    /// its encoded size.
     fn default() -> Self {
         Self {
             snapshot_interval: 1_000,
@@ -62,14 +65,14 @@ pub trait PeerDialer: Debug + Send + Sync + 'static {
     /// Returns a channel that connects lazily and reconnects after a failure. Must not block.
     fn channel(&self, peer: AgentId, address: &str) -> Channel;
 
-    /// Returns the channel for one RPC. It prefers `direct`, which [`Self::channel`] created, and may fall
-    /// back to the gateway's relay. Must not block.
+    /// Returns the channel for one RPC. It prefers `direct`, which [`Self::channel`] created, and
+    /// may fall back to the gateway's relay. Must not block.
     fn with_fallback(&self, _peer: AgentId, _address: &str, direct: PeerChannel) -> PeerChannel {
         direct
     }
 
-    /// Returns how much longer than on the direct path a response from `peer` may take. It is zero unless the
-    /// relay is in use.
+    /// Returns how much longer than on the direct path a response from `peer` may take. It is zero
+    /// unless the relay is in use.
     fn relay_delay(&self, _peer: AgentId) -> Duration {
         Duration::ZERO
     }
@@ -85,19 +88,20 @@ pub trait PeerDialer: Debug + Send + Sync + 'static {
     }
 }
 
-/// The sender of a peer request, from its verified client certificate. The agent's listener must add this to
-/// each request's extensions, or the request is rejected.
+/// The sender of a peer request, from its verified client certificate. The agent's listener must
+/// add this to each request's extensions, or the request is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerCaller {
     pub group: GroupId,
     pub agent: AgentId,
 }
 
-/// A set of Raft timeouts. Shorter ones detect a dead leader sooner, and longer ones tolerate a slower
-/// network or disk (Raft thesis, chapter 9).
+/// A set of Raft timeouts. Shorter ones detect a dead leader sooner, and longer ones tolerate a
+/// slower network or disk (Raft thesis, chapter 9).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RaftProfile {
-    /// One site with local disks. The group accepts changes again within a second of losing its leader.
+    /// One site with local disks. The group accepts changes again within a second of losing its
+    /// leader.
     #[default]
     Lan,
     /// Members in different locations, up to 100 ms apart.
@@ -134,8 +138,8 @@ impl RaftProfile {
         }
     }
 
-    /// Returns the highest acceptable median disk sync time, a fifth of the minimum election timeout. A vote
-    /// and an acknowledgment need one sync each, and the disk has other work too.
+    /// Returns the highest acceptable median disk sync time, a fifth of the minimum election
+    /// timeout. A vote and an acknowledgment need one sync each, and the disk has other work too.
     pub fn max_sync_time(self) -> Duration {
         self.timing().election_min / 5
     }
@@ -169,14 +173,14 @@ impl RaftTiming {
         self.election_max
     }
 
-    /// Returns the interval at which voters take turns to start a pre-vote. It is long enough for one voter
-    /// to be elected before the next one starts.
+    /// Returns the interval at which voters take turns to start a pre-vote. It is long enough for
+    /// one voter to be elected before the next one starts.
     pub(crate) fn election_stagger(self) -> Duration {
         self.election_min / 4
     }
 
-    /// Returns the extra delay before a member that is shutting down campaigns, long enough for two attempts
-    /// by other voters.
+    /// Returns the extra delay before a member that is shutting down campaigns, long enough for two
+    /// attempts by other voters.
     pub(crate) fn shutdown_election_delay(self) -> Duration {
         self.election_max * 4
     }
@@ -186,8 +190,9 @@ impl RaftTiming {
         self.election_min * 2
     }
 
-    /// Returns how long a follower may go without a heartbeat, or a leader without a quorum's acknowledgment,
-    /// before contact counts as lost. It is twice the leader lease, so that one late heartbeat is tolerated.
+    /// Returns how long a follower may go without a heartbeat, or a leader without a quorum's
+    /// acknowledgment, before contact counts as lost. It is twice the leader lease, so that one
+    /// late heartbeat is tolerated.
     pub(crate) fn contact_timeout(self) -> Duration {
         self.election_max * 2
     }

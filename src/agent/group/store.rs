@@ -1,16 +1,17 @@
-//! Raft storage. The log, vote and snapshot are in one redb file, and the state machine is in memory.
+//! Raft storage. The log, vote and snapshot are in one redb file, and the state machine is in
+//! memory.
 //!
 //! ```text
 //! LogStore ─────┐                bounded queue
 //!               ├─▶ LogWriter ─────────────────▶ writer thread: one transaction per batch ─▶ acknowledgments
 //! StateMachine ─┘
 //! ```
-//! Votes, appends, truncations, purges and snapshots share one queue and are written in order. Each is
-//! acknowledged only after the fsync (Raft thesis, section 3.8).
+//! Votes, appends, truncations, purges and snapshots share one queue and are written in order. Each
+//! is acknowledged only after the fsync (Raft thesis, section 3.8).
 //!
-//! If the disk is full, the transaction is retried until there is space, and the member pauses. Any other
-//! write error closes the log, because the disk's contents are then unknown and continuing could lose a vote.
-//! The supervisor then opens and verifies the file again.
+//! If the disk is full, the transaction is retried until there is space, and the member pauses. Any
+//! other write error closes the log, because the disk's contents are then unknown and continuing
+//! could lose a vote. The supervisor then opens and verifies the file again.
 
 pub(crate) mod config_file;
 mod database;
@@ -64,7 +65,8 @@ pub(crate) struct RaftStore {
     pub(crate) log: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) writer: LogWriter,
-    /// The state that the member served before it discarded its log, until the new log has caught up.
+    /// The state that the member served before it discarded its log, until the new log has caught
+    /// up.
     pub(crate) fallback: Option<Arc<GroupState>>,
 }
 

@@ -7,8 +7,9 @@
 //!    ▲                                 │
 //!    └── rewrite the log ◀── epoch grant, superseded, diverged
 //! ```
-//! The view outlives each member, so sessions are served from the last config throughout. A rewrite is one
-//! transaction, and its cause is detected again if it fails, so a crash at any point is harmless.
+//! The view outlives each member, so sessions are served from the last config throughout. A rewrite
+//! is one transaction, and its cause is detected again if it fails, so a crash at any point is
+//! harmless.
 
 use std::{
     sync::{
@@ -120,8 +121,8 @@ enum LogRewrite {
 }
 
 impl Supervisor {
-    /// Starts the first member. If the disk is unusable, publishes what can be read from it and returns the
-    /// cause as the inner error.
+    /// Starts the first member. If the disk is unusable, publishes what can be read from it and
+    /// returns the cause as the inner error.
     ///
     /// # Errors
     ///
@@ -178,7 +179,8 @@ impl Supervisor {
                     crashes =
                         crashes.saturating_add(u32::from(matches!(reason, StopReason::Failed(_))));
                     if crashes >= CRASH_LOOP_THRESHOLD {
-                        // Each restart resets the gateway's timer for a tie-break, so stay down for longer.
+                        // Each restart resets the gateway's timer for a tie-break, so stay down for
+                        // longer.
                         min_delay = 2 * Timing::current().grant_delay;
                     }
                     reason
@@ -296,7 +298,8 @@ impl Supervisor {
             StopReason::Suspended => self.publish_stopped(Some(SUSPENDED_MESSAGE)),
             // A rewrite is no failure, but it does not repair a disk that has failed.
             StopReason::Rewrite(_) => self.publish_stopped(member.log.write_failure().as_deref()),
-            // The view stays as it is. A gateway would take the pause for a lost quorum, and start a recovery.
+            // The view stays as it is. A gateway would take the pause for a lost quorum, and start
+            // a recovery.
             StopReason::Released => drop(self.current.send_replace(Err("restarting".into()))),
         }
         running.stop().await;
@@ -419,7 +422,8 @@ impl Supervisor {
         } = opened;
         let trust = self.context.trust.clone();
         trust.restore(&log.persisted_trust());
-        // If the file was deleted or replaced under a running agent, the last view is still worth serving.
+        // If the file was deleted or replaced under a running agent, the last view is still worth
+        // serving.
         let served = self.view.current();
         let served = (served.applied > 0 || self.context.fallback.lock().is_some())
             .then(|| served.state.clone());
@@ -555,8 +559,8 @@ impl RunningMember {
     }
 }
 
-/// Purges the log, and takes a snapshot when it is too large. openraft counts only entries, and one entry can hold
-/// a whole config.
+/// Purges the log, and takes a snapshot when it is too large. openraft counts only entries, and one
+/// entry can hold a whole config.
 async fn compact_log(member: &LocalMember) {
     let applied = member
         .applied_state
@@ -567,7 +571,8 @@ async fn compact_log(member: &LocalMember) {
     let purged = member.raft.metrics().borrow().purged.map(|id| id.index);
     let by_size = member.log.purge_point(applied, member.tuning.max_log_bytes);
     let by_count = in_snapshot.and_then(|index| index.checked_sub(member.tuning.retained_entries));
-    // These calls only queue a command, and fail only after Raft has stopped, which the supervisor detects.
+    // These calls only queue a command, and fail only after Raft has stopped, which the supervisor
+    // detects.
     if let Some(index) = by_size.max(by_count).min(in_snapshot)
         && Some(index) > purged
     {

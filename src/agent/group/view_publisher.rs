@@ -102,8 +102,8 @@ impl ViewPublisher {
         });
     }
 
-    /// Publishes that Raft is not running, and keeps the last config. `failure` is `None` for a planned
-    /// restart.
+    /// Publishes that Raft is not running, and keeps the last config. `failure` is `None` for a
+    /// planned restart.
     pub(crate) fn publish_stopped(&self, failure: Option<&str>) {
         let mut next = GroupView::clone(&self.current());
         next.leader = None;
@@ -114,8 +114,8 @@ impl ViewPublisher {
         self.publish(next);
     }
 
-    /// Replaces the state of a log that has not caught up with the fallback state, if there is one. Such a
-    /// view has no epoch, so gateways do not count it as a vote on the group's members.
+    /// Replaces the state of a log that has not caught up with the fallback state, if there is one.
+    /// Such a view has no epoch, so gateways do not count it as a vote on the group's members.
     fn hide_incomplete_log(&self, view: GroupView) -> GroupView {
         let Some(state) = self.context.fallback.lock().clone() else {
             return view;

@@ -26,8 +26,8 @@ use crate::{
 
 /// How long the output of an `exec:` source is cached.
 const EXEC_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Minimum interval between two reruns of an `exec:` source that rejections cause. Without it, callers could
-/// make the agent run the command at any rate.
+/// Minimum interval between two reruns of an `exec:` source that rejections cause. Without it,
+/// callers could make the agent run the command at any rate.
 const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A secret is unavailable.
@@ -57,8 +57,8 @@ pub struct SecretStore {
     config: CurrentConfig,
     sealed: SealedSecrets,
     cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
-    /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much as 100
-    /// cache lookups.
+    /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much
+    /// as 100 cache lookups.
     decrypted: Arc<Mutex<BTreeMap<Name, DecryptedSecret>>>,
     observer: SecretObserver,
     pub vault_client: VaultClient,
@@ -122,7 +122,8 @@ struct CachedValue {
 }
 
 impl SecretStore {
-    /// Creates the store. It calls `config` for the settings on every lookup, so a reload applies at once.
+    /// Creates the store. It calls `config` for the settings on every lookup, so a reload applies
+    /// at once.
     pub fn new(
         config: impl Fn() -> Arc<SecretsConfig> + Clone + Send + Sync + 'static,
         sealed: SealedSecrets,
@@ -147,15 +148,16 @@ impl SecretStore {
         }
     }
 
-    /// Returns the secret called `name`. If its source fails, returns the last value that was read, unless its
-    /// file was deleted.
+    /// Returns the secret called `name`. If its source fails, returns the last value that was read,
+    /// unless its file was deleted.
     ///
-    /// Set `refresh` after a target has rejected the secret. It bypasses the caches of `exec:` and `vault:`
-    /// sources, subject to a rate limit.
+    /// Set `refresh` after a target has rejected the secret. It bypasses the caches of `exec:` and
+    /// `vault:` sources, subject to a rate limit.
     ///
     /// # Errors
     ///
-    /// Fails if the secret is not defined, cannot be decrypted, or has never been read successfully.
+    /// Fails if the secret is not defined, cannot be decrypted, or has never been read
+    /// successfully.
     pub async fn get(&self, name: &Name, refresh: bool) -> Result<Secret, SecretError> {
         let local = (self.config)().local.get(name).cloned();
         // The config file takes precedence over the group's sealed secrets.
@@ -171,8 +173,8 @@ impl SecretStore {
         Ok(secret.with_observer(self.observer.clone()))
     }
 
-    /// Returns the current policy of the secret called `name`, without reading or authenticating its value. Use it only
-    /// to take access away.
+    /// Returns the current policy of the secret called `name`, without reading or authenticating
+    /// its value. Use it only to take access away.
     pub fn unverified_policy(&self, name: &Name) -> Option<SecretPolicy> {
         match (self.config)().local.get(name) {
             Some(local) => Some(local.policy.clone()),

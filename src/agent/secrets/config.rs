@@ -19,7 +19,8 @@ pub(crate) type CurrentConfig = Arc<dyn Fn() -> Arc<SecretsConfig> + Send + Sync
 /// The `secrets`, `site_key` and `vault` settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SecretsConfig {
-    /// Secrets defined in the config file. They take precedence over sealed secrets of the same name.
+    /// Secrets defined in the config file. They take precedence over sealed secrets of the same
+    /// name.
     pub local: BTreeMap<Name, LocalSecret>,
     /// The key that decrypts the secrets stored in the group.
     pub site_key: Option<Arc<SiteKey>>,
@@ -31,8 +32,8 @@ pub struct SecretsConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalSecret {
     pub source: SecretSource,
-    /// Where and how the secret may be used. If the policy lists no uses, the defaults for the kind of value
-    /// apply.
+    /// Where and how the secret may be used. If the policy lists no uses, the defaults for the kind
+    /// of value apply.
     pub policy: SecretPolicy,
     /// The file from which the policy's `server_ca` was read.
     pub server_ca_path: Option<PathBuf>,

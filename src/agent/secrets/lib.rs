@@ -1,12 +1,13 @@
 //! The site's passwords, tokens and certificates, and the policies that restrict their use.
 //!
-//! The agent's config file can define a secret by its source: `file:PATH`, `env:NAME`, `exec:PROGRAM ARG…` or
-//! `vault:PATH#FIELD`. Other secrets are stored in the group, sealed with the site key. The last value read
-//! from each source is cached, so that logins keep working while the source is unavailable.
+//! The agent's config file can define a secret by its source: `file:PATH`, `env:NAME`,
+//! `exec:PROGRAM ARG…` or `vault:PATH#FIELD`. Other secrets are stored in the group, sealed with
+//! the site key. The last value read from each source is cached, so that logins keep working while
+//! the source is unavailable.
 //!
-//! [`SecretStore::get`] returns an opaque [`Secret`]. **[`Secret::release`] is the only function that returns a
-//! secret's bytes**, and it first checks the intended use against the policy that the site wrote for the
-//! secret. This crate must export no other way to read a value.
+//! [`SecretStore::get`] returns an opaque [`Secret`]. **[`Secret::release`] is the only function
+//! that returns a secret's bytes**, and it first checks the intended use against the policy that
+//! the site wrote for the secret. This crate must export no other way to read a value.
 
 mod cached_lookup;
 mod config;

@@ -1,4 +1,5 @@
-//! Reads secret values from files, environment variables and commands, and the site key from its file.
+//! Reads secret values from files, environment variables and commands, and the site key from its
+//! file.
 
 use std::{
     io,
@@ -49,8 +50,8 @@ pub enum SourceError {
     VaultRequest(String),
     #[error("field `{0}` not found")]
     FieldNotFound(String),
-    /// Like [`Self::FieldNotFound`], but lists the available fields. Only `warren doctor` shows this error,
-    /// because field names may be confidential.
+    /// Like [`Self::FieldNotFound`], but lists the available fields. Only `warren doctor` shows
+    /// this error, because field names may be confidential.
     #[error("field `{field}` not found (available fields: {available})")]
     FieldNotFoundAmong { field: String, available: String },
 }

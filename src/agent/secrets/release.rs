@@ -1,7 +1,8 @@
 //! The only access to a secret's bytes.
 //!
-//! The fields of [`SecretValue`] and [`Secret`] are private to this module, and [`Secret::release`] is the
-//! only function that returns the bytes. It checks the intended use against the secret's policy first.
+//! The fields of [`SecretValue`] and [`Secret`] are private to this module, and [`Secret::release`]
+//! is the only function that returns the bytes. It checks the intended use against the secret's
+//! policy first.
 
 use std::{fmt, sync::Arc};
 
@@ -22,7 +23,8 @@ use zeroize::Zeroizing;
 /// Name of the counter of uses that a policy refused, labeled by `rule`.
 pub const SECRET_REFUSALS_TOTAL: &str = "warren_agent_secret_refusals_total";
 
-/// A raw value from a source. Its bytes are inaccessible until a [`Secret`] gives it a policy. Cheap to clone.
+/// A raw value from a source. Its bytes are inaccessible until a [`Secret`] gives it a policy.
+/// Cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretValue {
     bytes: Arc<Zeroizing<Vec<u8>>>,
@@ -32,13 +34,14 @@ pub struct SecretValue {
 
 /// A secret value with its usage policy. Cheap to clone.
 ///
-/// A secret stored in the group never compares equal to one from the agent's config file, even if their
-/// values match. Otherwise a gateway could store a guessed password and confirm it through a cache hit.
+/// A secret stored in the group never compares equal to one from the agent's config file, even if
+/// their values match. Otherwise a gateway could store a guessed password and confirm it through a
+/// cache hit.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     name: Name,
-    /// The encrypted form stored in the group and the key that decrypted it, or `None` if the agent's config
-    /// file defines the secret.
+    /// The encrypted form stored in the group and the key that decrypted it, or `None` if the
+    /// agent's config file defines the secret.
     sealed: Option<(Arc<StoredSecret>, SitePublicKey)>,
     policy: Arc<SecretPolicy>,
     value: SecretValue,
@@ -66,7 +69,8 @@ pub struct SecretEvent<'a> {
 pub struct SecretPurpose<'a> {
     pub recipient: Recipient<'a>,
     pub usage: SecretUse,
-    /// The `Host` header and TLS server name values that select a virtual host on the receiving server.
+    /// The `Host` header and TLS server name values that select a virtual host on the receiving
+    /// server.
     pub virtual_hosts: &'a [&'a str],
     pub method: AuthMethod,
 }
@@ -79,11 +83,13 @@ pub enum SecretChannel<'a> {
         peer: &'a TlsPeer,
         server_name: &'a str,
     },
-    /// A TLS handshake that has not happened yet, and that will verify the server if the policy requires it.
+    /// A TLS handshake that has not happened yet, and that will verify the server if the policy
+    /// requires it.
     Handshake(VerifiesServer),
 }
 
-/// Proof that a TLS handshake will verify the server. Only [`Secret::release_as_client_certificate`] can construct it.
+/// Proof that a TLS handshake will verify the server. Only
+/// [`Secret::release_as_client_certificate`] can construct it.
 #[derive(Debug, Clone, Copy)]
 pub struct VerifiesServer(());
 
@@ -95,7 +101,8 @@ impl<'a> SecretChannel<'a> {
 }
 
 impl Secret {
-    /// Creates a secret. If `policy` lists no uses, it gets the default uses for this kind of value.
+    /// Creates a secret. If `policy` lists no uses, it gets the default uses for this kind of
+    /// value.
     pub(crate) fn new(
         name: Name,
         value: SecretValue,
@@ -148,8 +155,8 @@ impl Secret {
         Ok(self.value.bytes.as_slice())
     }
 
-    /// Checks the policy before a connection is opened, assuming that the server's certificate will be
-    /// trusted.
+    /// Checks the policy before a connection is opened, assuming that the server's certificate will
+    /// be trusted.
     ///
     /// # Errors
     ///
@@ -169,7 +176,8 @@ impl Secret {
         )
     }
 
-    /// Checks the policy's limits for a login to `target` as `user`. See [`AccountLimits::check_login`].
+    /// Checks the policy's limits for a login to `target` as `user`. See
+    /// [`AccountLimits::check_login`].
     ///
     /// # Errors
     ///
@@ -196,8 +204,8 @@ impl Secret {
     ///
     /// # Errors
     ///
-    /// The outer error is a policy refusal. The inner one means that the value is not a valid certificate and
-    /// key.
+    /// The outer error is a policy refusal. The inner one means that the value is not a valid
+    /// certificate and key.
     pub fn release_as_client_certificate(
         &self,
         target: &Target,
@@ -233,7 +241,8 @@ impl Secret {
         ))
     }
 
-    /// Puts a value that was obtained with this secret, such as an access token, under the same policy.
+    /// Puts a value that was obtained with this secret, such as an access token, under the same
+    /// policy.
     pub fn with_derived_value(&self, value: SecretValue) -> Self {
         Self {
             value,
@@ -241,18 +250,19 @@ impl Secret {
         }
     }
 
-    /// Returns whether `previous`, an earlier value of this secret, may be used instead during a rotation.
+    /// Returns whether `previous`, an earlier value of this secret, may be used instead during a
+    /// rotation.
     ///
-    /// Only the value may differ. Otherwise the old value would outlive a stricter policy, a replaced site key
-    /// or its removal from the agent's config file.
+    /// Only the value may differ. Otherwise the old value would outlive a stricter policy, a
+    /// replaced site key or its removal from the agent's config file.
     pub fn may_fall_back_to(&self, previous: &Self) -> bool {
         let [key, previous_key] =
             [self, previous].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
         self.name == previous.name && self.policy == previous.policy && key == previous_key
     }
 
-    /// Returns whether, for `method`, [`Self::release`] verifies the server against a CA or certificate pins
-    /// that the secret's policy specifies.
+    /// Returns whether, for `method`, [`Self::release`] verifies the server against a CA or
+    /// certificate pins that the secret's policy specifies.
     pub fn verifies_with_own_anchors(&self, method: AuthMethod) -> bool {
         self.needs_verified_tls(method)
             && (self.policy.server_ca.is_some() || !self.policy.server_pins.is_empty())
@@ -262,8 +272,8 @@ impl Secret {
         &self.name
     }
 
-    /// Returns when this value was stored in the group, in Unix milliseconds, which identifies it on every agent.
-    /// Returns `None` if the agent's config file defines the secret.
+    /// Returns when this value was stored in the group, in Unix milliseconds, which identifies it
+    /// on every agent. Returns `None` if the agent's config file defines the secret.
     pub fn stored_at_ms(&self) -> Option<u64> {
         self.sealed.as_ref().map(|(stored, _)| stored.at_ms)
     }
@@ -322,8 +332,8 @@ impl Secret {
 }
 
 impl<'a> SecretPurpose<'a> {
-    /// The purpose of presenting a client certificate to `target`. It counts as challenge-response, because
-    /// the server cannot replay the handshake signature.
+    /// The purpose of presenting a client certificate to `target`. It counts as challenge-response,
+    /// because the server cannot replay the handshake signature.
     pub const fn client_certificate(target: &'a Target, virtual_hosts: &'a [&'a str]) -> Self {
         Self {
             recipient: Recipient::Server(target),

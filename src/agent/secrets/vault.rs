@@ -5,9 +5,9 @@
 //!              └ no, or just rejected by the target ─▶ one shared request ─▶ Vault
 //! every second ─▶ refresh static secrets, renew the token and leases, replace expiring credentials
 //! ```
-//! A cached secret never waits for Vault, so a Vault outage does not stop logins. A request continues even if
-//! the login that caused it is canceled. Otherwise Vault might create a database user that nobody receives,
-//! and then another for the next login.
+//! A cached secret never waits for Vault, so a Vault outage does not stop logins. A request
+//! continues even if the login that caused it is canceled. Otherwise Vault might create a database
+//! user that nobody receives, and then another for the next login.
 
 use std::{
     collections::BTreeMap,
@@ -41,8 +41,8 @@ use client::{VaultError, VaultRequest, VaultResponse};
 use renewal_schedule::DueAction;
 use token::TokenManager;
 
-/// How long a lookup waits for an uncached secret. It is shorter than the default health check timeout of 3
-/// s.
+/// How long a lookup waits for an uncached secret. It is shorter than the default health check
+/// timeout of 3 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2_000 });
 /// Interval between checks for due refreshes and renewals.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,8 +84,8 @@ impl VaultClient {
         }))
     }
 
-    /// Returns the cached secret, fetching it first if necessary. `refresh` requests a new read, subject to a
-    /// rate limit.
+    /// Returns the cached secret, fetching it first if necessary. `refresh` requests a new read,
+    /// subject to a rate limit.
     pub(crate) async fn get(
         &self,
         reference: &VaultSecretRef,
@@ -110,13 +110,13 @@ impl VaultClient {
         entry.cache.lock().secret_value(reference)
     }
 
-    /// Checks that `source`, which may be of any kind, is readable. It neither returns the value nor makes
-    /// Vault create dynamic credentials.
+    /// Checks that `source`, which may be of any kind, is readable. It neither returns the value
+    /// nor makes Vault create dynamic credentials.
     ///
     /// # Errors
     ///
-    /// Returns why the source cannot be read. The error may list the secret's field names, so it must not be
-    /// logged or sent to a gateway.
+    /// Returns why the source cannot be read. The error may list the secret's field names, so it
+    /// must not be logged or sent to a gateway.
     pub async fn check_readable(&self, source: &SecretSource) -> Result<(), SourceError> {
         let SecretSource::Vault(reference) = source else {
             return source.read().await.map(drop);
@@ -170,7 +170,8 @@ impl VaultClient {
         }
     }
 
-    /// Keeps cached secrets and leases fresh until `stop` is canceled, then calls [`Self::shutdown`].
+    /// Keeps cached secrets and leases fresh until `stop` is canceled, then calls
+    /// [`Self::shutdown`].
     pub async fn run(self, stop: CancellationToken) {
         while stop
             .run_until_cancelled(self.run_maintenance())
@@ -180,8 +181,8 @@ impl VaultClient {
         self.shutdown().await;
     }
 
-    /// Revokes the agent's Vault token, which also revokes its leases. If the token was provided externally,
-    /// revokes only the leases.
+    /// Revokes the agent's Vault token, which also revokes its leases. If the token was provided
+    /// externally, revokes only the leases.
     pub async fn shutdown(&self) {
         let revoke = async {
             let Some((config, token)) = self.0.tokens.lock().await.close_and_take_token() else {
@@ -236,7 +237,8 @@ impl VaultClient {
         }
     }
 
-    /// Performs the renewal or read that is due for one path, while holding that path's request lock.
+    /// Performs the renewal or read that is due for one path, while holding that path's request
+    /// lock.
     async fn refresh_entry(
         self,
         entry: Arc<VaultPathEntry>,
@@ -295,8 +297,8 @@ impl VaultClient {
         }
     }
 
-    /// Sends an authenticated request, and returns the response with the token's generation. Logs in again
-    /// and retries once if the token is no longer valid.
+    /// Sends an authenticated request, and returns the response with the token's generation. Logs
+    /// in again and retries once if the token is no longer valid.
     async fn send_authenticated(
         &self,
         config: &Arc<VaultConfig>,

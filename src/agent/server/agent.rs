@@ -105,15 +105,16 @@ struct BackgroundTasks {
 }
 
 impl Agent {
-    /// Loads the agent's identity or enrolls to obtain one, binds the peer port and opens the Raft log.
+    /// Loads the agent's identity or enrolls to obtain one, binds the peer port and opens the Raft
+    /// log.
     ///
-    /// Only an agent that is not enrolled yet waits for a gateway, and it waits indefinitely. The future is
-    /// cancel-safe. Session spans are sent to `tracer`.
+    /// Only an agent that is not enrolled yet waits for a gateway, and it waits indefinitely. The
+    /// future is cancel-safe. Session spans are sent to `tracer`.
     ///
     /// # Errors
     ///
-    /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if a gateway
-    /// rejects the registration token.
+    /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if
+    /// a gateway rejects the registration token.
     pub fn build(
         config: AgentConfig,
         tracer: Tracer,
@@ -127,9 +128,10 @@ impl Agent {
         )
     }
 
-    /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from `log_buffer`.
-    /// The agent keeps `conditions` up to date from the start, also while it waits to enroll. In a hot restart,
-    /// `takeover` has this process's generation and what its predecessor has released.
+    /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from
+    /// `log_buffer`. The agent keeps `conditions` up to date from the start, also while it waits to
+    /// enroll. In a hot restart, `takeover` has this process's generation and what its predecessor
+    /// has released.
     ///
     /// # Errors
     ///
@@ -171,8 +173,8 @@ impl Agent {
         }
     }
 
-    /// Resolves when a gateway reports that this ephemeral agent was removed while it was offline. Stop the
-    /// agent then: its next start enrolls it as a new one.
+    /// Resolves when a gateway reports that this ephemeral agent was removed while it was offline.
+    /// Stop the agent then: its next start enrolls it as a new one.
     pub fn wait_until_swept(&self) -> impl Future<Output = ()> + Send + 'static {
         self.background.renewal.swept_token().cancelled_owned()
     }
@@ -192,18 +194,20 @@ impl Agent {
         self.status_reader.clone()
     }
 
-    /// Subscribes to the settings that a reload can change. The binary takes its log filter from them.
+    /// Subscribes to the settings that a reload can change. The binary takes its log filter from
+    /// them.
     pub fn watch_reloadable_config(&self) -> watch::Receiver<Arc<ReloadableConfig>> {
         self.reloadable_config.subscribe()
     }
 
-    /// Serves until `drain` is canceled, then waits up to the drain timeout for open sessions to finish.
+    /// Serves until `drain` is canceled, then waits up to the drain timeout for open sessions to
+    /// finish.
     ///
     /// After a hot restart, it also returns once its sessions have ended.
     ///
-    /// Canceling `stop` ends the agent immediately. Each message on `reload` reloads the config file. The
-    /// agent remains a member of its group, unless its StatefulSet was scaled down to exclude it or its data
-    /// directory contains [`LEAVE_REQUEST_FILE`](crate::LEAVE_REQUEST_FILE).
+    /// Canceling `stop` ends the agent immediately. Each message on `reload` reloads the config
+    /// file. The agent remains a member of its group, unless its StatefulSet was scaled down to
+    /// exclude it or its data directory contains [`LEAVE_REQUEST_FILE`](crate::LEAVE_REQUEST_FILE).
     pub fn run(
         self,
         drain: CancellationToken,
@@ -234,7 +238,8 @@ impl Agent {
             handover,
             background,
         } = self;
-        // Each of these ends earlier than the one before: at the exit, at a handover, and when a drain starts.
+        // Each of these ends earlier than the one before: at the exit, at a handover, and when a
+        // drain starts.
         let serving = CancellationToken::new();
         let owning = serving.child_token();
         let dialing = owning.child_token();
@@ -365,8 +370,8 @@ impl Agent {
                     () = stop.cancelled() => {}
                 }
             };
-            // Transfer leadership while sessions drain, so that config changes do not have to wait, and so
-            // that this member can still vote for its successor.
+            // Transfer leadership while sessions drain, so that config changes do not have to wait,
+            // and so that this member can still vote for its successor.
             let resigned = stop.run_until_cancelled(group.transfer_leadership());
             tokio::join!(finished, resigned);
         }
@@ -378,8 +383,8 @@ impl Agent {
                     sessions = terminated,
                     "shutting down, terminating open sessions"
                 );
-                // Closing a tunnel discards queued frames. Let the resets go out first, so that callers learn
-                // why.
+                // Closing a tunnel discards queued frames. Let the resets go out first, so that
+                // callers learn why.
                 sleep(RESET_FLUSH_DELAY).await;
             }
         }
@@ -404,7 +409,8 @@ impl Agent {
     }
 }
 
-/// Waits until the sessions of a process that has handed over have ended, or it has lingered for too long.
+/// Waits until the sessions of a process that has handed over have ended, or it has lingered for
+/// too long.
 async fn linger(sessions: &SessionHandler) {
     sleep(MIN_LINGER_TIME).await;
     if timeout(MAX_LINGER_TIME, sessions.wait_until_idle())

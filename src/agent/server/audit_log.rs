@@ -1,7 +1,9 @@
-//! The site's audit log: JSON lines in the data directory, which no gateway can read, change or turn off.
+//! The site's audit log: JSON lines in the data directory, which no gateway can read, change or
+//! turn off.
 //!
-//! Whatever the agent has only been told by a gateway is under `gateway_claims`. Each [`AuditFile`] rotates by itself,
-//! so a flood of one kind of entry cannot push out another. `docs/reference/site-audit-log.md` lists the entries.
+//! Whatever the agent has only been told by a gateway is under `gateway_claims`. Each [`AuditFile`]
+//! rotates by itself, so a flood of one kind of entry cannot push out another.
+//! `docs/reference/site-audit-log.md` lists the entries.
 
 use std::{
     io,

@@ -1,8 +1,9 @@
 //! The agent's configuration: one file, overridden by flags and environment variables.
 //!
-//! The agent validates all settings at startup and reports all errors together. [`ReloadableConfig`] holds
-//! the settings that can change at run time, which [`AgentConfig::reload`] reads again. Each key is
-//! declared once, in one of these two or in a section that they name. See [`warren_core::settings::config_schema`].
+//! The agent validates all settings at startup and reports all errors together.
+//! [`ReloadableConfig`] holds the settings that can change at run time, which
+//! [`AgentConfig::reload`] reads again. Each key is declared once, in one of these two or in a
+//! section that they name. See [`warren_core::settings::config_schema`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,7 +65,8 @@ pub const DEFAULT_DATA_DIR: &str = "/var/lib/warren/agent";
 pub const DEFAULT_DATA_DIR: &str = r"C:\ProgramData\Warren\agent";
 /// Default port for connections from peers.
 pub const DEFAULT_PEER_PORT: u16 = 7_400;
-/// The address that an agent without a peer port advertises. It never resolves (RFC 6761, section 6.4).
+/// The address that an agent without a peer port advertises. It never resolves (RFC 6761, section
+/// 6.4).
 pub const RELAY_ONLY_ADDRESS: &str = "relay.invalid:1";
 /// Maximum number of parallel tunnels.
 pub const MAX_TUNNELS: usize = 8;
@@ -235,7 +237,8 @@ config_section! {
     }
     computed {
         /// The site's egress policy, which applies whatever the group's config says. By default,
-        /// everything is allowed except cloud metadata endpoints, which only the allow list can open.
+        /// everything is allowed except cloud metadata endpoints, which only the allow list can
+        /// open.
         pub egress: EgressRules,
         pub secrets: Arc<SecretsConfig>,
         /// The command sets that callers may run, by name.
@@ -294,16 +297,16 @@ impl Default for ReloadableConfig {
     }
 }
 
-/// The quick-start resource: a single resource that the agent adds to its group, with the target given by
-/// `APP_HOST` and `APP_PORT`.
+/// The quick-start resource: a single resource that the agent adds to its group, with the target
+/// given by `APP_HOST` and `APP_PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuickStartResource {
     pub name: Name,
     pub target: Target,
 }
 
-/// Flags and environment variables that override the config file. They are kept as unparsed text and
-/// validated together with the file, so that all errors are reported at once.
+/// Flags and environment variables that override the config file. They are kept as unparsed text
+/// and validated together with the file, so that all errors are reported at once.
 #[derive(Debug, Clone, Default)]
 pub struct ConfigOverrides {
     pub keys: KeyOverrides,
@@ -313,7 +316,8 @@ pub struct ConfigOverrides {
     pub require_egress_policy: bool,
     /// The outbound proxy, from `--proxy` or `WARREN_PROXY`.
     pub proxy: Option<ProxyUrl>,
-    /// The proxy from `HTTPS_PROXY` or a similar variable. It is used only if no other proxy is configured.
+    /// The proxy from `HTTPS_PROXY` or a similar variable. It is used only if no other proxy is
+    /// configured.
     pub environment_proxy: Option<ProxyUrl>,
     /// The value of `NO_PROXY`, which lists the hosts that bypass `environment_proxy`.
     pub environment_no_proxy: Option<String>,
@@ -401,8 +405,9 @@ impl AgentConfig {
         })
     }
 
-    /// Returns the effective configuration as YAML that [`Self::load`] can read. The token, the proxy
-    /// password and header values are omitted, but paths of files that hold them are included.
+    /// Returns the effective configuration as YAML that [`Self::load`] can read. The token, the
+    /// proxy password and header values are omitted, but paths of files that hold them are
+    /// included.
     pub fn dump(&self) -> String {
         let mut config = self.to_value();
         self.reloadable.dump_into(&mut config);
@@ -531,7 +536,8 @@ impl RegistrationToken {
         self.0.strip_prefix('@').map(Path::new)
     }
 
-    /// Returns the group that the text of a token is for, without verifying it. A ServiceAccount token names none.
+    /// Returns the group that the text of a token is for, without verifying it. A ServiceAccount
+    /// token names none.
     pub fn claimed_group(text: &str) -> Option<warren_core::id::GroupId> {
         crate::identity::enroll::decode_claims(text)?["sub"]
             .as_str()?
@@ -539,8 +545,8 @@ impl RegistrationToken {
             .ok()
     }
 
-    /// Returns the token, reading its file if it was given as `@FILE`. The file is not read earlier, because
-    /// an enrolled agent may no longer have it.
+    /// Returns the token, reading its file if it was given as `@FILE`. The file is not read
+    /// earlier, because an enrolled agent may no longer have it.
     ///
     /// # Errors
     ///

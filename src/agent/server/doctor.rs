@@ -1,5 +1,5 @@
-//! The checks behind `warren doctor`: every hop from the agent's config to the gateway, then the running
-//! agent and its targets.
+//! The checks behind `warren doctor`: every hop from the agent's config to the gateway, then the
+//! running agent and its targets.
 //!
 //! ```text
 //! config ─▶ data-dir ─▶ bbr ─▶ identity
@@ -7,11 +7,12 @@
 //!                                   ─▶ mtu ─▶ throughput
 //!        ─▶ secrets, folders, commands ─▶ the running agent, its peers and targets ─▶ the quick-start target
 //! ```
-//! The `evaluate` module and `running_agent::evaluate_responses` turn observations into results without I/O.
-//! The other modules collect the observations.
+//! The `evaluate` module and `running_agent::evaluate_responses` turn observations into results
+//! without I/O. The other modules collect the observations.
 //!
-//! No check takes a lock, opens the Raft log, creates a tunnel or enrolls, so `doctor` never disturbs a
-//! running agent. The health of peers and resources comes from the running agent's metrics.
+//! No check takes a lock, opens the Raft log, creates a tunnel or enrolls, so `doctor` never
+//! disturbs a running agent. The health of peers and resources comes from the running agent's
+//! metrics.
 
 use std::time::{Duration, SystemTime};
 

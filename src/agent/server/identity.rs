@@ -20,8 +20,9 @@
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |
 //! | `left-group` | The ID of an agent that has left its group | On leaving; the next start enrolls again |
 //!
-//! The directory has mode 0700 and its files have mode 0600. On Windows, the files inherit the directory's
-//! ACL. Files are replaced atomically, so a crash leaves either the old or the new version.
+//! The directory has mode 0700 and its files have mode 0600. On Windows, the files inherit the
+//! directory's ACL. Files are replaced atomically, so a crash leaves either the old or the new
+//! version.
 
 pub(crate) mod cert_renewal;
 pub(crate) mod enroll;
@@ -54,10 +55,11 @@ use warren_identity::{
 
 const LEFT_GROUP_FILE: &str = "left-group";
 const PENDING_APPROVAL_FILE: &str = "pending-approval";
-/// The name of a file in the data directory that makes the agent leave its group permanently, provided that
-/// the agent stops within five minutes of the file's creation.
+/// The name of a file in the data directory that makes the agent leave its group permanently,
+/// provided that the agent stops within five minutes of the file's creation.
 pub const LEAVE_REQUEST_FILE: &str = "leave-requested";
-/// How long a leave request stays valid. A later stop, such as a reboot, is unrelated to the request.
+/// How long a leave request stays valid. A later stop, such as a reboot, is unrelated to the
+/// request.
 const LEAVE_REQUEST_TTL: Duration = Duration::from_secs(300);
 
 /// The agent's identity could not be loaded or stored.
@@ -96,7 +98,8 @@ pub enum StoredIdentityError {
 pub(crate) struct AgentIds {
     pub agent: AgentId,
     pub group: GroupId,
-    /// The group's name at enrollment. It is for display only, because the group may have been renamed since.
+    /// The group's name at enrollment. It is for display only, because the group may have been
+    /// renamed since.
     pub group_name: String,
 }
 
@@ -139,12 +142,14 @@ impl DataDir {
         owner_only_file::check_dir_writable(&self.0)
     }
 
-    /// Returns whether the agent has left its group permanently. If so, the next start enrolls again.
+    /// Returns whether the agent has left its group permanently. If so, the next start enrolls
+    /// again.
     pub(crate) fn has_left_group(&self) -> bool {
         self.path(LEFT_GROUP_FILE).exists()
     }
 
-    /// Loads the private key, or generates and stores one. A retried enrollment therefore uses the same key.
+    /// Loads the private key, or generates and stores one. A retried enrollment therefore uses the
+    /// same key.
     pub(crate) fn load_or_create_key(&self) -> Result<PrivateKey, StoredIdentityError> {
         let path = self.path("agent.key");
         if let Some(key) = PrivateKey::load(&path)? {
@@ -223,8 +228,9 @@ impl DataDir {
         self.write_line("peer.address", address)
     }
 
-    /// Returns this process's place in the history of the directory, and stores it. If that fails, the agent
-    /// still runs, and gateways report its next start as a restore unless [`Self::save_instance`] succeeds.
+    /// Returns this process's place in the history of the directory, and stores it. If that fails,
+    /// the agent still runs, and gateways report its next start as a restore unless
+    /// [`Self::save_instance`] succeeds.
     pub(crate) fn next_instance(&self, now: SystemTime, random: u64) -> AgentInstance {
         let last = self.last_instance();
         let now_ms = now
@@ -237,7 +243,8 @@ impl DataDir {
         instance
     }
 
-    /// Returns the instance of a process that a hot restart has started, which is that of its predecessor.
+    /// Returns the instance of a process that a hot restart has started, which is that of its
+    /// predecessor.
     pub(crate) fn inherited_instance(&self, boot_id: u64) -> AgentInstance {
         match self.last_instance() {
             Some(last) if last.boot_id == boot_id => last,
@@ -271,8 +278,8 @@ impl DataDir {
         }
     }
 
-    /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`
-    /// is `None`.
+    /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if
+    /// `message` is `None`.
     pub(crate) fn set_pending_approval(
         &self,
         message: Option<&str>,
@@ -313,14 +320,14 @@ impl DataDir {
         }
     }
 
-    /// Records that the agent has left its group permanently. Its key must not be reused, because the gateway
-    /// would assign it the same ID again.
+    /// Records that the agent has left its group permanently. Its key must not be reused, because
+    /// the gateway would assign it the same ID again.
     pub(crate) fn mark_left_group(&self, agent: AgentId) -> Result<(), StoredIdentityError> {
         self.write_line(LEFT_GROUP_FILE, agent)
     }
 
-    /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The marker is
-    /// removed last, so the next start finishes the job after a crash.
+    /// If the agent has left its group, deletes its identity and Raft log and returns its ID. The
+    /// marker is removed last, so the next start finishes the job after a crash.
     pub(crate) fn delete_identity_if_left_group(
         &self,
     ) -> Result<Option<String>, StoredIdentityError> {
@@ -426,8 +433,8 @@ pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
     })
 }
 
-/// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without affecting
-/// established connections.
+/// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without
+/// affecting established connections.
 #[derive(Debug)]
 pub(crate) struct AgentIdentity {
     pub(crate) ids: AgentIds,
@@ -454,9 +461,9 @@ impl AgentIdentity {
         Ok(self.certificate.validity()?)
     }
 
-    /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent or key is
-    /// rejected, and nothing changes. One that cannot be stored is still used, so that a full disk does not
-    /// let the agent expire.
+    /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent
+    /// or key is rejected, and nothing changes. One that cannot be stored is still used, so that a
+    /// full disk does not let the agent expire.
     pub(crate) fn replace_certificate(
         &self,
         issued: &IssuedCertificate,
@@ -503,8 +510,8 @@ impl AgentIdentity {
         self.data_dir.path("agent.revocations")
     }
 
-    /// Checks that the certificate names this agent. An expired one is accepted, so that the agent can still
-    /// open its Raft log and re-enroll.
+    /// Checks that the certificate names this agent. An expired one is accepted, so that the agent
+    /// can still open its Raft log and re-enroll.
     fn check_agent_id(
         &self,
         certificate: &SwappableKey,

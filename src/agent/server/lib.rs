@@ -1,5 +1,5 @@
-//! The Warren agent, which runs behind the firewall, dials out to gateways and connects sessions to the
-//! site's targets.
+//! The Warren agent, which runs behind the firewall, dials out to gateways and connects sessions to
+//! the site's targets.
 //!
 //! ```text
 //!               Enrollment (gRPC)                 tunnels (WebSocket on 443)
@@ -11,13 +11,14 @@
 //!                                           ▲  └──▶ dial, splice        group ◀──▶ peers (mTLS)
 //!                                        probes ─────── health ───────────▲
 //! ```
-//! [`AgentConfig`] holds the settings. [`Agent::build`] enrolls and opens the Raft log, and [`Agent::run`]
-//! serves until the agent is drained. The [`doctor`] module diagnoses an agent from outside its process.
-//! Secrets, folders and commands are implemented in `warren-secrets`, `warren-files` and `warren-exec`.
+//! [`AgentConfig`] holds the settings. [`Agent::build`] enrolls and opens the Raft log, and
+//! [`Agent::run`] serves until the agent is drained. The [`doctor`] module diagnoses an agent from
+//! outside its process. Secrets, folders and commands are implemented in `warren-secrets`,
+//! `warren-files` and `warren-exec`.
 //!
-//! Targets are dialed only through the `targets` module, which requires both the group's rules and the site's
-//! egress policy to allow the exact address. Reconnection and health decisions are made by pure state
-//! machines in `warren-core`. This crate never depends on a gateway crate.
+//! Targets are dialed only through the `targets` module, which requires both the group's rules and
+//! the site's egress policy to allow the exact address. Reconnection and health decisions are made
+//! by pure state machines in `warren-core`. This crate never depends on a gateway crate.
 //!
 //! Futures that the binary awaits are boxed, so that their code is generated in this crate.
 

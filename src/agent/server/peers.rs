@@ -1,6 +1,8 @@
-//! The transport between the agents of a group: gRPC over mTLS, restricted to that group's certificates.
+//! The transport between the agents of a group: gRPC over mTLS, restricted to that group's
+//! certificates.
 //!
-//! A connection goes directly to the peer's port if possible, and otherwise through a gateway's relay.
+//! A connection goes directly to the peer's port if possible, and otherwise through a gateway's
+//! relay.
 
 mod dial_backoff;
 mod dialer;

@@ -1,5 +1,5 @@
-//! Serves the sessions that gateways open over tunnels: connections to targets, control sessions and echo
-//! checks.
+//! Serves the sessions that gateways open over tunnels: connections to targets, control sessions
+//! and echo checks.
 
 use std::{
     borrow::Cow,
@@ -69,12 +69,14 @@ use grant::{CurrentRules, SessionGrant};
 pub(crate) use status_page_tracker::SessionLists;
 use status_page_tracker::SessionTracker;
 
-/// How long a session waits for this agent to apply a config revision that the gateway has already seen.
+/// How long a session waits for this agent to apply a config revision that the gateway has already
+/// seen.
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a caller has to read a final response and close its side of the session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of concurrent attempts to connect to targets. Further sessions are rejected as busy.
+/// Maximum number of concurrent attempts to connect to targets. Further sessions are rejected as
+/// busy.
 pub(crate) const MAX_PENDING_DIALS: usize = 1_024;
 
 /// The agent's concurrency limits.
@@ -106,12 +108,14 @@ struct SessionHandlerInner {
     max_sessions: usize,
     resource_slots: KeyedLimiter<Name>,
     shapers: Arc<SessionShapers>,
-    /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
+    /// Number of open sessions to targets. Receivers are notified only when the number reaches
+    /// zero.
     open_count: watch::Sender<usize>,
     tracker: SessionTracker,
     /// Notified whenever open sessions must be checked again.
     rules_changed: watch::Sender<()>,
-    /// New sessions wait while this is set, because the hot restart that has started this process may still fail.
+    /// New sessions wait while this is set, because the hot restart that has started this process
+    /// may still fail.
     is_on_hold: watch::Sender<bool>,
     draining: AtomicBool,
     metrics: SessionMetrics,
@@ -161,7 +165,8 @@ impl SessionHandler {
         self.0.shapers.clone()
     }
 
-    /// Subscribes to the number of open target sessions. The receiver is notified only when it reaches zero.
+    /// Subscribes to the number of open target sessions. The receiver is notified only when it
+    /// reaches zero.
     pub(crate) fn watch_open_count(&self) -> watch::Receiver<usize> {
         self.0.open_count.subscribe()
     }
@@ -269,7 +274,8 @@ impl SessionHandler {
                 incoming.reject(OpenResult::Denied, "the relay is turned off on this agent")
             }
             SessionKind::Resource => {
-                // The future that opens a session is large. The box is dropped once the session is open.
+                // The future that opens a session is large. The box is dropped once the session is
+                // open.
                 let opening = Box::pin(self.clone().accept_or_reject(incoming, gateway));
                 tokio::spawn(async move {
                     if let Some(relaying) = opening.await {
@@ -354,7 +360,8 @@ impl SessionHandler {
             exchange.audit = tracked.audit();
         }
         let relaying = match backend {
-            // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
+            // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its
+            // future.
             SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
             backend => backend.relay(session, public_id.clone()).boxed(),
         };
@@ -483,9 +490,9 @@ impl SessionHandler {
         Ok((permit, opened?))
     }
 
-    /// Like [`Self::open_backend`], but first runs the application check unless the target is known to pass it.
-    /// A standby thus gets no session before an agent's first periodic check, and a promoted one need not wait for
-    /// the next.
+    /// Like [`Self::open_backend`], but first runs the application check unless the target is known
+    /// to pass it. A standby thus gets no session before an agent's first periodic check, and a
+    /// promoted one need not wait for the next.
     async fn check_and_open(
         &self,
         request: &TargetRequest<'_>,
@@ -516,7 +523,8 @@ impl SessionHandler {
         self.open_backend(request, one, time_limit).await
     }
 
-    /// Connects to the only target of `one`, which is the requested resource with one of its targets.
+    /// Connects to the only target of `one`, which is the requested resource with one of its
+    /// targets.
     async fn open_backend(
         &self,
         request: &TargetRequest<'_>,
@@ -585,7 +593,8 @@ impl SessionHandler {
         })
     }
 
-    /// Sends a cancel request to every target, since any of them may run the query. The others ignore the key.
+    /// Sends a cancel request to every target, since any of them may run the query. The others
+    /// ignore the key.
     async fn cancel_on_all_targets(
         &self,
         request: &TargetRequest<'_>,
@@ -601,8 +610,9 @@ impl SessionHandler {
             .unwrap_or_else(|| Err(DialFailure::UnknownResource(request.name.to_string()).into()))
     }
 
-    /// Handles a database session that has no authenticated caller: replies with the server's cached greeting
-    /// if the gateway asks for it, and rejects anything else. Never connects to the database.
+    /// Handles a database session that has no authenticated caller: replies with the server's
+    /// cached greeting if the gateway asks for it, and rejects anything else. Never connects to the
+    /// database.
     async fn serve_cached_greeting_or_deny(
         &self,
         incoming: &IncomingSession,

@@ -47,8 +47,8 @@ impl ProcessUsage {
 }
 
 impl DiskSpace {
-    /// Returns the space on the file system that contains `path`, or `None` if `path` does not exist. Blocks
-    /// if the file system hangs.
+    /// Returns the space on the file system that contains `path`, or `None` if `path` does not
+    /// exist. Blocks if the file system hangs.
     #[cfg(unix)]
     pub fn of(path: &Path) -> Option<Self> {
         let stat = rustix::fs::statvfs(path).ok()?;
@@ -138,8 +138,8 @@ fn clock_ticks_per_second() -> u64 {
     1
 }
 
-/// Returns busy and total ticks from `/proc/stat`. Idle and I/O wait time are not busy. Guest time is already
-/// included in user time.
+/// Returns busy and total ticks from `/proc/stat`. Idle and I/O wait time are not busy. Guest time
+/// is already included in user time.
 fn parse_host_ticks(stat: &str) -> Option<(u64, u64)> {
     let fields: Vec<u64> = stat
         .lines()
@@ -165,8 +165,8 @@ fn parse_process_ticks(stat: &str) -> Option<u64> {
     Some(stat_field(stat, 14)? + stat_field(stat, 15)?)
 }
 
-/// Returns field `number` of `/proc/PID/stat` as an integer. `number` must be at least 3, because parsing
-/// starts after field 2, the process name.
+/// Returns field `number` of `/proc/PID/stat` as an integer. `number` must be at least 3, because
+/// parsing starts after field 2, the process name.
 fn stat_field(stat: &str, number: usize) -> Option<u64> {
     stat.rsplit_once(')')?
         .1

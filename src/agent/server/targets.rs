@@ -1,8 +1,8 @@
-//! Connects to targets. Every connection to a target goes through this module, which resolves the hostname
-//! and applies both the group's destination rules and the site's egress policy.
+//! Connects to targets. Every connection to a target goes through this module, which resolves the
+//! hostname and applies both the group's destination rules and the site's egress policy.
 //!
-//! Each resolved address is checked separately, and only allowed addresses are dialed, so DNS rebinding
-//! cannot bypass the rules.
+//! Each resolved address is checked separately, and only allowed addresses are dialed, so DNS
+//! rebinding cannot bypass the rules.
 
 use std::{
     hash::{Hash, Hasher},
@@ -55,8 +55,8 @@ pub(crate) use target_states::{FailingTargets, TargetFailure, TargetStates};
 
 /// Maximum number of concurrent DNS lookups for targets.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
-/// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it tries the next
-/// server. It is less than the margin that gateways add to a session's deadline.
+/// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it tries the
+/// next server. It is less than the margin that gateways add to a session's deadline.
 const DNS_GRACE_PERIOD: Duration = Duration::from_millis(700);
 
 /// The outcome of a session's connection attempt, used as a passive health check.
@@ -75,8 +75,8 @@ struct OwnDeclaration {
     attributes: AgentAttributes,
 }
 
-/// The group's config and the agent's own at one moment. Pooled connections are keyed by it, because a change
-/// of either can alter what may be dialed.
+/// The group's config and the agent's own at one moment. Pooled connections are keyed by it,
+/// because a change of either can alter what may be dialed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DialRules {
     revision: Revision,
@@ -144,7 +144,8 @@ impl TargetDialer {
         }
     }
 
-    /// Sets the agent's own name, labels and quick-start declaration, which a resource's selector must match.
+    /// Sets the agent's own name, labels and quick-start declaration, which a resource's selector
+    /// must match.
     pub(crate) fn with_declaration(self, name: String, attributes: AgentAttributes) -> Self {
         Self {
             own: Some(Arc::new(OwnDeclaration { name, attributes })),
@@ -152,8 +153,9 @@ impl TargetDialer {
         }
     }
 
-    /// Returns the resource called `name`, if it selects this agent. An agent that has dropped a label or its
-    /// quick-start resource stops serving at once, even if the group has no quorum to record that.
+    /// Returns the resource called `name`, if it selects this agent. An agent that has dropped a
+    /// label or its quick-start resource stops serving at once, even if the group has no quorum to
+    /// record that.
     pub(crate) fn selected_resource(&self, name: &Name) -> Result<Resource, DialFailure> {
         self.check_not_paused()?;
         let view = self.view.borrow();
@@ -200,8 +202,8 @@ impl TargetDialer {
 
     /// Connects to the target of the resource called `name`, for the caller at address `caller`.
     ///
-    /// `resource` is passed in rather than looked up, so that the dial and a later login use the same version
-    /// of it. Otherwise the gateway could change the target in between.
+    /// `resource` is passed in rather than looked up, so that the dial and a later login use the
+    /// same version of it. Otherwise the gateway could change the target in between.
     pub(crate) async fn connect_resource(
         &self,
         name: &Name,
@@ -268,7 +270,8 @@ impl TargetDialer {
         Ok(socket)
     }
 
-    /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open_healthcheck`]).
+    /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see
+    /// [`half_open_healthcheck`]).
     pub(crate) async fn probe(
         &self,
         target: &Target,
@@ -298,8 +301,8 @@ impl TargetDialer {
             .map(drop)
     }
 
-    /// Returns whether [`Self::dial`] could connect to `address` now: `target` still resolves to it, and all
-    /// rules allow it.
+    /// Returns whether [`Self::dial`] could connect to `address` now: `target` still resolves to
+    /// it, and all rules allow it.
     pub(crate) async fn resolves_to(&self, target: &Target, address: IpAddr) -> bool {
         let resolved = timeout_at(
             Instant::now() + DNS_GRACE_PERIOD,
@@ -378,8 +381,8 @@ impl TargetDialer {
     }
 }
 
-/// Returns the addresses that both the `group` and the `site` rules allow. If all addresses are denied,
-/// returns the error for the first one.
+/// Returns the addresses that both the `group` and the `site` rules allow. If all addresses are
+/// denied, returns the error for the first one.
 pub(crate) fn filter_allowed_addresses(
     target: &Target,
     addresses: &[IpAddr],

@@ -215,7 +215,8 @@ impl TestMember {
     }
 }
 
-/// Runs `work` while tokio's clock stands still, so that no timeout expires. Panics if `work` needs a timer.
+/// Runs `work` while tokio's clock stands still, so that no timeout expires. Panics if `work` needs
+/// a timer.
 pub(crate) async fn with_stopped_clock<T>(work: impl Future<Output = T>) -> T {
     tokio::time::pause();
     // A paused clock does not auto-advance while a blocking task runs.

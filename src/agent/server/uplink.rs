@@ -1,5 +1,5 @@
-//! Maintains the agent's tunnels to gateways by executing the commands of the reconnection state machine in
-//! `warren-core`.
+//! Maintains the agent's tunnels to gateways by executing the commands of the reconnection state
+//! machine in `warren-core`.
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +46,8 @@ use tunnel::{TunnelEvent, TunnelTask, TunnelUpdate};
 
 /// The ALPN protocols of tunnel connections, which start as an HTTP/1.1 WebSocket upgrade.
 pub(crate) const ALPN: &[&str] = &["http/1.1"];
-/// Capacity of the tunnel event queue. Each tunnel sends only a few events, and waits if the queue is full.
+/// Capacity of the tunnel event queue. Each tunnel sends only a few events, and waits if the queue
+/// is full.
 const EVENT_QUEUE_LEN: usize = 64;
 
 /// A summary of the tunnels' state.
@@ -58,8 +59,8 @@ pub struct UplinkStatus {
     pub revoked: bool,
     /// Why the last connection attempt was refused, if that has a condition of its own.
     pub refusal: Option<ConditionKind>,
-    /// A gateway has refused this process in favor of another one with the same identity, and none has accepted
-    /// it since.
+    /// A gateway has refused this process in favor of another one with the same identity, and none
+    /// has accepted it since.
     pub is_displaced: bool,
 }
 
@@ -88,14 +89,17 @@ pub(crate) struct TunnelContext {
     /// `None` if the relay is turned off.
     pub(crate) relay: Option<RelayEndpoint>,
     pub(crate) bundles: Bundles,
-    /// Identifies this process, so that a gateway can tell it from another one with the same identity.
+    /// Identifies this process, so that a gateway can tell it from another one with the same
+    /// identity.
     pub(crate) instance: AgentInstance,
     /// Tells this process from its predecessors and successors, which have the same `instance`.
     pub(crate) generation: Generation,
     pub(crate) identity: Arc<AgentIdentity>,
-    /// Canceled when the agent drains. It opens no tunnel from then on, not even to resume sessions.
+    /// Canceled when the agent drains. It opens no tunnel from then on, not even to resume
+    /// sessions.
     pub(crate) draining: CancellationToken,
-    /// The number of dials so far, from which each connection gets the sequence number in its hello.
+    /// The number of dials so far, from which each connection gets the sequence number in its
+    /// hello.
     pub(crate) dial_count: Arc<AtomicU64>,
     /// Notified whenever a gateway rejects the agent's certificate, which a renewal may fix.
     pub(crate) certificate_rejected: watch::Sender<()>,
@@ -115,9 +119,9 @@ impl ConnectedTunnels {
         self.bundles.announce_handover();
     }
 
-    /// Tells every gateway that this agent accepts no new sessions, then waits up to `time_limit` for open
-    /// sessions, including those waiting to resume. Resets the remaining sessions and returns their number.
-    /// No tunnel may be opened meanwhile.
+    /// Tells every gateway that this agent accepts no new sessions, then waits up to `time_limit`
+    /// for open sessions, including those waiting to resume. Resets the remaining sessions and
+    /// returns their number. No tunnel may be opened meanwhile.
     pub(crate) async fn drain(&self, time_limit: Duration, detail: &str) -> usize {
         self.draining.cancel();
         let deadline = tokio::time::Instant::now() + time_limit;
@@ -196,8 +200,8 @@ impl Uplink {
         self.outage.subscribe()
     }
 
-    /// Runs until `stop` is canceled. This does not close the tunnels: see [`ConnectedTunnels::close`]. A
-    /// message on `renewed` signals a new certificate.
+    /// Runs until `stop` is canceled. This does not close the tunnels: see
+    /// [`ConnectedTunnels::close`]. A message on `renewed` signals a new certificate.
     pub(crate) async fn run(mut self, mut renewed: mpsc::Receiver<()>, stop: CancellationToken) {
         let mut advertised = self.context.gateways.watch_advertisements();
         let _saving = AbortOnDropHandle::new(tokio::spawn(self.context.gateways.save_changes()));

@@ -1,6 +1,7 @@
 //! Decodes protobuf messages with a bound on the memory that they can take.
 //!
-//! A limit on a message's size is not enough. An empty item of a list takes two bytes on the wire, but hundreds in memory.
+//! A limit on a message's size is not enough. An empty item of a list takes two bytes on the wire,
+//! but hundreds in memory.
 
 use std::marker::PhantomData;
 
@@ -14,7 +15,8 @@ use tonic::{
 };
 use tonic_prost::{ProstCodec, ProstEncoder};
 
-/// Maximum number of reads in one message. A field takes two or three, and the largest valid snapshot about 800,000.
+/// Maximum number of reads in one message. A field takes two or three, and the largest valid
+/// snapshot about 800,000.
 const MAX_READS: usize = 1_000_000;
 /// Not a valid varint, however much of it is read.
 const POISON: &[u8] = &[0xff; 16];
@@ -37,7 +39,8 @@ struct CountingBuf {
 ///
 /// # Errors
 ///
-/// Fails with `INTERNAL` if the message is malformed, and with `OUT_OF_RANGE` if it has too many fields.
+/// Fails with `INTERNAL` if the message is malformed, and with `OUT_OF_RANGE` if it has too many
+/// fields.
 pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     let mut buffer = CountingBuf { bytes, reads: 0 };
     let result = M::decode(&mut buffer);

@@ -1,4 +1,5 @@
-//! Conversions between protobuf messages and core's types. Decoding is strict, with one error for each cause.
+//! Conversions between protobuf messages and core's types. Decoding is strict, with one error for
+//! each cause.
 
 use thiserror::Error;
 use warren_core::{

@@ -22,8 +22,8 @@ pub fn label(json_name: &str) -> String {
     label
 }
 
-/// Converts the protobuf enum value `value` to its JSON name: lowercase, without the prefix that repeats the
-/// enum's `name`.
+/// Converts the protobuf enum value `value` to its JSON name: lowercase, without the prefix that
+/// repeats the enum's `name`.
 pub fn json_name(name: &str, value: &str) -> String {
     let words = name.chars().filter(char::is_ascii_uppercase).count();
     value

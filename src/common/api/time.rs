@@ -1,7 +1,7 @@
 //! Conversions to and from the protobuf `Timestamp` and `Duration` types.
 //!
-//! Internal records use 0 for an unknown time, whereas messages leave the field unset. These conversions saturate
-//! rather than fail, so user input must be validated separately.
+//! Internal records use 0 for an unknown time, whereas messages leave the field unset. These
+//! conversions saturate rather than fail, so user input must be validated separately.
 
 pub use prost_types::{Duration, Timestamp};
 
@@ -15,7 +15,8 @@ pub const MAX_MILLIS: u64 = 253_402_300_799_999;
 
 /// Converts Unix milliseconds to a timestamp. 0 becomes `None`.
 ///
-/// Later times are capped at [`MAX_MILLIS`], so a time reported by an agent can always be encoded as JSON.
+/// Later times are capped at [`MAX_MILLIS`], so a time reported by an agent can always be encoded
+/// as JSON.
 pub fn from_millis(millis: u64) -> Option<Timestamp> {
     let millis = millis.min(MAX_MILLIS);
     (millis > 0).then(|| Timestamp {

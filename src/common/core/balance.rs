@@ -1,9 +1,9 @@
 //! Load balancing: chooses the agent for each new session.
 //!
-//! Each group has one [`Balancer`]. [`Balancer::rank_candidates`] sorts the eligible members, best first, and
-//! the gateway tries them in that order. It then reports the outcome with [`Balancer::record_open`] and
-//! [`Balancer::record_path`]. For each member, the balancer tracks open latency (a peak EWMA), consecutive
-//! failures and recent disconnects.
+//! Each group has one [`Balancer`]. [`Balancer::rank_candidates`] sorts the eligible members, best
+//! first, and the gateway tries them in that order. It then reports the outcome with
+//! [`Balancer::record_open`] and [`Balancer::record_path`]. For each member, the balancer tracks
+//! open latency (a peak EWMA), consecutive failures and recent disconnects.
 //!
 //! ```text
 //!            5 failures in a row, unless half of the group is out
@@ -16,10 +16,11 @@
 //! For each resource, it also compares how the target responds through each member
 //! ([`Balancer::record_response`]), and ejects outliers for that resource.
 //!
-//! A member in a standby tier gets sessions only if every member of the higher-priority tiers is excluded.
+//! A member in a standby tier gets sessions only if every member of the higher-priority tiers is
+//! excluded.
 //!
-//! If every member is excluded, the balancer enters panic mode, as in Envoy: it tries all connected members
-//! except those that are drained or disabled.
+//! If every member is excluded, the balancer enters panic mode, as in Envoy: it tries all connected
+//! members except those that are drained or disabled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,8 +67,8 @@ pub use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 use turns::Turns;
 
-/// How long after a rebalance sessions go to the least loaded member. A pool may notice a closed connection only
-/// when it next uses it.
+/// How long after a rebalance sessions go to the least loaded member. A pool may notice a closed
+/// connection only when it next uses it.
 const REBALANCING_DURATION: Duration = Duration::from_secs(300);
 /// The assumed time to open a session, until one has been measured.
 pub const INITIAL_LATENCY: Duration = Duration::from_millis(30);
@@ -141,8 +142,8 @@ impl RoutingPlan {
         self.rule == SelectionRule::Panic && self.assignment.is_none()
     }
 
-    /// Whether the first choice is fit to be compared with a suspect. A member that was itself ejected for the
-    /// resource is, because it may have recovered while the last one fails.
+    /// Whether the first choice is fit to be compared with a suspect. A member that was itself
+    /// ejected for the resource is, because it may have recovered while the last one fails.
     fn is_usable_as_control(&self) -> bool {
         let first = self
             .records
@@ -179,8 +180,8 @@ pub enum OpenOutcome {
     Failed,
 }
 
-/// Whether a session reached its target through a given member. Nothing is recorded if all members fail,
-/// because then the target is at fault.
+/// Whether a session reached its target through a given member. Nothing is recorded if all members
+/// fail, because then the target is at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathOutcome {
     Reached,
@@ -224,7 +225,8 @@ pub struct Balancer {
     disconnected: BTreeMap<AgentId, DisconnectedMember>,
     paths: BTreeMap<Name, PathBreakers>,
     turns: BTreeMap<Name, Turns>,
-    /// Until when each resource's sessions go to the least loaded member. See [`Self::start_rebalancing`].
+    /// Until when each resource's sessions go to the least loaded member. See
+    /// [`Self::start_rebalancing`].
     rebalancing_until: BTreeMap<Name, Instant>,
 }
 
@@ -236,11 +238,11 @@ struct DisconnectedMember {
 }
 
 impl Balancer {
-    /// Records that a member has connected, which resets its latency and failure count but not its flap
-    /// penalty.
+    /// Records that a member has connected, which resets its latency and failure count but not its
+    /// flap penalty.
     ///
-    /// Slow start applies only if other members are already warm, so a group that starts together shares the
-    /// load immediately.
+    /// Slow start applies only if other members are already warm, so a group that starts together
+    /// shares the load immediately.
     pub fn on_connect(&mut self, agent: AgentId, now: Instant) {
         let is_flapping = self
             .disconnected
@@ -289,7 +291,8 @@ impl Balancer {
         past.breaker = stats.breaker().clone();
     }
 
-    /// Sets the members that have a tunnel to a peer gateway. That gateway watches whether they flap.
+    /// Sets the members that have a tunnel to a peer gateway. That gateway watches whether they
+    /// flap.
     pub fn set_remote_members(&mut self, at_peers: BTreeSet<AgentId>, now: Instant) {
         for gone in &self.remote - &at_peers {
             self.remove_member(gone);
@@ -328,8 +331,9 @@ impl Balancer {
             .retain(|resource, _| exists(resource));
     }
 
-    /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh
-    /// `random`. For [`Policy::ActiveStandby`], the candidates must be in order of preference.
+    /// Ranks the candidates for one session and counts the first as selected. Each call needs a
+    /// fresh `random`. For [`Policy::ActiveStandby`], the candidates must be in order of
+    /// preference.
     pub fn rank_candidates(
         &mut self,
         request: RoutingRequest<'_>,
@@ -350,7 +354,8 @@ impl Balancer {
             if let Some(stats) = self.members.get_mut(first) {
                 stats.on_selected(now);
             }
-            // A session that a peer gateway has sent to one member has already taken its turn there.
+            // A session that a peer gateway has sent to one member has already taken its turn
+            // there.
             if let Some(turns) = self
                 .turns
                 .get_mut(request.resource)
@@ -366,7 +371,8 @@ impl Balancer {
         plan
     }
 
-    /// Returns the candidates that a new session could go to without panic mode. Selects none of them.
+    /// Returns the candidates that a new session could go to without panic mode. Selects none of
+    /// them.
     pub fn eligible_candidates(
         &self,
         request: RoutingRequest<'_>,
@@ -382,8 +388,8 @@ impl Balancer {
         eligible.map(|(candidate, _)| candidate.clone()).collect()
     }
 
-    /// If the `usual` plan could choose a member whose sessions keep failing, draws whether the session goes to
-    /// that member or to another one.
+    /// If the `usual` plan could choose a member whose sessions keep failing, draws whether the
+    /// session goes to that member or to another one.
     fn compare_suspect(
         &mut self,
         mut usual: RoutingPlan,
@@ -456,8 +462,8 @@ impl Balancer {
         }
     }
 
-    /// Records whether `agent` reached `resource`, which last changed at `revision`. Returns the evidence if
-    /// that ejects the member for the resource.
+    /// Records whether `agent` reached `resource`, which last changed at `revision`. Returns the
+    /// evidence if that ejects the member for the resource.
     pub fn record_path(
         &mut self,
         agent: AgentId,
@@ -480,8 +486,8 @@ impl Balancer {
         }
     }
 
-    /// Records how the target responded to a session. Returns the member that this ejects for the resource,
-    /// which may be another one than the session's.
+    /// Records how the target responded to a session. Returns the member that this ejects for the
+    /// resource, which may be another one than the session's.
     pub fn record_response(
         &mut self,
         session: &RoutedSession,
@@ -522,8 +528,8 @@ impl Balancer {
         findings
     }
 
-    /// Returns the resource's paths, unless they are for another revision. What was seen of an old target does
-    /// not hold for a new one.
+    /// Returns the resource's paths, unless they are for another revision. What was seen of an old
+    /// target does not hold for a new one.
     fn paths_at(&mut self, resource: &Name, revision: Revision) -> Option<&mut PathBreakers> {
         self.paths
             .get_mut(resource)
@@ -537,8 +543,8 @@ impl Balancer {
             .and_then(|stats| stats.breaker().open_until(now))
     }
 
-    /// Whether at least half of the members stay in service if `agent` is ejected. `joining` is the number of
-    /// connecting members to add to the total.
+    /// Whether at least half of the members stay in service if `agent` is ejected. `joining` is the
+    /// number of connecting members to add to the total.
     fn can_eject(&self, agent: AgentId, joining: usize, now: Instant) -> bool {
         let others = self.members.iter().filter(|(id, _)| **id != agent);
         let ejected = others
@@ -547,8 +553,8 @@ impl Balancer {
         (ejected + 1) * 2 <= self.members.len() + joining
     }
 
-    /// Sends the resource's sessions to the least loaded member for a while. The usual policies would return many of
-    /// the retired sessions to the members that they came from.
+    /// Sends the resource's sessions to the least loaded member for a while. The usual policies
+    /// would return many of the retired sessions to the members that they came from.
     pub fn start_rebalancing(&mut self, resource: Name, now: Instant) {
         self.rebalancing_until
             .insert(resource, now + REBALANCING_DURATION);
@@ -565,9 +571,9 @@ impl Balancer {
     }
 }
 
-/// Returns how many of its `sessions` the member `agent` has beyond its share of `total`, which the `eligible`
-/// members divide by weight. Shares are rounded down, so this returns 0 while each of them has its share and at
-/// most two sessions more.
+/// Returns how many of its `sessions` the member `agent` has beyond its share of `total`, which the
+/// `eligible` members divide by weight. Shares are rounded down, so this returns 0 while each of
+/// them has its share and at most two sessions more.
 pub fn count_excess_sessions(
     agent: AgentId,
     sessions: u32,

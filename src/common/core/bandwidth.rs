@@ -1,6 +1,7 @@
 //! Bandwidth limits: their syntax, what they count, and how sessions and agents share them.
 //!
-//! [`FairQueue`] enforces a rate within one process. [`fair_share`] divides a group's limit among its agents.
+//! [`FairQueue`] enforces a rate within one process. [`fair_share`] divides a group's limit among
+//! its agents.
 
 use std::{fmt, str::FromStr};
 
@@ -17,7 +18,8 @@ pub use share::{Demand, DemandReport, LimitKey, fair_share};
 /// The lowest limit, in kbit/s. Below it, logins and health checks would time out.
 const MIN_KILOBITS: u32 = 64;
 const MAX_KILOBITS: u32 = 1_000_000_000;
-/// The units of a rate in kbit/s, largest first. As in `tc` and on data sheets, the prefixes are decimal.
+/// The units of a rate in kbit/s, largest first. As in `tc` and on data sheets, the prefixes are
+/// decimal.
 const UNITS: [(&str, u32); 3] = [("Gbit", 1_000_000), ("Mbit", 1_000), ("kbit", 1)];
 
 /// TCP payload of a 1,500-byte IPv4 packet with timestamps, in bytes.
@@ -27,8 +29,8 @@ const PACKET_OVERHEAD: u64 = 66;
 /// Tunnel frame, WebSocket and TLS overhead of one chunk of session data, in bytes.
 const CHUNK_OVERHEAD: u64 = 54;
 
-/// Estimates how many bytes a chunk of `payload` bytes takes on an Ethernet link. Limits count these bytes,
-/// so that they can be compared with a link's speed.
+/// Estimates how many bytes a chunk of `payload` bytes takes on an Ethernet link. Limits count
+/// these bytes, so that they can be compared with a link's speed.
 pub const fn wire_len(payload: u64) -> u64 {
     let stream = payload + CHUNK_OVERHEAD;
     stream + stream.div_ceil(SEGMENT_PAYLOAD) * PACKET_OVERHEAD
@@ -50,7 +52,8 @@ impl TrafficDirection {
 
 /// A maximum rate for each direction. The default is no limit.
 ///
-/// It is written as `90Mbit` for both directions, as `outbound=20Mbit,inbound=100Mbit`, or as `none`.
+/// It is written as `90Mbit` for both directions, as `outbound=20Mbit,inbound=100Mbit`, or as
+/// `none`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct BandwidthLimit {

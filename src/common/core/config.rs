@@ -1,4 +1,5 @@
-//! The configuration that the members of a group share: resources, allowed destinations and bandwidth.
+//! The configuration that the members of a group share: resources, allowed destinations and
+//! bandwidth.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -69,7 +70,8 @@ pub const MAX_RESUME_TIMEOUT: Duration = Duration::from_secs(3_600);
 pub struct GroupConfig {
     #[serde(default)]
     pub resources: BTreeMap<Name, Resource>,
-    /// The group's egress rules. Each connection to a target must pass both these and the site's own rules.
+    /// The group's egress rules. Each connection to a target must pass both these and the site's
+    /// own rules.
     #[serde(default, skip_serializing_if = "EgressRules::is_empty")]
     pub destinations: EgressRules,
     /// The limit on the sessions of all agents together.
@@ -85,10 +87,12 @@ pub struct Resource {
     pub policy: Policy,
     pub description: String,
     pub probe: HealthCheckMode,
-    /// What health checks require of a target. With `None`, it only has to accept a connection or a login.
+    /// What health checks require of a target. With `None`, it only has to accept a connection or a
+    /// login.
     pub application_check: Option<ApplicationCheck>,
     pub when_down: WhenDown,
-    /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target must expect.
+    /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target
+    /// must expect.
     pub proxy_protocol: bool,
     /// Who may connect to the resource.
     pub callers: SourceAcl,
@@ -96,8 +100,8 @@ pub struct Resource {
     pub agents: AgentSelector,
     /// The targets that agents use while the one in `kind` fails, in order of preference.
     pub fallback_targets: Vec<Target>,
-    /// How long a session waits for a new tunnel after its own broke, in whole seconds. `None` uses the
-    /// gateway's and the agent's own settings.
+    /// How long a session waits for a new tunnel after its own broke, in whole seconds. `None` uses
+    /// the gateway's and the agent's own settings.
     pub resume_timeout: Option<Duration>,
     /// Maximum number of concurrent sessions in the whole group.
     pub max_sessions: Option<NonZeroU32>,
@@ -229,8 +233,8 @@ impl Resource {
         self.target().into_iter().chain(&self.fallback_targets)
     }
 
-    /// Describes each place that a session can lead to, such as `db.corp:5432` or `folder invoices`. For a login, that
-    /// includes the account, as in `app@db.corp:5432`.
+    /// Describes each place that a session can lead to, such as `db.corp:5432` or
+    /// `folder invoices`. For a login, that includes the account, as in `app@db.corp:5432`.
     pub fn target_names(&self) -> Vec<String> {
         let account = self
             .login_target()
@@ -257,8 +261,8 @@ impl Resource {
         }
     }
 
-    /// The policy by which sessions are routed. A resource with a session limit uses one agent at a time,
-    /// because only that agent can count the sessions of all gateways.
+    /// The policy by which sessions are routed. A resource with a session limit uses one agent at a
+    /// time, because only that agent can count the sessions of all gateways.
     pub const fn effective_policy(&self) -> Policy {
         if self.max_sessions.is_some() {
             Policy::ActiveStandby
@@ -276,13 +280,14 @@ impl Resource {
         }
     }
 
-    /// The protocol between callers and the gateway, or `None` if bytes are forwarded without inspection.
+    /// The protocol between callers and the gateway, or `None` if bytes are forwarded without
+    /// inspection.
     pub fn protocol(&self) -> Option<Protocol> {
         self.resource_type().protocol()
     }
 
-    /// Whether every caller needs a token. This is always true if the resource uses the site's credentials,
-    /// files or commands.
+    /// Whether every caller needs a token. This is always true if the resource uses the site's
+    /// credentials, files or commands.
     pub fn requires_token(&self) -> bool {
         self.uses_site_privileges() || self.callers.requires_token()
     }
@@ -296,8 +301,8 @@ impl Resource {
         }
     }
 
-    /// Whether a port on `listen` would expose the resource to the network without protection, although nobody
-    /// has chosen that. Such a port stays closed.
+    /// Whether a port on `listen` would expose the resource to the network without protection,
+    /// although nobody has chosen that. Such a port stays closed.
     pub fn needs_access_choice(&self, listen: IpAddr) -> bool {
         self.callers.is_auto() && !self.requires_token() && !listen.to_canonical().is_loopback()
     }
@@ -307,8 +312,8 @@ impl Resource {
         self.callers.requires_token() && self.protocol().is_none()
     }
 
-    /// Whether the resource uses a setting added in feature level 3: health checks, `when_down` or the PROXY
-    /// protocol.
+    /// Whether the resource uses a setting added in feature level 3: health checks, `when_down` or
+    /// the PROXY protocol.
     pub fn uses_level_3_options(&self) -> bool {
         !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol
     }
@@ -349,8 +354,8 @@ enum DocumentSource {
     Stored,
 }
 
-/// Parses a group config and collects its listen addresses in `listen`. If `listen` is `None`, a `listen` key
-/// in the config is an error.
+/// Parses a group config and collects its listen addresses in `listen`. If `listen` is `None`, a
+/// `listen` key in the config is an error.
 fn read(
     origin: &str,
     text: &str,

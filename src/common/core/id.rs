@@ -30,8 +30,8 @@ macro_rules! id {
             /// The prefix of every id of this kind, without the dash.
             pub const PREFIX: &'static str = $prefix;
 
-            /// Creates an ID from the low 50 bits of `random`. Zero becomes one, because zero means "none" on
-            /// the wire.
+            /// Creates an ID from the low 50 bits of `random`. Zero becomes one, because zero means
+            /// "none" on the wire.
             pub const fn from_random(random: u64) -> Self {
                 let bits = random & ((1 << BITS) - 1);
                 Self(if bits == 0 { 1 } else { bits })
@@ -116,7 +116,8 @@ id!(
     WebhookId, "whk", "a webhook"
 );
 
-/// The unit that a gateway's shared capacity is charged to: a customer, or a group that has no customer.
+/// The unit that a gateway's shared capacity is charged to: a customer, or a group that has no
+/// customer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tenant {
     Customer(CustomerId),
@@ -166,8 +167,8 @@ fn read_base32(text: &str) -> Option<u64> {
     })
 }
 
-/// The name of a resource, group, customer or agent: 1 to 63 characters of `a-z 0-9 - _ .`, starting with a
-/// letter or digit.
+/// The name of a resource, group, customer or agent: 1 to 63 characters of `a-z 0-9 - _ .`,
+/// starting with a letter or digit.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name(Arc<str>);
 

@@ -1,7 +1,7 @@
 //! Warren's data model and decision logic, without I/O.
 //!
-//! Functions take the current time and random numbers as arguments, and return what should be done. Other
-//! crates perform the I/O, so everything here can be tested deterministically.
+//! Functions take the current time and random numbers as arguments, and return what should be done.
+//! Other crates perform the I/O, so everything here can be tested deterministically.
 
 pub mod balance;
 pub mod bandwidth;

@@ -8,8 +8,8 @@ use std::{
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Formats a duration for a message: `250ms`, `1.5s`, `5s`, `1h 30m`. Seconds are rounded to tenths, and
-/// fractions are omitted from one minute up.
+/// Formats a duration for a message: `250ms`, `1.5s`, `5s`, `1h 30m`. Seconds are rounded to
+/// tenths, and fractions are omitted from one minute up.
 pub fn display_duration(duration: Duration) -> String {
     let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
     let tenths = millis.saturating_add(50) / 100;
@@ -35,8 +35,8 @@ pub fn truncate(text: &str, max_bytes: usize) -> Cow<'_, str> {
     Cow::Owned(format!("{}{ELLIPSIS}", &text[..head]))
 }
 
-/// Hides an address that may contain credentials, such as a URL with a password or a connection string.
-/// Only the URL scheme is kept.
+/// Hides an address that may contain credentials, such as a URL with a password or a connection
+/// string. Only the URL scheme is kept.
 pub fn redact_address(address: &str) -> String {
     if !address.contains(['@', '=']) {
         return address.to_owned();

@@ -1,7 +1,8 @@
 //! Display names, external IDs and labels of customers, groups, agents and resources.
 //!
-//! Metadata is kept only in the gateway's store. Agents can neither read nor report it, and routing never
-//! depends on it. The labels by which resources select agents are [`AgentLabel`](crate::config::AgentLabel)s.
+//! Metadata is kept only in the gateway's store. Agents can neither read nor report it, and routing
+//! never depends on it. The labels by which resources select agents are
+//! [`AgentLabel`](crate::config::AgentLabel)s.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +61,8 @@ impl Metadata {
     ///
     /// # Errors
     ///
-    /// Fails if a value is too long or has control characters, a key is invalid, or the labels exceed their limits.
+    /// Fails if a value is too long or has control characters, a key is invalid, or the labels
+    /// exceed their limits.
     pub fn updated(&self, update: &MetadataUpdate) -> Result<Self, MetadataError> {
         let mut new = self.clone();
         if let Some(name) = &update.display_name {

@@ -1,4 +1,5 @@
-//! Metric descriptions. Each crate lists its metrics, and a test compares them with the docs and dashboards.
+//! Metric descriptions. Each crate lists its metrics, and a test compares them with the docs and
+//! dashboards.
 
 /// The type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! The usage policy of a secret: which servers may receive it, for what, and over which transport.
 //!
-//! The gateway controls resource configuration, so it could point a resource at a server of its own. Only the
-//! site writes a secret's policy: it is either authenticated together with the sealed value, or stands beside the
-//! secret's source in the agent's config file. [`SecretPolicy::check`] makes the decision.
+//! The gateway controls resource configuration, so it could point a resource at a server of its
+//! own. Only the site writes a secret's policy: it is either authenticated together with the sealed
+//! value, or stands beside the secret's source in the agent's config file. [`SecretPolicy::check`]
+//! makes the decision.
 
 use std::fmt;
 
@@ -27,7 +28,8 @@ pub use field_types::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
 pub const MAX_POLICY_LIST_LEN: usize = 32;
 /// Maximum size of a policy's JSON form, in bytes.
 pub const MAX_POLICY_JSON_LEN: usize = 16 * 1024;
-/// Maximum size of `server_ca`, in bytes. A sealed policy is further limited by [`MAX_POLICY_JSON_LEN`].
+/// Maximum size of `server_ca`, in bytes. A sealed policy is further limited by
+/// [`MAX_POLICY_JSON_LEN`].
 pub const MAX_SERVER_CA_LEN: usize = 512 * 1024;
 
 /// Where and how a secret may be used. The default value allows nothing and is not valid.
@@ -39,7 +41,8 @@ pub struct SecretPolicy {
     /// Servers that may receive the secret or anything derived from it. Each pattern has a port.
     #[serde(rename = "for")]
     pub servers: Vec<DestinationPattern>,
-    /// What the secret may be used as. If the site lists nothing, [`ValueKind::default_uses`] applies.
+    /// What the secret may be used as. If the site lists nothing, [`ValueKind::default_uses`]
+    /// applies.
     #[serde(rename = "use")]
     pub uses: Vec<SecretUse>,
     /// Allowed `Host` and TLS server names. If empty, only the target's own host is allowed.
@@ -51,11 +54,12 @@ pub struct SecretPolicy {
     /// Minimum transport security for every method. If unset, see [`Self::required_tls`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_tls: Option<MinTls>,
-    /// CA certificates (PEM text) against which servers are verified, instead of the system's roots.
+    /// CA certificates (PEM text) against which servers are verified, instead of the system's
+    /// roots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_ca: Option<String>,
-    /// Fingerprints of trusted server certificates. If any are set, the system's CA certificates are not
-    /// trusted.
+    /// Fingerprints of trusted server certificates. If any are set, the system's CA certificates
+    /// are not trusted.
     #[serde(default, rename = "server_pin", skip_serializing_if = "Vec::is_empty")]
     pub server_pins: Vec<ServerPin>,
     /// Allows [`AuthMethod::Weak`].
@@ -115,7 +119,8 @@ impl SecretPolicy {
     ///
     /// # Errors
     ///
-    /// Fails if `json` is too large, has an unknown, repeated or invalid field, or fails [`Self::validate`].
+    /// Fails if `json` is too large, has an unknown, repeated or invalid field, or fails
+    /// [`Self::validate`].
     pub fn from_json(json: &[u8]) -> Result<Self, PolicyError> {
         if json.len() > MAX_POLICY_JSON_LEN {
             return Err(PolicyError::TooLarge);
@@ -157,7 +162,8 @@ impl SecretPolicy {
             self.server_pins.len(),
         ];
         let is_oauth = self.uses.contains(&SecretUse::OAuthClient);
-        // A sealed policy is readable by the gateway, so a key in the CA file must never get into one.
+        // A sealed policy is readable by the gateway, so a key in the CA file must never get into
+        // one.
         let is_bad_ca = |pem: &str| {
             pem.len() > MAX_SERVER_CA_LEN
                 || ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates
@@ -194,12 +200,14 @@ impl SecretPolicy {
 
     /// Whether `target` is one of the policy's servers.
     ///
-    /// The target is matched as written, never by the address it resolves to. Otherwise the gateway could point
-    /// a name of its own at an allowed address, and so choose the virtual host and the name that TLS verifies.
+    /// The target is matched as written, never by the address it resolves to. Otherwise the gateway
+    /// could point a name of its own at an allowed address, and so choose the virtual host and the
+    /// name that TLS verifies.
     ///
-    /// An IPv6 address that embeds an IPv4 address never matches, because it is routed differently. For example,
-    /// traffic to `64:ff9b::127.0.0.1` leaves the host. A final dot must match too: with a search list,
-    /// `orders.prod` is a server at the site, while anyone may own `orders.prod.`.
+    /// An IPv6 address that embeds an IPv4 address never matches, because it is routed differently.
+    /// For example, traffic to `64:ff9b::127.0.0.1` leaves the host. A final dot must match too:
+    /// with a search list, `orders.prod` is a server at the site, while anyone may own
+    /// `orders.prod.`.
     pub fn allows_server(&self, target: &Target) -> bool {
         let is_listed = |server: &DestinationPattern| {
             server.matches(target.host(), None, target.port())
@@ -210,8 +218,9 @@ impl SecretPolicy {
         !target.embeds_ipv4() && self.servers.iter().any(is_listed)
     }
 
-    /// Returns whether a session to `target` that began under the policy `old` may continue under this one. The
-    /// requirements for TLS are not compared, since they protect the value, which has been sent already.
+    /// Returns whether a session to `target` that began under the policy `old` may continue under
+    /// this one. The requirements for TLS are not compared, since they protect the value, which has
+    /// been sent already.
     pub fn still_allows(&self, old: &Self, target: &Target) -> bool {
         let has_uses =
             self.uses.is_empty() || old.uses.iter().all(|usage| self.uses.contains(usage));
@@ -221,8 +230,8 @@ impl SecretPolicy {
     }
 }
 
-/// Formats the policy as one line, with the keys of the agent's config file. CA certificates are only
-/// counted.
+/// Formats the policy as one line, with the keys of the agent's config file. CA certificates are
+/// only counted.
 impl fmt::Display for SecretPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn join<T: ToString>(items: &[T]) -> String {

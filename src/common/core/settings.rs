@@ -1,4 +1,5 @@
-//! Reads and dumps the config files of the gateway and the agent, and other files that users provide.
+//! Reads and dumps the config files of the gateway and the agent, and other files that users
+//! provide.
 
 pub mod config_reader;
 pub mod config_schema;

@@ -1,8 +1,8 @@
 //! Computes the status of members and groups that the CLI and console show.
 //!
-//! The inputs are the gateway's view of its tunnels and the reports of the group's members. The gateway's own
-//! view takes precedence: a member without a tunnel is shown as not responding, and its peers' reports
-//! explain why.
+//! The inputs are the gateway's view of its tunnels and the reports of the group's members. The
+//! gateway's own view takes precedence: a member without a tunnel is shown as not responding, and
+//! its peers' reports explain why.
 
 mod change_time;
 mod condition;

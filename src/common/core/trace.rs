@@ -1,7 +1,7 @@
 //! Distributed tracing of sessions, from the gateway's listener to the target.
 //!
-//! Only the trace ID is propagated. Each process derives the sampling decision and the parent span's ID from
-//! data that it already has:
+//! Only the trace ID is propagated. Each process derives the sampling decision and the parent
+//! span's ID from data that it already has:
 //! ```text
 //! caller ─▶ gateway          session    id: low half of the trace
 //!             ├─ attempt                id: trace, gateway, number of the session in its tunnels

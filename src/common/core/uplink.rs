@@ -1,19 +1,21 @@
-//! The state machine that keeps an agent's tunnels up: it decides which gateway each slot dials, and when.
+//! The state machine that keeps an agent's tunnels up: it decides which gateway each slot dials,
+//! and when.
 //!
-//! A slot waits, dials, and is unverified until the gateway has used its tunnel. Any failure returns it to
-//! waiting.
+//! A slot waits, dials, and is unverified until the gateway has used its tunnel. Any failure
+//! returns it to waiting.
 //!
-//! There is no I/O here. Report events with the `on_*` methods, call [`Uplink::handle_timeout`] when
-//! [`Uplink::poll_timeout`] is due, and execute every command from [`Uplink::poll_command`]. Each connection
-//! has an increasing epoch, and events for replaced connections are ignored.
+//! There is no I/O here. Report events with the `on_*` methods, call [`Uplink::handle_timeout`]
+//! when [`Uplink::poll_timeout`] is due, and execute every command from [`Uplink::poll_command`].
+//! Each connection has an increasing epoch, and events for replaced connections are ignored.
 //!
-//! If one gateway has two tunnels and another has none, a slot periodically dials the unused gateway. It
-//! keeps its old connection until the new one is verified. Behind a load balancer, one URL leads to several
-//! gateways, so tunnels are also compared by the ID of the gateway that answered.
+//! If one gateway has two tunnels and another has none, a slot periodically dials the unused
+//! gateway. It keeps its old connection until the new one is verified. Behind a load balancer, one
+//! URL leads to several gateways, so tunnels are also compared by the ID of the gateway that
+//! answered.
 //!
-//! Gateways advertise their URLs, and tunnels move to those in the same way. A learned URL may be blocked at the
-//! site, so until it has worked, only a slot that still has its tunnel dials it. If no other URL works, the last
-//! slot also tries it on every other attempt.
+//! Gateways advertise their URLs, and tunnels move to those in the same way. A learned URL may be
+//! blocked at the site, so until it has worked, only a slot that still has its tunnel dials it. If
+//! no other URL works, the last slot also tries it on every other attempt.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -39,14 +41,16 @@ pub const DRAINING_AVOID_PERIOD: Duration = Duration::from_secs(30);
 pub const MIN_REBALANCE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of draining connections that are tracked.
 const MAX_DRAINING_CONNECTIONS: usize = 32;
-/// The delay between the first dials of an agent's tunnels, so that they do not all connect at once.
+/// The delay between the first dials of an agent's tunnels, so that they do not all connect at
+/// once.
 pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 /// An action for the owner of an [`Uplink`] to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UplinkCommand {
-    /// Dial the gateway with index `gateway` for the tunnel with index `slot`. `epoch` identifies the new
-    /// connection: send it in the hello, and pass it with every event about that connection.
+    /// Dial the gateway with index `gateway` for the tunnel with index `slot`. `epoch` identifies
+    /// the new connection: send it in the hello, and pass it with every event about that
+    /// connection.
     Dial {
         slot: usize,
         gateway: usize,
@@ -54,8 +58,8 @@ pub enum UplinkCommand {
     },
     /// Close this connection: the gateway accepted it and never used it.
     Recycle { slot: usize, epoch: u64 },
-    /// Close this connection, because its replacement works. Its sessions migrate to another tunnel to the
-    /// same gateway.
+    /// Close this connection, because its replacement works. Its sessions migrate to another tunnel
+    /// to the same gateway.
     Release { slot: usize, epoch: u64 },
 }
 
@@ -114,7 +118,8 @@ pub struct Uplink<U = usize> {
     first_gateway: usize,
     epoch: u64,
     commands: VecDeque<UplinkCommand>,
-    /// The epoch and gateway index of each draining connection, at most [`MAX_DRAINING_CONNECTIONS`].
+    /// The epoch and gateway index of each draining connection, at most
+    /// [`MAX_DRAINING_CONNECTIONS`].
     draining: VecDeque<(u64, usize)>,
     /// When to next try moving a tunnel to a gateway that has none.
     rebalance_at: Option<Instant>,
@@ -159,8 +164,8 @@ impl<U> GatewayHistory<U> {
 }
 
 impl Uplink {
-    /// Creates the state for `slots` tunnels to `gateways` gateways, at least one of each, whose URLs are their
-    /// indexes. The first dial is due now.
+    /// Creates the state for `slots` tunnels to `gateways` gateways, at least one of each, whose
+    /// URLs are their indexes. The first dial is due now.
     pub fn new(slots: usize, gateways: usize, now: Instant) -> Self {
         Self::with_addresses(
             slots..=slots,
@@ -173,8 +178,8 @@ impl Uplink {
 }
 
 impl<U: Clone + PartialEq> Uplink<U> {
-    /// Creates the state for one tunnel per current URL, within the bounds of `slots`, and at least one.
-    /// `addresses` must include a configured URL. The first dial is due now.
+    /// Creates the state for one tunnel per current URL, within the bounds of `slots`, and at least
+    /// one. `addresses` must include a configured URL. The first dial is due now.
     pub fn with_addresses(
         slots: RangeInclusive<usize>,
         addresses: Vec<GatewayAddress<U>>,
@@ -203,8 +208,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
         uplink
     }
 
-    /// If there are more gateways than tunnels, prefers those from a position that `seed` selects. With a seed of
-    /// their own, agents that have the same list do not all leave out the same gateways.
+    /// If there are more gateways than tunnels, prefers those from a position that `seed` selects.
+    /// With a seed of their own, agents that have the same list do not all leave out the same
+    /// gateways.
     #[must_use]
     pub fn spread_by(self, seed: u64) -> Self {
         let choices = if self.slots.len() < self.gateways.len() {
@@ -225,16 +231,17 @@ impl<U: Clone + PartialEq> Uplink<U> {
         }
     }
 
-    /// Records that a connection has reached the gateway with the ID `replica`, and that its URL may also lead
-    /// to other gateways.
+    /// Records that a connection has reached the gateway with the ID `replica`, and that its URL
+    /// may also lead to other gateways.
     pub fn on_replica_identified(&mut self, slot: usize, epoch: u64, replica: u64) {
         if let Some(slot) = self.current_slot(slot, epoch) {
             slot.set_replica(replica);
         }
     }
 
-    /// The IDs of the gateways that this slot's current dial must not reach. If it moves a working tunnel, these
-    /// are the gateways that already have one, except its own if the purpose is to change the URL.
+    /// The IDs of the gateways that this slot's current dial must not reach. If it moves a working
+    /// tunnel, these are the gateways that already have one, except its own if the purpose is to
+    /// change the URL.
     pub fn replicas_to_avoid(&self, slot: usize) -> BTreeSet<u64> {
         let Some(left) = self.slots.get(slot).and_then(TunnelSlot::spare_replica) else {
             return BTreeSet::new();
@@ -251,8 +258,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
         replicas
     }
 
-    /// The slot number for the hello of this slot's current dial. A gateway fences an earlier tunnel that has the
-    /// same number, so a slot alternates between two numbers when it changes its URL.
+    /// The slot number for the hello of this slot's current dial. A gateway fences an earlier
+    /// tunnel that has the same number, so a slot alternates between two numbers when it changes
+    /// its URL.
     pub fn hello_slot(&self, slot: usize) -> usize {
         if self.slots[slot].has_alternate_number() {
             slot + self.max_slots
@@ -261,8 +269,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         }
     }
 
-    /// Whether the dial with this `epoch` only tries out a URL that the agent does not depend on. Its failure is
-    /// then no reason to alarm anyone.
+    /// Whether the dial with this `epoch` only tries out a URL that the agent does not depend on.
+    /// Its failure is then no reason to alarm anyone.
     pub fn is_trial(&self, slot: usize, epoch: u64) -> bool {
         self.connecting_slot(slot, epoch).is_some_and(|slot| {
             !self.gateways[slot.gateway()].address.is_required()
@@ -270,7 +278,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         })
     }
 
-    /// Whether the dial with this `epoch` is to a URL that has failed before, and has not worked since.
+    /// Whether the dial with this `epoch` is to a URL that has failed before, and has not worked
+    /// since.
     pub fn is_retry(&self, slot: usize, epoch: u64) -> bool {
         self.connecting_slot(slot, epoch)
             .is_some_and(|slot| self.gateways[slot.gateway()].is_failing)
@@ -294,8 +303,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         self.schedule_rebalance(now);
     }
 
-    /// Records that a gateway is draining. Its connection stays open for existing sessions, and a replacement
-    /// is dialed.
+    /// Records that a gateway is draining. Its connection stays open for existing sessions, and a
+    /// replacement is dialed.
     pub fn on_gateway_draining(&mut self, slot: usize, epoch: u64, now: Instant, random: u64) {
         self.random = random;
         let Some(gateway) = self.disconnect(slot, epoch, DisconnectReason::Closed, now) else {
@@ -309,8 +318,9 @@ impl<U: Clone + PartialEq> Uplink<U> {
         self.schedule_rebalance(now);
     }
 
-    /// Records that a gateway has handed over to its successor. A replacement is dialed at once, at the same address.
-    /// The old connection stays open for its sessions, and counts as verified until that dial has succeeded or failed.
+    /// Records that a gateway has handed over to its successor. A replacement is dialed at once, at
+    /// the same address. The old connection stays open for its sessions, and counts as verified
+    /// until that dial has succeeded or failed.
     pub fn on_gateway_handover(&mut self, slot: usize, epoch: u64, now: Instant) {
         let next_epoch = self.epoch + 1;
         let is_verified =
@@ -371,7 +381,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         self.schedule_rebalance(now);
     }
 
-    /// Records that the agent has a new certificate. Tunnels that were refused are redialed immediately.
+    /// Records that the agent has a new certificate. Tunnels that were refused are redialed
+    /// immediately.
     pub fn on_credential_changed(&mut self, now: Instant) {
         self.slots
             .iter_mut()
@@ -452,7 +463,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
             .and_then(TunnelSlot::deadline)
     }
 
-    /// Adds slots until there are `min_slots`, and one for each current URL as far as that is allowed.
+    /// Adds slots until there are `min_slots`, and one for each current URL as far as that is
+    /// allowed.
     fn add_slots(&mut self, min_slots: usize, now: Instant) {
         let urls = self
             .gateways
@@ -477,8 +489,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         });
     }
 
-    /// Removes the connection with this `epoch` from a tunnel slot, and returns its gateway's index. Returns
-    /// `None` if the slot no longer has that connection.
+    /// Removes the connection with this `epoch` from a tunnel slot, and returns its gateway's
+    /// index. Returns `None` if the slot no longer has that connection.
     fn disconnect(
         &mut self,
         slot: usize,

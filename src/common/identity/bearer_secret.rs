@@ -13,7 +13,8 @@ pub fn generate_secret() -> String {
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()))
 }
 
-/// Returns the hash to store. Unsalted SHA-256 is enough for 256 random bits. Never use this for passwords.
+/// Returns the hash to store. Unsalted SHA-256 is enough for 256 random bits. Never use this for
+/// passwords.
 pub fn hash_secret(secret: &str) -> [u8; 32] {
     let mut hash = [0; 32];
     hash.copy_from_slice(digest::digest(&digest::SHA256, secret.as_bytes()).as_ref());

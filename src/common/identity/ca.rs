@@ -1,8 +1,8 @@
 //! The gateway's certificate authority.
 //!
-//! One self-signed P-256 root signs every leaf directly. The CA chooses the names in a leaf. It takes only
-//! the public key from a certificate signing request (CSR), whose signature proves possession of the private
-//! key.
+//! One self-signed P-256 root signs every leaf directly. The CA chooses the names in a leaf. It
+//! takes only the public key from a certificate signing request (CSR), whose signature proves
+//! possession of the private key.
 
 use std::{
     fmt,
@@ -43,7 +43,8 @@ pub const GATEWAY_LIFETIME: Duration = Duration::from_secs(90 * SECONDS_PER_DAY)
 pub const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(5 * 60);
 /// Prefix of the common name of every root certificate.
 pub const ROOT_NAME_PREFIX: &str = "Warren gateway CA";
-/// Maximum number of trusted roots: the active one, plus the previous or next one during a rotation.
+/// Maximum number of trusted roots: the active one, plus the previous or next one during a
+/// rotation.
 pub const MAX_ROOTS: usize = 2;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
@@ -105,7 +106,8 @@ impl CertificateAuthority {
         let serial = serial::generate(now, 0);
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        // Two roots exist during a rotation. Their names must differ, or a verifier may try the wrong one.
+        // Two roots exist during a rotation. Their names must differ, or a verifier may try the
+        // wrong one.
         let name = format!("{ROOT_NAME_PREFIX} {:08x}", u32::from_be_bytes(random()));
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial);
@@ -132,19 +134,20 @@ impl CertificateAuthority {
     ///
     /// # Errors
     ///
-    /// Returns [`SealError::WrongKey`] for a different operator key. Also fails if the key or certificate is
-    /// corrupt, or if they do not match.
+    /// Returns [`SealError::WrongKey`] for a different operator key. Also fails if the key or
+    /// certificate is corrupt, or if they do not match.
     pub fn import(sealed: &SealedCa, operator_key: &OperatorKey) -> Result<Self, CaError> {
         let key = PrivateKey::from_pkcs8(&operator_key.open(SEAL_PURPOSE, &sealed.sealed_key)?)?;
         Self::from_parts(key, root_from_pem(&sealed.certificate_pem)?)
     }
 
-    /// Adds a root to the trust bundle, so that agents keep their access during a CA rotation. Does nothing
-    /// if the root is already trusted.
+    /// Adds a root to the trust bundle, so that agents keep their access during a CA rotation. Does
+    /// nothing if the root is already trusted.
     ///
     /// # Errors
     ///
-    /// Fails if the certificate is not a valid CA certificate, or if [`MAX_ROOTS`] are already trusted.
+    /// Fails if the certificate is not a valid CA certificate, or if [`MAX_ROOTS`] are already
+    /// trusted.
     pub fn add_trusted_root(&mut self, certificate_pem: &str) -> Result<(), CaError> {
         let root = root_from_pem(certificate_pem)?;
         if root == self.certificate || self.extra_roots.contains(&root) {
@@ -157,8 +160,9 @@ impl CertificateAuthority {
         Ok(())
     }
 
-    /// Returns a PEM cross-certificate (RFC 5280, section 3.2) in which this CA vouches for `successor`. With
-    /// it, a client that trusts only this CA can verify the successor's certificates.
+    /// Returns a PEM cross-certificate (RFC 5280, section 3.2) in which this CA vouches for
+    /// `successor`. With it, a client that trusts only this CA can verify the successor's
+    /// certificates.
     ///
     /// # Errors
     ///

@@ -1,9 +1,9 @@
 //! Session cookies for browsers.
 //!
-//! A cookie is `base64url(nonce || AES-256-GCM(token hash || expiration time))`. Its audience (where and by
-//! whom it may be used) is the associated data. Nothing is stored, so gateways that share a store accept each
-//! other's cookies. The gateway looks up the token on each use, so a cookie stops working when its token
-//! does.
+//! A cookie is `base64url(nonce || AES-256-GCM(token hash || expiration time))`. Its audience
+//! (where and by whom it may be used) is the associated data. Nothing is stored, so gateways that
+//! share a store accept each other's cookies. The gateway looks up the token on each use, so a
+//! cookie stops working when its token does.
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
@@ -53,8 +53,8 @@ impl CookieKey {
         Some(URL_SAFE_NO_PAD.encode([&nonce[..], &content[..]].concat()))
     }
 
-    /// Returns the session in a cookie value, or `None` if the value is forged, is for another audience or
-    /// has expired at `now_s`.
+    /// Returns the session in a cookie value, or `None` if the value is forged, is for another
+    /// audience or has expired at `now_s`.
     pub fn open(&self, value: &str, audience: &str, now_s: u64) -> Option<BrowserSession> {
         let mut bytes = URL_SAFE_NO_PAD.decode(value).ok()?;
         let (nonce, sealed) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
@@ -74,8 +74,8 @@ impl CookieKey {
         })
     }
 
-    /// Derives a separate key for each cookie. Callers can request any number of cookies, and one key is safe
-    /// for only 2^32 random nonces (NIST SP 800-38D, section 8.3).
+    /// Derives a separate key for each cookie. Callers can request any number of cookies, and one
+    /// key is safe for only 2^32 random nonces (NIST SP 800-38D, section 8.3).
     fn cipher(&self, nonce: &[u8; NONCE_LEN]) -> Option<LessSafeKey> {
         UnboundKey::new(&AES_256_GCM, hmac::sign(&self.0, nonce).as_ref())
             .ok()

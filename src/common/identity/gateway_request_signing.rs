@@ -1,7 +1,7 @@
 //! The keys for the [statements](warren_core::group::signed) that gateways sign.
 //!
-//! Gateways sign with the registration token key (Ed25519, RFC 8032). Every signed message starts with `warren `,
-//! which no JWT does.
+//! Gateways sign with the registration token key (Ed25519, RFC 8032). Every signed message starts
+//! with `warren `, which no JWT does.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use warren_core::group::signed::{SigningKey, VerifyingKey};

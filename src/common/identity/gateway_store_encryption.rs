@@ -1,9 +1,9 @@
 //! Encrypts the secrets in the gateway's store with the operator key.
 //!
-//! The sealed form is `warren-sealed-1.KEY.BODY`. KEY is the operator key's fingerprint, which distinguishes
-//! a wrong key from corrupt data. BODY is the URL-safe base64 of a 12-byte random nonce, the AES-256-GCM
-//! ciphertext and its tag. Each purpose has its own AES key, derived with HKDF-SHA256 (RFC 5869). The
-//! version, KEY and purpose are the associated data.
+//! The sealed form is `warren-sealed-1.KEY.BODY`. KEY is the operator key's fingerprint, which
+//! distinguishes a wrong key from corrupt data. BODY is the URL-safe base64 of a 12-byte random
+//! nonce, the AES-256-GCM ciphertext and its tag. Each purpose has its own AES key, derived with
+//! HKDF-SHA256 (RFC 5869). The version, KEY and purpose are the associated data.
 
 use std::{fmt, path::Path};
 
@@ -67,8 +67,8 @@ pub struct OperatorKey {
 }
 
 impl OperatorKey {
-    /// Creates a key from text, ignoring surrounding whitespace. The text must be random rather than a
-    /// password, because no key stretching is applied.
+    /// Creates a key from text, ignoring surrounding whitespace. The text must be random rather
+    /// than a password, because no key stretching is applied.
     ///
     /// # Errors
     ///
@@ -83,8 +83,8 @@ impl OperatorKey {
         })
     }
 
-    /// Loads the key at `path`, or creates the file with 32 random bytes and mode 0600. Processes that start
-    /// concurrently get the same key.
+    /// Loads the key at `path`, or creates the file with 32 random bytes and mode 0600. Processes
+    /// that start concurrently get the same key.
     pub fn load_or_create(path: &Path) -> Result<Self, SealError> {
         if let Some(bytes) = owner_only_file::read_private(path)? {
             return Self::from_bytes(&bytes);
@@ -128,8 +128,8 @@ impl OperatorKey {
         Ok(format!("{FORMAT}.{fingerprint}.{body}"))
     }
 
-    /// Returns this key's entry in `sealed`, a whitespace-separated list of values sealed with different
-    /// keys. Returns an empty string if there is none.
+    /// Returns this key's entry in `sealed`, a whitespace-separated list of values sealed with
+    /// different keys. Returns an empty string if there is none.
     pub fn find_own_ciphertext<'s>(&self, sealed: &'s str) -> &'s str {
         let prefix = format!("{FORMAT}.{}.", self.fingerprint());
         sealed
@@ -142,7 +142,8 @@ impl OperatorKey {
     ///
     /// # Errors
     ///
-    /// Fails if the value is malformed, was sealed with another key or for another purpose, or was modified.
+    /// Fails if the value is malformed, was sealed with another key or for another purpose, or was
+    /// modified.
     pub fn open(&self, purpose: &str, sealed: &str) -> Result<Zeroizing<Vec<u8>>, SealError> {
         let sealed = Some(self.find_own_ciphertext(sealed))
             .filter(|own| !own.is_empty())

@@ -1,9 +1,9 @@
 //! Credentials and cryptography: the gateway's CA, registration tokens, secrets at rest, and TLS
 //! configuration.
 //!
-//! This crate opens no sockets and never reads the clock; callers pass `now`. It accesses only private key
-//! files ([`owner_only_file`]) and the system's root certificates. The TLS provider is always aws-lc, never the
-//! process default.
+//! This crate opens no sockets and never reads the clock; callers pass `now`. It accesses only
+//! private key files ([`owner_only_file`]) and the system's root certificates. The TLS provider is
+//! always aws-lc, never the process default.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -20,8 +20,9 @@
 //! | [`gateway_store_encryption`], [`bearer_secret`] | Protect the secrets in the gateway's store |
 //! | [`owner_only_file`], [`permissions`] | Owner-only files on each operating system |
 //!
-//! Private keys are generated here, and are written only to an owner-only file or encrypted with the operator
-//! key. Revocation, use counts and token generations are checked by the gateway's store.
+//! Private keys are generated here, and are written only to an owner-only file or encrypted with
+//! the operator key. Revocation, use counts and token generations are checked by the gateway's
+//! store.
 
 pub mod bearer_secret;
 pub mod ca;

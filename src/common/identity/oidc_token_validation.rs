@@ -29,7 +29,8 @@ pub enum IdTokenError {
         "the ID token uses an unsupported signing algorithm; expected RS256, PS256, ES256, ES384 or EdDSA"
     )]
     UnsupportedAlgorithm,
-    /// The token's signing key is unknown. The provider may have rotated its keys since they were fetched.
+    /// The token's signing key is unknown. The provider may have rotated its keys since they were
+    /// fetched.
     #[error("the ID token's signing key is not in the identity provider's JWKS")]
     UnknownKey,
     #[error("the ID token has an invalid signature")]
@@ -74,7 +75,8 @@ impl Jwks {
         )
     }
 
-    /// Checks the token's signature, issuer, audience, nonce and validity period, and returns its claims.
+    /// Checks the token's signature, issuer, audience, nonce and validity period, and returns its
+    /// claims.
     ///
     /// # Errors
     ///
@@ -185,7 +187,8 @@ fn allowed_algorithms(key: &Jwk) -> &'static [Algorithm] {
 
 fn verify_with_key(token: &str, key: &Jwk, algorithm: Algorithm) -> Result<Claims, IdTokenError> {
     let key = DecodingKey::from_jwk(key).map_err(|_| IdTokenError::UnknownKey)?;
-    // `jsonwebtoken` would use the system clock instead of `now`, so let it check only the signature.
+    // `jsonwebtoken` would use the system clock instead of `now`, so let it check only the
+    // signature.
     let mut validation = Validation::new(algorithm);
     validation.validate_exp = false;
     validation.validate_aud = false;
@@ -198,8 +201,8 @@ fn verify_with_key(token: &str, key: &Jwk, algorithm: Algorithm) -> Result<Claim
         })
 }
 
-/// Returns whether the token was issued to `client_id`. A token with several audiences must also name the
-/// client in `azp`.
+/// Returns whether the token was issued to `client_id`. A token with several audiences must also
+/// name the client in `azp`.
 fn has_audience(claims: &Claims, client_id: &str) -> bool {
     let azp_matches = claims.get("azp").map(|azp| azp.as_str() == Some(client_id));
     match claims.get("aud") {

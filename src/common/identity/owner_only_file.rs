@@ -36,8 +36,9 @@ pub enum KeyFileError {
 ///
 /// # Errors
 ///
-/// Fails if the file is unreadable, is not a regular file or exceeds [`MAX_FILE_BYTES`]. On Unix, also fails
-/// if other users have access, because the key may have leaked (see [`permissions::insecure_key_mode`]).
+/// Fails if the file is unreadable, is not a regular file or exceeds [`MAX_FILE_BYTES`]. On Unix,
+/// also fails if other users have access, because the key may have leaked (see
+/// [`permissions::insecure_key_mode`]).
 pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileError> {
     let io_error = |operation| {
         move |source| KeyFileError::Io {
@@ -87,8 +88,8 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), KeyFileError> {
     finish_write(path, &temp_path, renamed).map(|_| ())
 }
 
-/// Like [`write_private`], but never replaces an existing file. Returns whether the file was created. If
-/// several processes race, exactly one gets `true`.
+/// Like [`write_private`], but never replaces an existing file. Returns whether the file was
+/// created. If several processes race, exactly one gets `true`.
 pub fn create_private(path: &Path, bytes: &[u8]) -> Result<bool, KeyFileError> {
     let temp_path = write_temp_file(path, bytes)?;
     // Unlike a rename, a hard link fails if the destination exists.
@@ -96,7 +97,8 @@ pub fn create_private(path: &Path, bytes: &[u8]) -> Result<bool, KeyFileError> {
     finish_write(path, &temp_path, link_result)
 }
 
-/// Checks that a new file can be created in `dir` and can hold data. The file is not synced, and is removed.
+/// Checks that a new file can be created in `dir` and can hold data. The file is not synced, and is
+/// removed.
 ///
 /// # Errors
 ///
@@ -110,7 +112,8 @@ pub fn check_dir_writable(dir: &Path) -> io::Result<()> {
     written.and(fs::remove_file(&path))
 }
 
-/// Whether `error` means that the disk is full or read-only, as opposed to a wrong path or permission.
+/// Whether `error` means that the disk is full or read-only, as opposed to a wrong path or
+/// permission.
 pub fn is_disk_unwritable(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(

@@ -1,8 +1,8 @@
 //! Extracts an agent's or gateway's identity from the URI SAN of its certificate.
 //!
-//! Only the leaf is read, because the peer controls the rest of the chain. TLS has already verified that a
-//! trusted root signed the leaf and that the peer holds its key. Expiry is checked again here, because a
-//! connection can outlive its certificate.
+//! Only the leaf is read, because the peer controls the rest of the chain. TLS has already verified
+//! that a trusted root signed the leaf and that the peer holds its key. Expiry is checked again
+//! here, because a connection can outlive its certificate.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -106,8 +106,8 @@ impl Validity {
     }
 }
 
-/// The identity of the agent at the other end of a connection. Revocation must be checked separately, against
-/// the gateway's store.
+/// The identity of the agent at the other end of a connection. Revocation must be checked
+/// separately, against the gateway's store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub group: GroupId,
@@ -119,8 +119,8 @@ pub struct PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// Reads the identity from rustls's `peer_certificates()`. Call this for every connection, and again
-    /// periodically while it stays open.
+    /// Reads the identity from rustls's `peer_certificates()`. Call this for every connection, and
+    /// again periodically while it stays open.
     ///
     /// # Errors
     ///
@@ -139,7 +139,8 @@ impl PeerIdentity {
     ///
     /// # Errors
     ///
-    /// Fails if the certificate is malformed, does not have exactly one agent URI, or is not valid at `now`.
+    /// Fails if the certificate is malformed, does not have exactly one agent URI, or is not valid
+    /// at `now`.
     pub fn from_leaf(der: &[u8], now: SystemTime) -> Result<Self, IdentityError> {
         let certificate = parse_certificate(der)?;
         let (group, agent) = read_group_and_agent(&certificate)?;
@@ -242,8 +243,8 @@ impl UnverifiedCertificate {
     }
 }
 
-/// The identity of the gateway at the other end of a connection. Whether that gateway is still registered
-/// must be checked separately, against the shared store.
+/// The identity of the gateway at the other end of a connection. Whether that gateway is still
+/// registered must be checked separately, against the shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayIdentity {
     pub gateway: GatewayId,
@@ -251,7 +252,8 @@ pub struct GatewayIdentity {
 }
 
 impl GatewayIdentity {
-    /// Reads the identity from rustls's `peer_certificates()`. Returns `None` if the peer is not a gateway.
+    /// Reads the identity from rustls's `peer_certificates()`. Returns `None` if the peer is not a
+    /// gateway.
     pub fn from_chain(chain: Option<&[CertificateDer<'_>]>) -> Option<Self> {
         let leaf = parse_certificate(chain?.first()?).ok()?;
         let gateway = identity_uri_path(&leaf)
@@ -266,7 +268,8 @@ impl GatewayIdentity {
     }
 }
 
-/// Returns a certificate's issuer name for display, without control characters. The name is not verified.
+/// Returns a certificate's issuer name for display, without control characters. The name is not
+/// verified.
 ///
 /// # Errors
 ///

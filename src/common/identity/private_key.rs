@@ -26,8 +26,8 @@ pub enum KeyError {
 
 /// A P-256 private key. It is zeroized on drop and omitted from `Debug` output.
 ///
-/// To enroll, an agent generates a key, sends [`csr_der`](Self::csr_der) with its registration token, and
-/// stores the key with [`save`](Self::save).
+/// To enroll, an agent generates a key, sends [`csr_der`](Self::csr_der) with its registration
+/// token, and stores the key with [`save`](Self::save).
 pub struct PrivateKey {
     pair: Zeroizing<KeyPair>,
 }
@@ -46,7 +46,8 @@ impl PrivateKey {
     ///
     /// # Errors
     ///
-    /// Fails if the file is unreadable, is accessible to other users, or is not a P-256 key in PEM format.
+    /// Fails if the file is unreadable, is accessible to other users, or is not a P-256 key in PEM
+    /// format.
     pub fn load(path: &Path) -> Result<Option<Self>, KeyError> {
         let Some(bytes) = owner_only_file::read_private(path)? else {
             return Ok(None);
@@ -60,8 +61,8 @@ impl PrivateKey {
         Ok(owner_only_file::write_private(path, pem.as_bytes())?)
     }
 
-    /// Returns a PEM certificate signing request for this key. It has no names, because the gateway chooses
-    /// them.
+    /// Returns a PEM certificate signing request for this key. It has no names, because the gateway
+    /// chooses them.
     pub fn csr_pem(&self) -> Result<String, KeyError> {
         self.build_csr()?
             .pem()

@@ -1,7 +1,7 @@
 //! Registration tokens, which authorize an agent to enroll in one group.
 //!
-//! A token is a JWT (RFC 7519) signed with Ed25519. This module verifies the token itself. The gateway's
-//! store then checks revocation, the use count and the group's token generation.
+//! A token is a JWT (RFC 7519) signed with Ed25519. This module verifies the token itself. The
+//! gateway's store then checks revocation, the use count and the group's token generation.
 
 use std::{
     fmt,
@@ -90,11 +90,12 @@ pub struct TokenClaims {
     /// Maximum number of enrollments, enforced by the store. `None` is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_uses: Option<u32>,
-    /// The group's token generation at issue time. Incrementing the group's generation invalidates the token.
+    /// The group's token generation at issue time. Incrementing the group's generation invalidates
+    /// the token.
     #[serde(rename = "gen")]
     pub generation: u32,
-    /// The [`CaFingerprint`](crate::CaFingerprint) of the gateway's CA, which the agent reads to decide whom
-    /// it may send the token to.
+    /// The [`CaFingerprint`](crate::CaFingerprint) of the gateway's CA, which the agent reads to
+    /// decide whom it may send the token to.
     #[serde(rename = "ca", default, skip_serializing_if = "Option::is_none")]
     pub ca_fingerprint: Option<String>,
 }
@@ -107,8 +108,8 @@ struct JwtPayload<'a> {
     claims: &'a TokenClaims,
 }
 
-/// The key that signs registration tokens. Gateways that share a store use the same key, which is stored
-/// [encrypted](Self::export).
+/// The key that signs registration tokens. Gateways that share a store use the same key, which is
+/// stored [encrypted](Self::export).
 pub struct TokenKey {
     pkcs8: Zeroizing<Vec<u8>>,
     pair: Ed25519KeyPair,
@@ -149,8 +150,8 @@ impl TokenKey {
         crate::CookieKey::new(&self.pkcs8)
     }
 
-    /// Derives the key that encrypts secrets in the store's rows. It is the same on all gateways that share a
-    /// store, and a rotation of the operator key does not change it.
+    /// Derives the key that encrypts secrets in the store's rows. It is the same on all gateways
+    /// that share a store, and a rotation of the operator key does not change it.
     pub fn row_key(&self) -> OperatorKey {
         OperatorKey::derive(&self.pkcs8, "warren store rows 1")
     }
@@ -231,13 +232,13 @@ impl TokenVerifier {
         Self { public }
     }
 
-    /// Verifies a token and returns its claims. Surrounding whitespace is ignored, and no clock skew is
-    /// tolerated.
+    /// Verifies a token and returns its claims. Surrounding whitespace is ignored, and no clock
+    /// skew is tolerated.
     ///
     /// # Errors
     ///
-    /// Fails if the signature, audience or validity period is wrong. The signature is checked first, so
-    /// errors reveal nothing about the claims of a forged token.
+    /// Fails if the signature, audience or validity period is wrong. The signature is checked
+    /// first, so errors reveal nothing about the claims of a forged token.
     pub fn verify(&self, text: &str, now: SystemTime) -> Result<TokenClaims, TokenError> {
         let text = text.trim();
         if text.len() > MAX_TOKEN_BYTES {
@@ -272,7 +273,8 @@ impl TokenVerifier {
     }
 
     fn verify_signature(&self, text: &str) -> Result<serde_json::Value, TokenError> {
-        // `jsonwebtoken` would use the system clock instead of `now`, so let it check only the signature.
+        // `jsonwebtoken` would use the system clock instead of `now`, so let it check only the
+        // signature.
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.validate_exp = false;
         validation.validate_aud = false;

@@ -1,8 +1,8 @@
 //! Signed statements that an agent was revoked.
 //!
-//! The agents of a group keep these proofs. Any one agent can then remind a gateway whose store was restored
-//! from a backup, and no agent can get another one revoked. A proof is an Ed25519 signature followed by the
-//! agent's ID.
+//! The agents of a group keep these proofs. Any one agent can then remind a gateway whose store was
+//! restored from a backup, and no agent can get another one revoked. A proof is an Ed25519
+//! signature followed by the agent's ID.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use warren_core::id::{AgentId, GroupId};

@@ -1,10 +1,12 @@
-//! S3 credentials derived from a caller token, for clients that sign requests instead of sending a token.
+//! S3 credentials derived from a caller token, for clients that sign requests instead of sending a
+//! token.
 //!
 //! ```text
 //! token ─ SHA-256 ─▶ access key ID        public; appears in requests and presigned URLs
 //!                       └─ HMAC ─▶ secret access key
 //! ```
-//! Nothing is stored. All gateways that share a store derive the same pair, which expires with the token.
+//! Nothing is stored. All gateways that share a store derive the same pair, which expires with the
+//! token.
 
 use aws_lc_rs::hmac::{HMAC_SHA256, Key, Tag, sign};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -25,7 +27,8 @@ impl AccessKeys {
     }
 }
 
-/// Returns the access key ID for the token with this hash: 64 hex digits, which need no URL escaping.
+/// Returns the access key ID for the token with this hash: 64 hex digits, which need no URL
+/// escaping.
 pub fn access_key_id_for_hash(token_hash: &[u8; 32]) -> String {
     hex::encode(token_hash)
 }

@@ -1,5 +1,5 @@
-//! Verifies the projected ServiceAccount tokens of Kubernetes pods, which are JWTs (RFC 7519) that their
-//! cluster signs.
+//! Verifies the projected ServiceAccount tokens of Kubernetes pods, which are JWTs (RFC 7519) that
+//! their cluster signs.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,9 +16,11 @@ use x509_parser::{
 use crate::Jwks;
 
 const SUBJECT_PREFIX: &str = "system:serviceaccount:";
-/// How far a cluster's clock may be ahead. Expiry has no leeway, because the kubelet renews tokens early.
+/// How far a cluster's clock may be ahead. Expiry has no leeway, because the kubelet renews tokens
+/// early.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_secs(60);
-/// The start of the year 9999. Later times are clamped to it, so that every platform can represent them.
+/// The start of the year 9999. Later times are clamped to it, so that every platform can represent
+/// them.
 const LAST_TIME_S: u64 = 253_370_764_800;
 
 /// A cluster's keys cannot be used. The messages never quote the text.
@@ -43,7 +45,8 @@ pub enum TokenLifetimeError {
     NotYetValid(SystemTime),
 }
 
-/// Parses a cluster's public keys: a JWK set (RFC 7517, section 5), or PEM public keys and certificates.
+/// Parses a cluster's public keys: a JWK set (RFC 7517, section 5), or PEM public keys and
+/// certificates.
 ///
 /// # Errors
 ///

@@ -1,8 +1,9 @@
-//! Encrypts secrets for the agents of one site, so that the gateway that relays them cannot read them.
+//! Encrypts secrets for the agents of one site, so that the gateway that relays them cannot read
+//! them.
 //!
-//! All agents of a site share one **site key**. Its public key is enough to seal a secret with HPKE (RFC
-//! 9180, base mode). The secret's policy and its path, `GROUP_ID/NAME`, are authenticated as associated data.
-//! `docs/reference/sealed-secrets.md` is the specification.
+//! All agents of a site share one **site key**. Its public key is enough to seal a secret with HPKE
+//! (RFC 9180, base mode). The secret's policy and its path, `GROUP_ID/NAME`, are authenticated as
+//! associated data. `docs/reference/sealed-secrets.md` is the specification.
 
 use std::{fmt, str::FromStr};
 
@@ -139,13 +140,14 @@ impl SiteKey {
         &self.public
     }
 
-    /// Derives the key that ends the pause with this nonce, so that any agent of the site can resume.
+    /// Derives the key that ends the pause with this nonce, so that any agent of the site can
+    /// resume.
     pub fn derive_pause_key(&self, group: GroupId, nonce: &str) -> String {
         hex::encode(self.derive(&format!("warren pause 1 {group} {nonce}")))
     }
 
-    /// Proves that `agent` has this key: an Ed25519 public key that is derived from it, then a signature of the ID (RFC
-    /// 8032). [`verify_site_key_proof`] checks the result.
+    /// Proves that `agent` has this key: an Ed25519 public key that is derived from it, then a
+    /// signature of the ID (RFC 8032). [`verify_site_key_proof`] checks the result.
     pub fn prove_possession(&self, agent: AgentId) -> Vec<u8> {
         let Ok(pair) = Ed25519KeyPair::from_seed_unchecked(self.derive("warren proof 1").as_ref())
         else {
@@ -199,11 +201,13 @@ impl SitePublicKey {
     /// Prefix of a public key's text form.
     pub const PREFIX: &str = PUBLIC_PREFIX;
 
-    /// Encrypts `value` for `secret_path` (`GROUP_ID/NAME`). The policy stays readable but cannot be changed.
+    /// Encrypts `value` for `secret_path` (`GROUP_ID/NAME`). The policy stays readable but cannot
+    /// be changed.
     ///
     /// # Errors
     ///
-    /// Fails if the policy is invalid, or if the value is empty or exceeds [`MAX_SEALED_VALUE_LEN`] bytes.
+    /// Fails if the policy is invalid, or if the value is empty or exceeds [`MAX_SEALED_VALUE_LEN`]
+    /// bytes.
     pub fn seal(
         &self,
         secret_path: &str,
@@ -236,7 +240,8 @@ impl SitePublicKey {
     }
 }
 
-/// Checks the output of [`SiteKey::prove_possession`]. Returns a text that is the same for all agents with that site key.
+/// Checks the output of [`SiteKey::prove_possession`]. Returns a text that is the same for all
+/// agents with that site key.
 pub fn verify_site_key_proof(proof: &[u8], agent: AgentId) -> Option<String> {
     let (key, signature) = proof.split_at_checked(KEY_BYTES)?;
     UnparsedPublicKey::new(&ED25519, key)

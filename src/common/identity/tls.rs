@@ -1,17 +1,17 @@
-//! Client and server TLS configurations. All use aws-lc and require TLS 1.3, except that callers may use TLS
-//! 1.2.
+//! Client and server TLS configurations. All use aws-lc and require TLS 1.3, except that callers
+//! may use TLS 1.2.
 //!
 //! Certificates and roots can be replaced at run time ([`SwappableKey`], [`TrustStore`]). Existing
 //! connections stay open, and the next handshake uses the new values.
 //!
-//! **Mutual TLS sessions are never resumed.** A resumed handshake verifies nothing and reuses the first
-//! connection's certificate. An agent would stay identified by its old certificate after a renewal, and be
-//! locked out once that expired. Peers signed by a removed root would also keep their access. A full mutual
-//! handshake costs about 0.3 ms of CPU on each side. HTTP callers present no certificate and may resume
-//! ([`resumable_config`]).
+//! **Mutual TLS sessions are never resumed.** A resumed handshake verifies nothing and reuses the
+//! first connection's certificate. An agent would stay identified by its old certificate after a
+//! renewal, and be locked out once that expired. Peers signed by a removed root would also keep
+//! their access. A full mutual handshake costs about 0.3 ms of CPU on each side. HTTP callers
+//! present no certificate and may resume ([`resumable_config`]).
 //!
-//! TLS does not check revocation, or group membership on the gateway. After accepting a connection, read
-//! [`crate::PeerIdentity`] from `peer_certificates()` and check it against the store.
+//! TLS does not check revocation, or group membership on the gateway. After accepting a connection,
+//! read [`crate::PeerIdentity`] from `peer_certificates()` and check it against the store.
 
 use std::{io, sync::Arc};
 
@@ -28,7 +28,8 @@ use warren_core::id::GroupId;
 
 use crate::peer_identity::IdentityError;
 
-/// Session tickets sent per handshake. Each connection uses one ticket, so more would rarely be used.
+/// Session tickets sent per handshake. Each connection uses one ticket, so more would rarely be
+/// used.
 const TICKETS_PER_HANDSHAKE: usize = 1;
 
 mod server_cert_selection;
@@ -76,10 +77,11 @@ pub enum TlsError {
     Version { source: rustls::Error },
 }
 
-/// Builds the configuration for the gateway's main port. Client certificates are verified against `agents`.
+/// Builds the configuration for the gateway's main port. Client certificates are verified against
+/// `agents`.
 ///
-/// An invalid client certificate fails the handshake. A missing one does not, so that enrollment and the API
-/// can share the port. Use [`crate::PeerIdentity`] to require an identity.
+/// An invalid client certificate fails the handshake. A missing one does not, so that enrollment
+/// and the API can share the port. Use [`crate::PeerIdentity`] to require an identity.
 pub fn gateway_server_config(
     certificates: impl Into<GatewayCertResolver>,
     agents: Arc<TrustStore>,
@@ -92,8 +94,8 @@ pub fn gateway_server_config(
     )
 }
 
-/// Builds the configuration for callers' connections, such as database logins. It requests no client
-/// certificate, and allows TLS 1.2 for older drivers.
+/// Builds the configuration for callers' connections, such as database logins. It requests no
+/// client certificate, and allows TLS 1.2 for older drivers.
 pub fn caller_server_config(
     certificates: impl Into<GatewayCertResolver>,
     alpn: &[&str],
@@ -119,8 +121,8 @@ pub fn tls12_only_config(server: &ServerConfig) -> Arc<ServerConfig> {
     Arc::new(without_resumption(config, &[]))
 }
 
-/// Returns a copy of `server` with session resumption enabled, for clients that reconnect often, such as
-/// browsers. `server` must not request client certificates.
+/// Returns a copy of `server` with session resumption enabled, for clients that reconnect often,
+/// such as browsers. `server` must not request client certificates.
 pub fn resumable_config(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfig> {
     let mut config = without_resumption(server.clone(), alpn);
     // OpenSSL prefers AES-256 with SHA-384, but most CPUs accelerate only SHA-256.
@@ -133,7 +135,8 @@ pub fn resumable_config(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfi
     Arc::new(config)
 }
 
-/// Builds the configuration for an agent's peer port. Only agents of `group` can complete the handshake.
+/// Builds the configuration for an agent's peer port. Only agents of `group` can complete the
+/// handshake.
 pub fn peer_server_config(
     key: Arc<SwappableKey>,
     roots: Arc<TrustStore>,
@@ -147,7 +150,8 @@ pub fn peer_server_config(
     )
 }
 
-/// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
+/// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the
+/// CLI.
 pub fn agent_client_config(
     roots: Arc<TrustStore>,
     key: Option<Arc<SwappableKey>>,
@@ -156,8 +160,8 @@ pub fn agent_client_config(
     client_config(trust_store::ServerVerifier::new(roots, None), key, alpn)
 }
 
-/// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
-/// as the server name, so that any other agent is rejected.
+/// Builds the configuration for connecting to another agent of `group`. Use
+/// [`crate::ca::agent_server_name`] as the server name, so that any other agent is rejected.
 pub fn peer_client_config(
     key: Arc<SwappableKey>,
     roots: Arc<TrustStore>,
@@ -171,8 +175,8 @@ pub fn peer_client_config(
     )
 }
 
-/// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
-/// server name, so that any other gateway is rejected.
+/// Builds the configuration for connecting to a peer gateway. Use
+/// [`crate::ca::gateway_server_name`] as the server name, so that any other gateway is rejected.
 pub fn peer_gateway_client_config(
     key: Arc<SwappableKey>,
     roots: Arc<TrustStore>,
@@ -187,9 +191,9 @@ pub fn peer_gateway_client_config(
 
 /// Returns the roots that may sign a gateway's certificate.
 ///
-/// These are `configured` (the operator's CA file), or else the system's roots. `from_enrollment`, the bundle
-/// received with the agent's certificate, is always added, so a CA rotation needs no change to the agent's
-/// files.
+/// These are `configured` (the operator's CA file), or else the system's roots. `from_enrollment`,
+/// the bundle received with the agent's certificate, is always added, so a CA rotation needs no
+/// change to the agent's files.
 ///
 /// # Errors
 ///
@@ -268,8 +272,8 @@ pub fn native_roots() -> Result<RootCertStore, TlsError> {
 
 /// Returns the cause of a TLS failure as a label from a fixed set, for metrics and logs.
 ///
-/// Covers both local verification errors and alerts from the peer. A TLS 1.3 client receives an alert about
-/// its own certificate only on its first read.
+/// Covers both local verification errors and alerts from the peer. A TLS 1.3 client receives an
+/// alert about its own certificate only on its first read.
 pub fn failure_reason(error: &io::Error) -> &'static str {
     let tls = error
         .get_ref()
@@ -356,8 +360,8 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// Returns aws-lc with AES-128 preferred, as in browsers. It is as strong as the key exchange and faster than
-/// AES-256.
+/// Returns aws-lc with AES-128 preferred, as in browsers. It is as strong as the key exchange and
+/// faster than AES-256.
 fn crypto_provider() -> Arc<CryptoProvider> {
     let mut crypto_provider = aws_lc_rs::default_provider();
     crypto_provider

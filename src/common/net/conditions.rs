@@ -1,11 +1,13 @@
-//! The conditions of this process, shared between the tasks that raise them and those that report them.
+//! The conditions of this process, shared between the tasks that raise them and those that report
+//! them.
 
 use tokio::sync::watch;
 use warren_core::status::{ConditionKind, ConditionSet, Severity};
 
 /// A handle to the conditions of this agent or gateway. Cheap to clone.
 ///
-/// Raising and clearing are idempotent, and only a transition is logged. Each kind should have one owner.
+/// Raising and clearing are idempotent, and only a transition is logged. Each kind should have one
+/// owner.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessConditions(watch::Sender<ConditionSet>);
 
@@ -32,7 +34,8 @@ impl ProcessConditions {
             (false, Some(detail)) if kind.severity() == Severity::Warning => {
                 tracing::warn!(condition, detail, advice, "condition raised");
             }
-            // Critical conditions are a normal part of startup and shutdown. Their owners log the errors.
+            // Critical conditions are a normal part of startup and shutdown. Their owners log the
+            // errors.
             (false, Some(detail)) => tracing::info!(condition, detail, "condition raised"),
             (true, None) => tracing::info!(condition, "condition cleared"),
             (true, Some(_)) | (false, None) => {}

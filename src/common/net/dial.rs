@@ -34,8 +34,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one name.
 const MAX_ADDRESSES: usize = 16;
 
-/// The process-wide resolver for gateway and proxy names. Because it is shared, a retry can use the result of
-/// a slow lookup that an earlier attempt started.
+/// The process-wide resolver for gateway and proxy names. Because it is shared, a retry can use the
+/// result of a slow lookup that an earlier attempt started.
 static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
 
 /// A connection attempt.
@@ -48,7 +48,8 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a>;
 }
 
-/// Connects without a proxy, racing the host's addresses. The timeouts are 15 s for DNS and 5 s to connect.
+/// Connects without a proxy, racing the host's addresses. The timeouts are 15 s for DNS and 5 s to
+/// connect.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Direct;
 

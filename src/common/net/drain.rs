@@ -5,15 +5,16 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// How long a process without a successor refuses new sessions before it exits, at most. Requests that have
-/// just started can finish in this time.
+/// How long a process without a successor refuses new sessions before it exits, at most. Requests
+/// that have just started can finish in this time.
 const FINAL_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A load balancer that has not seen the process ready for this long is assumed to send it no connections.
+/// A load balancer that has not seen the process ready for this long is assumed to send it no
+/// connections.
 const READINESS_PROBE_MAX_AGE: Duration = Duration::from_secs(60);
 
-/// Records when a readiness probe last succeeded, which shows that a load balancer may be sending connections
-/// to this process. Clones share the record.
+/// Records when a readiness probe last succeeded, which shows that a load balancer may be sending
+/// connections to this process. Clones share the record.
 #[derive(Debug, Clone, Default)]
 pub struct ReadinessProbes(Arc<Mutex<Option<Instant>>>);
 
@@ -23,8 +24,9 @@ impl ReadinessProbes {
         *self.0.lock() = Some(Instant::now());
     }
 
-    /// Returns how long to keep accepting connections after readiness has started to fail: nothing without a
-    /// recent probe, and otherwise `configured`, but at most half of `drain_timeout`, of which it is a part.
+    /// Returns how long to keep accepting connections after readiness has started to fail: nothing
+    /// without a recent probe, and otherwise `configured`, but at most half of `drain_timeout`, of
+    /// which it is a part.
     pub fn shutdown_delay(&self, configured: Duration, drain_timeout: Duration) -> Duration {
         let is_probed = self
             .0
@@ -38,13 +40,13 @@ impl ReadinessProbes {
     }
 }
 
-/// Waits until the drain should start, and returns how much of `timeout` it may take. The caller keeps serving
-/// new sessions meanwhile.
+/// Waits until the drain should start, and returns how much of `timeout` it may take. The caller
+/// keeps serving new sessions meanwhile.
 ///
-/// A drain moves new sessions to another process. Without one, it would be an outage for as long as any
-/// session stays open, and a connection pool never closes its sessions. So the drain starts only when
-/// `has_successor` resolves to `true`, when `is_idle` reports that no session is open, or just before the
-/// timeout.
+/// A drain moves new sessions to another process. Without one, it would be an outage for as long as
+/// any session stays open, and a connection pool never closes its sessions. So the drain starts
+/// only when `has_successor` resolves to `true`, when `is_idle` reports that no session is open, or
+/// just before the timeout.
 pub async fn serve_until_replaceable<F: Future<Output = bool>>(
     timeout: Duration,
     has_successor: impl Fn() -> F,
@@ -95,7 +97,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn drain_starts_with_a_successor_or_as_late_as_possible() {
         const NEVER: u128 = u128::MAX;
-        // In milliseconds: when a successor appears, when the last session ends, the wait, and the drain.
+        // In milliseconds: when a successor appears, when the last session ends, the wait, and the
+        // drain.
         for (successor_at, idle_at, wait, drain) in [
             (0, NEVER, 0, 30_000),
             (4_000, NEVER, 4_000, 26_000),

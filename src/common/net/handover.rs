@@ -1,7 +1,8 @@
 //! What an agent or a gateway needs to know about a hot restart.
 //!
-//! In a hot restart, the running process starts its *successor* and hands over to it. The old process then *lingers*
-//! as a *predecessor* until its sessions have ended. `src/warren/serve/hot_restart.rs` runs the handover.
+//! In a hot restart, the running process starts its *successor* and hands over to it. The old
+//! process then *lingers* as a *predecessor* until its sessions have ended.
+//! `src/warren/serve/hot_restart.rs` runs the handover.
 
 use std::{
     io,
@@ -21,8 +22,8 @@ pub const MIN_LINGER_TIME: Duration = Duration::from_secs(2);
 
 /// Identifies a process among those of one agent or gateway.
 ///
-/// A hot restart keeps the boot ID and passes it on in memory. Any other start, including that of a copied data
-/// directory, gets a new one. A handover and a clone therefore never look alike.
+/// A hot restart keeps the boot ID and passes it on in memory. Any other start, including that of a
+/// copied data directory, gets a new one. A handover and a clone therefore never look alike.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
     /// Increases with each start that is not a hot restart.
@@ -48,8 +49,8 @@ pub struct ReleasedState {
 }
 
 impl Generation {
-    /// Returns the first generation of a process that keeps no history of its starts. `random` must be uniformly
-    /// distributed.
+    /// Returns the first generation of a process that keeps no history of its starts. `random` must
+    /// be uniformly distributed.
     pub fn first(now: SystemTime, random: u64) -> Self {
         let now_ms = now
             .duration_since(UNIX_EPOCH)
@@ -65,8 +66,8 @@ impl Generation {
 }
 
 impl ReleasedState {
-    /// Returns the state of a process whose latest session has the number `last`. It opens more sessions until the
-    /// handover is complete, so this leaves a gap of at least a million.
+    /// Returns the state of a process whose latest session has the number `last`. It opens more
+    /// sessions until the handover is complete, so this leaves a gap of at least a million.
     pub fn after_session(last: u64) -> Self {
         const GAP: u64 = 1_000_000;
         Self {

@@ -1,10 +1,13 @@
-//! The HTTP/1.1 client for external services: identity providers, Vault, webhooks and the Kubernetes API.
+//! The HTTP/1.1 client for external services: identity providers, Vault, webhooks and the
+//! Kubernetes API.
 //!
-//! These requests are rare and carry credentials. Each one therefore uses a new connection and rereads its CA
-//! file or the system trust store, and redirects are returned rather than followed. Errors name the server's
-//! host and port, but never the URL's path or query, which may be secret. The caller sets the deadline.
+//! These requests are rare and carry credentials. Each one therefore uses a new connection and
+//! rereads its CA file or the system trust store, and redirects are returned rather than followed.
+//! Errors name the server's host and port, but never the URL's path or query, which may be secret.
+//! The caller sets the deadline.
 //!
-//! If a proxy rejects the credentials, further requests to that server fail at once for 10 s to 5 min.
+//! If a proxy rejects the credentials, further requests to that server fail at once for 10 s to 5
+//! min.
 
 use std::{
     error::Error,
@@ -32,8 +35,8 @@ mod tests;
 use proxy_auth_backoff::{ProxyBackoff, ProxyRoute};
 
 const ALPN: Option<&str> = Some("http/1.1");
-/// The text of reqwest's errors for HTTP 407 and for a failed SOCKS5 login. They are matched by text because
-/// their types are not public.
+/// The text of reqwest's errors for HTTP 407 and for a failed SOCKS5 login. They are matched by
+/// text because their types are not public.
 const PROXY_REJECTION_MESSAGES: [&str; 2] =
     ["proxy authorization required", "credentials not accepted"];
 
@@ -43,7 +46,8 @@ static PROXY_BACKOFF: ProxyBackoff = ProxyBackoff::new();
 /// How the certificate of an `https://` server is verified.
 #[derive(Debug)]
 pub enum ServerTrust<'a> {
-    /// Verifies against the CA certificates in this PEM file, or against the system trust store if `None`.
+    /// Verifies against the CA certificates in this PEM file, or against the system trust store if
+    /// `None`.
     CaFile(Option<&'a Path>),
     /// Uses this TLS configuration, whose ALPN list must not offer HTTP/2.
     Custom(Arc<ClientConfig>),
@@ -109,8 +113,8 @@ pub struct HttpResponse {
 ///
 /// # Errors
 ///
-/// Fails if the request or the settings are invalid, or if no response arrives. An error status is not a
-/// failure.
+/// Fails if the request or the settings are invalid, or if no response arrives. An error status is
+/// not a failure.
 pub async fn send(
     head: request::Builder,
     body: Vec<u8>,
@@ -121,8 +125,9 @@ pub async fn send(
     Box::pin(send_with_backoff(head, body, trust, proxy, None)).await
 }
 
-/// Like [`send`], but connects only to `addresses` and does not resolve the URL's host, so that DNS cannot
-/// change its answer after the caller has checked it. A proxy still resolves the host by itself.
+/// Like [`send`], but connects only to `addresses` and does not resolve the URL's host, so that DNS
+/// cannot change its answer after the caller has checked it. A proxy still resolves the host by
+/// itself.
 ///
 /// # Errors
 ///
@@ -188,8 +193,8 @@ async fn send_with_backoff(
     if PROXY_BACKOFF.admit(&route, Instant::now()) {
         let result = execute(client, request, server.clone(), Some(&proxy)).await;
         let is_rejected = match &result {
-            // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable server. Only a
-            // handshake of our own can tell the two apart.
+            // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable
+            // server. Only a handshake of our own can tell the two apart.
             Err(HttpError::ConnectViaProxy { cause, .. }) => {
                 PROXY_REJECTION_MESSAGES
                     .iter()
@@ -315,8 +320,8 @@ impl ProxySelection<'_> {
 }
 
 impl HttpError {
-    /// Returns advice to append to the message if trusting another CA certificate would help, and otherwise an
-    /// empty string. `setting` is the config key for that certificate.
+    /// Returns advice to append to the message if trusting another CA certificate would help, and
+    /// otherwise an empty string. `setting` is the config key for that certificate.
     pub fn ca_advice(&self, setting: &str) -> String {
         match self {
             Self::Tls { failure, .. } => failure.ca_advice(setting),

@@ -1,14 +1,15 @@
 //! TCP keepalive settings for connections to callers and targets.
 //!
-//! A connection can survive minutes of silence while a laptop sleeps, a VM migrates or a switch restarts. An
-//! idle connection is therefore probed every minute, but dropped only after a long timeout. The kernel
-//! retransmits on a busy connection for about as long.
+//! A connection can survive minutes of silence while a laptop sleeps, a VM migrates or a switch
+//! restarts. An idle connection is therefore probed every minute, but dropped only after a long
+//! timeout. The kernel retransmits on a busy connection for about as long.
 
 use std::time::Duration;
 
 use socket2::TcpKeepalive;
 
-/// Returns keepalive options that drop a connection whose peer has not responded for `dead_peer_timeout`.
+/// Returns keepalive options that drop a connection whose peer has not responded for
+/// `dead_peer_timeout`.
 pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
     // Firewalls drop connections that are idle for a few minutes.
     let interval = (dead_peer_timeout / 15).clamp(Duration::from_secs(5), Duration::from_secs(60));

@@ -8,8 +8,8 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a session waits for a slot. A client that closes its connection and opens another arrives before
-/// the close has reached the target and come back.
+/// How long a session waits for a slot. A client that closes its connection and opens another
+/// arrives before the close has reached the target and come back.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits how many permits each key holds at once. Clones share their counts.
@@ -49,8 +49,9 @@ pub struct Permit<K: Ord> {
 impl<K: Ord + Clone> KeyedLimiter<K> {
     /// Creates a limiter with `capacity` permits, of which no key can take all.
     ///
-    /// A key gets a permit while it holds fewer than `share_factor` times the free permits. A single key can
-    /// therefore take half of the capacity with a factor of 1, and four fifths with a factor of 4.
+    /// A key gets a permit while it holds fewer than `share_factor` times the free permits. A
+    /// single key can therefore take half of the capacity with a factor of 1, and four fifths with
+    /// a factor of 4.
     pub fn fair_share(capacity: usize, share_factor: usize) -> Self {
         Self(Arc::new(Mutex::new(PermitCounts {
             capacity,
@@ -73,7 +74,8 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
     ///
     /// # Errors
     ///
-    /// Returns the number of permits that `key` holds if it has reached `limit` or used up its fair share.
+    /// Returns the number of permits that `key` holds if it has reached `limit` or used up its fair
+    /// share.
     pub fn try_acquire_up_to(&self, key: K, limit: usize) -> Result<Permit<K>, usize> {
         let mut counts = self.0.lock();
         let held = counts.by_key.get(&key).map_or(0, |held| held.count);
@@ -89,8 +91,8 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
         })
     }
 
-    /// Waits for one of a resource's `limit` session slots. Slots are counted even without a limit, so that a new
-    /// limit applies to the sessions that are already open. Cancel safe.
+    /// Waits for one of a resource's `limit` session slots. Slots are counted even without a limit,
+    /// so that a new limit applies to the sessions that are already open. Cancel safe.
     ///
     /// # Errors
     ///
@@ -107,7 +109,8 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
                 if let Ok(permit) = self.try_acquire_up_to(key.clone(), limit.get() as usize) {
                     return permit;
                 }
-                // The first attempt is repeated at once, because a release before the subscription wakes nobody.
+                // The first attempt is repeated at once, because a release before the subscription
+                // wakes nobody.
                 if let Some(released) = released {
                     released.await;
                 }

@@ -119,7 +119,8 @@ pub fn api_server_from_env() -> Option<Target> {
     Target::new(&env::var("KUBERNETES_SERVICE_HOST").ok()?, port).ok()
 }
 
-/// Returns whether `name` can be the name of a namespace or an object, and so is safe in a URL path.
+/// Returns whether `name` can be the name of a namespace or an object, and so is safe in a URL
+/// path.
 pub fn is_object_name(name: &str) -> bool {
     let is_name_byte =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);

@@ -1,7 +1,8 @@
 //! Appends lines to a file from a background thread.
 //!
-//! Sessions never wait for the disk. Lines go through a bounded queue. Those that do not fit, or that the disk refuses,
-//! are counted as a [`Gap`], which the file can get a marker for once it is writable again.
+//! Sessions never wait for the disk. Lines go through a bounded queue. Those that do not fit, or
+//! that the disk refuses, are counted as a [`Gap`], which the file can get a marker for once it is
+//! writable again.
 
 use std::{
     error::Error,
@@ -19,7 +20,8 @@ use tracing::warn;
 
 /// Maximum number of lines per write.
 const MAX_BATCH_LINES: usize = 1_024;
-/// How long the thread pauses after a small write. Waking it for each line would cost more than writing the line.
+/// How long the thread pauses after a small write. Waking it for each line would cost more than
+/// writing the line.
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 /// Writes each `T` to a file as one line. Cheap to clone.
@@ -46,7 +48,8 @@ pub struct AppenderOptions {
 pub enum LogRotation {
     /// An external program, such as logrotate, renames the file.
     External,
-    /// At `max_bytes`, the file is renamed to `NAME.1` and a new one is started. Older files move up to `NAME.keep`.
+    /// At `max_bytes`, the file is renamed to `NAME.1` and a new one is started. Older files move
+    /// up to `NAME.keep`.
     BySize { max_bytes: u64, keep: u32 },
 }
 
@@ -99,7 +102,8 @@ impl LineResult {
 }
 
 impl<T: Send + 'static> LineAppender<T> {
-    /// Opens the file and starts the writer thread. `format` must append one line, including its newline.
+    /// Opens the file and starts the writer thread. `format` must append one line, including its
+    /// newline.
     ///
     /// # Errors
     ///
@@ -350,8 +354,8 @@ fn is_same_file(_file: &File, path: &Path) -> io::Result<bool> {
     fs::exists(path)
 }
 
-/// Opens a file for appending. A new file is group-readable regardless of the umask, which log collectors
-/// need. An existing file keeps its permissions.
+/// Opens a file for appending. A new file is group-readable regardless of the umask, which log
+/// collectors need. An existing file keeps its permissions.
 fn open_for_append(path: &Path) -> io::Result<File> {
     let created = OpenOptions::new().create_new(true).append(true).open(path);
     let Ok(file) = created else {

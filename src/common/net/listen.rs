@@ -1,7 +1,8 @@
 //! Binds TCP listeners so that `[::]` means every address of the host, in both families.
 //!
-//! Without this, `[::]` excludes IPv4 on Windows and wherever `net.ipv6.bindv6only` is set, and cannot be
-//! bound at all on a kernel without IPv6. Any other address, including `0.0.0.0`, is bound as written.
+//! Without this, `[::]` excludes IPv4 on Windows and wherever `net.ipv6.bindv6only` is set, and
+//! cannot be bound at all on a kernel without IPv6. Any other address, including `0.0.0.0`, is
+//! bound as written.
 
 use std::{
     error::Error,
@@ -50,8 +51,9 @@ pub fn bind_with(
     }
 }
 
-/// Accepts a connection. An IPv4 client of a dual-stack listener gets its IPv4 address, not the IPv4-mapped
-/// one (RFC 4291, section 2.5.5.2), so that policies, limits and logs see one spelling. Cancel safe.
+/// Accepts a connection. An IPv4 client of a dual-stack listener gets its IPv4 address, not the
+/// IPv4-mapped one (RFC 4291, section 2.5.5.2), so that policies, limits and logs see one spelling.
+/// Cancel safe.
 pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
     let (socket, mut from) = listener.accept().await?;
     from.set_ip(from.ip().to_canonical());
@@ -82,8 +84,9 @@ pub async fn accept_with_retry<T, F: Future<Output = io::Result<T>>>(accept: imp
     }
 }
 
-/// Returns whether `error` or one of its sources only says that the peer closed or reset the connection. A
-/// load balancer's health check ends that way, so it is not a reason to count a client as rejected.
+/// Returns whether `error` or one of its sources only says that the peer closed or reset the
+/// connection. A load balancer's health check ends that way, so it is not a reason to count a
+/// client as rejected.
 pub fn is_disconnect(error: &(dyn Error + 'static)) -> bool {
     use io::ErrorKind::{
         BrokenPipe, ConnectionAborted, ConnectionReset, NotConnected, UnexpectedEof,
@@ -98,7 +101,8 @@ pub fn is_disconnect(error: &(dyn Error + 'static)) -> bool {
         })
 }
 
-/// Returns the address at which a client on this host reaches a listener that [`bind`] bound to `listen`.
+/// Returns the address at which a client on this host reaches a listener that [`bind`] bound to
+/// `listen`.
 pub fn local_client_address(listen: SocketAddr) -> SocketAddr {
     // `[::]` always accepts IPv4, while the host may have no `::1`.
     if listen.ip().is_unspecified() {

@@ -1,8 +1,8 @@
 //! Listening sockets that survive a hot restart.
 //!
-//! The old process [`export`]s its sockets, and its successor [`inherit`]s them before it binds anything. The two
-//! then share one accept queue for each socket, so no connection is refused or lost. Like the file descriptors
-//! themselves, this state belongs to the whole process.
+//! The old process [`export`]s its sockets, and its successor [`inherit`]s them before it binds
+//! anything. The two then share one accept queue for each socket, so no connection is refused or
+//! lost. Like the file descriptors themselves, this state belongs to the whole process.
 
 use std::{
     collections::BTreeMap,
@@ -75,12 +75,14 @@ struct SocketTable {
     inherited: BTreeMap<SocketKey, std::net::TcpListener>,
 }
 
-/// Keeps a socket in [`SocketTable::bound`] until it is dropped. `None` for a socket that is never handed over.
+/// Keeps a socket in [`SocketTable::bound`] until it is dropped. `None` for a socket that is never
+/// handed over.
 #[derive(Debug)]
 struct Registration(Option<u64>);
 
 impl Listener {
-    /// Like [`listen::bind_with`], but takes the predecessor's socket for this `purpose` and address if there is one.
+    /// Like [`listen::bind_with`], but takes the predecessor's socket for this `purpose` and
+    /// address if there is one.
     ///
     /// # Errors
     ///
@@ -102,7 +104,8 @@ impl Listener {
         Self::from_std(key, socket)
     }
 
-    /// Wraps a socket that stays with this process, and that accepts connections whatever the [`Sharing`].
+    /// Wraps a socket that stays with this process, and that accepts connections whatever the
+    /// [`Sharing`].
     pub fn private(socket: TcpListener) -> io::Result<Self> {
         let key = SocketKey {
             purpose: String::new(),
@@ -120,7 +123,8 @@ impl Listener {
         Ok(Self::register(key, TcpListener::from_std(socket)?))
     }
 
-    /// Returns the socket, which is no longer exported. Call [`wait_until_exclusive`] before changing it.
+    /// Returns the socket, which is no longer exported. Call [`wait_until_exclusive`] before
+    /// changing it.
     pub async fn into_std(self) -> io::Result<(SocketKey, std::net::TcpListener)> {
         let Self {
             mut socket,
@@ -142,7 +146,8 @@ impl Listener {
         self.socket.local_addr()
     }
 
-    /// Like [`listen::accept`], but waits while this process is on [`Sharing::Standby`]. Cancel safe.
+    /// Like [`listen::accept`], but waits while this process is on [`Sharing::Standby`]. Cancel
+    /// safe.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         loop {
             let accepting = poll_fn(|context| {

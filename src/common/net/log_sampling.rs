@@ -8,8 +8,8 @@ use warren_core::limits::keyed_rate_limit::RateLimit;
 const BURST: u32 = 20;
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Logs like `tracing::info!` or `tracing::warn!`, but limits each call site to a burst of 20 lines and then
-/// one per second. The field `suppressed` counts the lines dropped since the previous one.
+/// Logs like `tracing::info!` or `tracing::warn!`, but limits each call site to a burst of 20 lines
+/// and then one per second. The field `suppressed` counts the lines dropped since the previous one.
 ///
 /// ```text
 /// sampled!(info, remote_addr = %from, "caller rejected");
@@ -28,8 +28,8 @@ macro_rules! sampled {
     }};
 }
 
-/// Returns the sampler for lines about failed sessions. Authenticated callers search the log for the session
-/// ID in their error, so such lines get a burst of 1,000 and then 50 per second.
+/// Returns the sampler for lines about failed sessions. Authenticated callers search the log for
+/// the session ID in their error, so such lines get a burst of 1,000 and then 50 per second.
 pub fn failed_session_sampler(is_authenticated: bool) -> &'static LogSampler {
     static AUTHENTICATED: LogSampler =
         LogSampler(Mutex::new(RateLimit::new(Duration::from_millis(20), 1_000)));
@@ -51,7 +51,8 @@ impl LogSampler {
         Self(Mutex::new(RateLimit::new(INTERVAL, BURST)))
     }
 
-    /// Returns the number of lines suppressed since the previous one, or `None` if this line is suppressed.
+    /// Returns the number of lines suppressed since the previous one, or `None` if this line is
+    /// suppressed.
     pub fn sample(&self) -> Option<u64> {
         self.0.lock().sample((), Instant::now())
     }

@@ -1,6 +1,8 @@
-//! Pools of unauthenticated connections or requests, shared by the listeners of gateways and agents.
+//! Pools of unauthenticated connections or requests, shared by the listeners of gateways and
+//! agents.
 //!
-//! [`warren_core::limits::preauth_admission`] decides whom to evict. This module notifies the evicted task.
+//! [`warren_core::limits::preauth_admission`] decides whom to evict. This module notifies the
+//! evicted task.
 
 use std::{convert::Infallible, future::pending, net::IpAddr, sync::Arc};
 
@@ -8,19 +10,20 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use warren_core::limits::preauth_admission::{Admission, EntryId};
 
-/// The number of evicted but still open connections at which [`Pool::wait_for_evicted_to_close`] starts to
-/// wait.
+/// The number of evicted but still open connections at which [`Pool::wait_for_evicted_to_close`]
+/// starts to wait.
 const MAX_CLOSING: isize = 64;
 
-/// A bounded pool that always admits a new client, by evicting another if necessary. Cheap to clone.
+/// A bounded pool that always admits a new client, by evicting another if necessary. Cheap to
+/// clone.
 #[derive(Debug, Clone)]
 pub struct Pool(Arc<PoolInner>);
 
 #[derive(Debug)]
 struct PoolInner {
     admission: Mutex<Admission<oneshot::Sender<Infallible>>>,
-    /// The number of tickets that were evicted but not yet dropped. It is briefly negative if a drop is
-    /// counted before its eviction.
+    /// The number of tickets that were evicted but not yet dropped. It is briefly negative if a
+    /// drop is counted before its eviction.
     closing: watch::Sender<isize>,
 }
 
@@ -41,8 +44,8 @@ impl Pool {
         }))
     }
 
-    /// Creates a pool whose entries each hold a socket. On Linux, the capacity is capped at a quarter of the
-    /// open file limit, so that the pool evicts before `accept` fails.
+    /// Creates a pool whose entries each hold a socket. On Linux, the capacity is capped at a
+    /// quarter of the open file limit, so that the pool evicts before `accept` fails.
     pub fn for_sockets(capacity: usize) -> Self {
         Self::new(open_file_limit().map_or(capacity, |limit| capacity.min(limit / 4)))
     }
@@ -72,8 +75,8 @@ impl Pool {
         }
     }
 
-    /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the source network that
-    /// holds the most.
+    /// Takes a slot without waiting. If the pool is full, evicts the oldest ticket of the source
+    /// network that holds the most.
     pub fn admit(&self, source: IpAddr) -> Ticket {
         let (sender, eviction) = oneshot::channel();
         let (id, evicted) = self.0.admission.lock().admit(source, sender);
@@ -98,8 +101,8 @@ impl Ticket {
         }
     }
 
-    /// Resolves if the ticket is evicted before the `authenticated` future completes. If `authenticated`
-    /// completes first, the slot is freed and this future stays pending forever.
+    /// Resolves if the ticket is evicted before the `authenticated` future completes. If
+    /// `authenticated` completes first, the slot is freed and this future stays pending forever.
     pub async fn evicted_before(mut self, authenticated: impl Future<Output = ()>) {
         tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! The kernel's statistics for a TCP connection (`TCP_INFO`), on Linux.
 //!
-//! They are read through sock_diag(7), as `ss` does. Unlike `getsockopt`, that needs neither unsafe code nor
-//! the socket itself, which another task usually owns.
+//! They are read through sock_diag(7), as `ss` does. Unlike `getsockopt`, that needs neither unsafe
+//! code nor the socket itself, which another task usually owns.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -47,7 +47,8 @@ impl TcpEndpoints {
     ///
     /// # Errors
     ///
-    /// Fails if the connection has closed, if a sandbox forbids netlink, and on systems other than Linux.
+    /// Fails if the connection has closed, if a sandbox forbids netlink, and on systems other than
+    /// Linux.
     pub fn info(&self) -> io::Result<TcpInfo> {
         #[cfg(target_os = "linux")]
         return sock_diag::query(self);

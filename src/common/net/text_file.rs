@@ -1,4 +1,5 @@
-//! Reads the text files that users provide, in the encodings that [`warren_core::settings::text_file`] accepts.
+//! Reads the text files that users provide, in the encodings that
+//! [`warren_core::settings::text_file`] accepts.
 
 use std::{
     fs,
@@ -17,7 +18,8 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
 ///
 /// # Errors
 ///
-/// Fails if reading fails, if there are more than `max_bytes` bytes, or if the encoding is not supported.
+/// Fails if reading fails, if there are more than `max_bytes` bytes, or if the encoding is not
+/// supported.
 pub fn read_limited(source: impl Read, max_bytes: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     if source

@@ -1,4 +1,5 @@
-//! TLS: the stream type that all connections use, and a client with configurable certificate verification.
+//! TLS: the stream type that all connections use, and a client with configurable certificate
+//! verification.
 
 mod client;
 mod client_cert;

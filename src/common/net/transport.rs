@@ -1,5 +1,5 @@
-//! The byte stream under a TLS connection: a TCP socket, or a layer on one, such as the TLS connection to an
-//! `https://` proxy or a WebSocket.
+//! The byte stream under a TLS connection: a TCP socket, or a layer on one, such as the TLS
+//! connection to an `https://` proxy or a WebSocket.
 
 use std::{
     fmt::Debug,

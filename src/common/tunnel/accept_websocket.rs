@@ -51,8 +51,8 @@ impl PendingUpgrade {
         Self(hyper::upgrade::on(request))
     }
 
-    /// Takes the stream back from hyper. This completes only after the response is sent, so await it in a
-    /// separate task.
+    /// Takes the stream back from hyper. This completes only after the response is sent, so await
+    /// it in a separate task.
     ///
     /// # Errors
     ///
@@ -65,7 +65,8 @@ impl PendingUpgrade {
             .await
             .map_err(|_| UpgradeError::Timeout)?;
         let upgraded = upgraded.map_err(UpgradeError::ConnectionLost)?;
-        // hyper-util's auto server adds a wrapper around the stream, and a plain HTTP/1 server does not.
+        // hyper-util's auto server adds a wrapper around the stream, and a plain HTTP/1 server does
+        // not.
         let (io, read_buf) = match auto::upgrade::downcast::<TokioIo<S>>(upgraded) {
             Ok(parts) => (parts.io, parts.read_buf),
             Err(upgraded) => {
@@ -82,8 +83,8 @@ impl PendingUpgrade {
     }
 }
 
-/// Accepts a WebSocket upgrade of [`PATH`]. Returns the 101 response and the pending stream. Authenticate the
-/// request before calling this.
+/// Accepts a WebSocket upgrade of [`PATH`]. Returns the 101 response and the pending stream.
+/// Authenticate the request before calling this.
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! Selects the TCP congestion control of tunnels.
 //!
-//! CUBIC takes every lost packet for congestion, so random loss limits it to a fraction of a long path. BBR
-//! paces by the measured bandwidth instead (draft-ietf-ccwg-bbr).
+//! CUBIC takes every lost packet for congestion, so random loss limits it to a fraction of a long
+//! path. BBR paces by the measured bandwidth instead (draft-ietf-ccwg-bbr).
 
 use std::{io, time::Duration};
 
@@ -18,8 +18,8 @@ pub struct SenderPath {
 }
 
 impl SenderPath {
-    /// Whether BBR controls most of a path whose end-to-end RTT is `rtt`. If the TCP connection is much
-    /// shorter, it ends at a proxy or load balancer, whose congestion control is unknown.
+    /// Whether BBR controls most of a path whose end-to-end RTT is `rtt`. If the TCP connection is
+    /// much shorter, it ends at a proxy or load balancer, whose congestion control is unknown.
     pub fn tolerates_loss(&self, rtt: Duration) -> bool {
         self.uses_bbr && (self.tcp_rtt.is_none() || self.is_direct(rtt))
     }
@@ -34,8 +34,8 @@ impl SenderPath {
 ///
 /// # Errors
 ///
-/// Fails on systems other than Linux, and if the kernel lacks BBR or does not allow it for this process or
-/// route.
+/// Fails on systems other than Linux, and if the kernel lacks BBR or does not allow it for this
+/// process or route.
 pub fn select_bbr(socket: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return socket2::SockRef::from(socket).set_tcp_congestion(b"bbr");
@@ -45,8 +45,8 @@ pub fn select_bbr(socket: &TcpStream) -> io::Result<()> {
         .and_then(|_| Err(io::ErrorKind::Unsupported.into()))
 }
 
-/// Selects BBR if `bbr` is set, and reports the result. A loopback connection is left alone, because pacing
-/// would only cost CPU time there.
+/// Selects BBR if `bbr` is set, and reports the result. A loopback connection is left alone,
+/// because pacing would only cost CPU time there.
 pub(crate) fn configure(socket: &TcpStream, bbr: bool) -> SenderPath {
     let Some(endpoints) =
         TcpEndpoints::of(socket).filter(|it| !it.peer.ip().to_canonical().is_loopback())

@@ -1,13 +1,14 @@
 //! Runs tunnels over byte streams on tokio, with one task per tunnel.
 //!
-//! [`Bundles`] holds all tunnels of a process. On a new stream, [`Bundles::handshake`] exchanges hellos to
-//! identify the peer process. [`Bundles::join`] then adds the tunnel to that peer's bundle, and returns a
-//! [`Driver`] and a [`TunnelHandle`]. The driver is a future that moves bytes between the stream and the
-//! state machine until the tunnel closes. The handle opens and accepts sessions.
+//! [`Bundles`] holds all tunnels of a process. On a new stream, [`Bundles::handshake`] exchanges
+//! hellos to identify the peer process. [`Bundles::join`] then adds the tunnel to that peer's
+//! bundle, and returns a [`Driver`] and a [`TunnelHandle`]. The driver is a future that moves bytes
+//! between the stream and the state machine until the tunnel closes. The handle opens and accepts
+//! sessions.
 //!
-//! One mutex protects all state of a bundle. It is held briefly and never across an await. Application tasks
-//! update the state themselves and wake the driver when there is something to send. Only a tunnel's driver
-//! consumes its events, so they are handled in order.
+//! One mutex protects all state of a bundle. It is held briefly and never across an await.
+//! Application tasks update the state themselves and wake the driver when there is something to
+//! send. Only a tunnel's driver consumes its events, so they are handled in order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,8 +50,8 @@ pub use session_slot::SessionMeter;
 pub use stream::{SessionError, SessionInfo, SessionResetter, SessionStream};
 use websocket_io::Transport;
 
-/// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its sessions are not
-/// resumable. `process_budget` is shared by all tunnels of the process.
+/// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its
+/// sessions are not resumable. `process_budget` is shared by all tunnels of the process.
 ///
 /// Nothing happens until the driver is polled, and dropping the driver closes the tunnel.
 pub fn run<S>(
@@ -80,8 +81,8 @@ where
     attach_tunnel(&shared, tunnel, wire, Vec::new())
 }
 
-/// Adds a tunnel to a bundle, the set of all tunnels to one peer process. `frames` arrived after the hello
-/// and have not been handled yet.
+/// Adds a tunnel to a bundle, the set of all tunnels to one peer process. `frames` arrived after
+/// the hello and have not been handled yet.
 fn attach_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     shared: &Arc<SharedBundle>,
     tunnel: Tunnel,

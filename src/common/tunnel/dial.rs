@@ -1,4 +1,5 @@
-//! The client side of establishing a tunnel: TCP, TLS 1.3 and the WebSocket upgrade (RFC 6455, section 4.1).
+//! The client side of establishing a tunnel: TCP, TLS 1.3 and the WebSocket upgrade (RFC 6455,
+//! section 4.1).
 //!
 //! Every connection to a gateway is opened here, by agents, the CLI and peer gateways alike:
 //!
@@ -52,7 +53,8 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(10))
     .with_interval(Duration::from_secs(5));
-/// Limits the unsent bytes in the kernel's buffer, which a ping or keystroke would have to wait behind.
+/// Limits the unsent bytes in the kernel's buffer, which a ping or keystroke would have to wait
+/// behind.
 #[cfg(target_os = "linux")]
 pub(crate) const NOTSENT_LOWAT: u32 = 128 * 1024;
 
@@ -72,9 +74,9 @@ pub struct DialTls {
 }
 
 impl DialTls {
-    /// Creates the settings for a `wss://` URL. The outer connection trusts the system trust store and
-    /// `load_balancer_cas`. `gateway` must trust only Warren's CA, or the load balancer could impersonate the
-    /// gateway.
+    /// Creates the settings for a `wss://` URL. The outer connection trusts the system trust store
+    /// and `load_balancer_cas`. `gateway` must trust only Warren's CA, or the load balancer could
+    /// impersonate the gateway.
     pub fn for_websocket(
         gateway: Arc<ClientConfig>,
         load_balancer_cas: Vec<TrustAnchor<'static>>,
@@ -96,11 +98,13 @@ impl From<Arc<ClientConfig>> for DialTls {
     }
 }
 
-/// Connects to the gateway at `url` and negotiates HTTP/2. Wrap the channel in a [`GatewayChannel`].
+/// Connects to the gateway at `url` and negotiates HTTP/2. Wrap the channel in a
+/// [`GatewayChannel`].
 ///
 /// # Errors
 ///
-/// Fails if the URL is invalid, if any step fails or times out, or if the server does not support HTTP/2.
+/// Fails if the URL is invalid, if any step fails or times out, or if the server does not support
+/// HTTP/2.
 pub async fn dial_grpc(
     url: &str,
     tls: DialTls,
@@ -114,13 +118,14 @@ pub async fn dial_grpc(
     Ok(stream)
 }
 
-/// Dials the gateway at `https://host[:port][/prefix]` and upgrades `prefix/tunnel`. Takes at most 15 s, or
-/// 25 s through a proxy, plus up to 15 s for DNS. With `wss://`, does the same inside a
+/// Dials the gateway at `https://host[:port][/prefix]` and upgrades `prefix/tunnel`. Takes at most
+/// 15 s, or 25 s through a proxy, plus up to 15 s for DNS. With `wss://`, does the same inside a
 /// [WebSocket](websocket_transport), which takes up to 10 s more.
 ///
 /// # Errors
 ///
-/// Fails if the URL is invalid, if any step fails or times out, or if the gateway rejects the request.
+/// Fails if the URL is invalid, if any step fails or times out, or if the gateway rejects the
+/// request.
 pub async fn dial(
     url: &str,
     tls: impl Into<DialTls>,
@@ -148,7 +153,8 @@ pub async fn dial_with_headers(
     connect_and_upgrade(&gateway, gateway.server_name()?, tls.into(), connector).await
 }
 
-/// Like [`dial_with_headers`], but verifies the certificate against `name` instead of the URL's host.
+/// Like [`dial_with_headers`], but verifies the certificate against `name` instead of the URL's
+/// host.
 ///
 /// # Errors
 ///
@@ -244,8 +250,8 @@ async fn open_websocket(
         .map_err(|error| DialError::WebSocket(Box::new(error)))
 }
 
-/// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT` and a 10 s
-/// `TCP_USER_TIMEOUT`.
+/// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT`
+/// and a 10 s `TCP_USER_TIMEOUT`.
 pub fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;

@@ -47,7 +47,8 @@ pub async fn serve_echo(stream: SessionStream) {
     stream.finish();
 }
 
-/// Gateway: opens an echo session, sends random bytes and compares the reply. Returns the elapsed time.
+/// Gateway: opens an echo session, sends random bytes and compares the reply. Returns the elapsed
+/// time.
 ///
 /// # Errors
 ///

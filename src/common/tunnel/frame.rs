@@ -6,8 +6,9 @@
 //!  │ type   │ flags 0│ reserved 0      │ payload length                    │ session (0 = the tunnel)
 //!  └────────┴────────┴─────────────────┴───────────────────────────────────┴──────────────────── ─ ─
 //! ```
-//! The header is 16 bytes, big-endian, and is followed by the payload. Frames form a byte stream, so one
-//! WebSocket message may hold several frames or part of one. The specification is this crate's `README.md`.
+//! The header is 16 bytes, big-endian, and is followed by the payload. Frames form a byte stream,
+//! so one WebSocket message may hold several frames or part of one. The specification is this
+//! crate's `README.md`.
 
 use bytes::Bytes;
 
@@ -35,7 +36,8 @@ pub const MAX_DATA_LEN: usize = 64 * 1024;
 pub const MAX_NAME_LEN: usize = 255;
 /// Maximum length of a caller's address, in bytes.
 pub const MAX_CALLER_ADDRESS_LEN: usize = 64;
-/// Maximum length of the message in an open ack, reset, drain or close, in bytes. Longer text is truncated.
+/// Maximum length of the message in an open ack, reset, drain or close, in bytes. Longer text is
+/// truncated.
 pub const MAX_DETAIL_LEN: usize = 1024;
 /// Maximum length of a session's public ID, in bytes.
 pub const MAX_PUBLIC_ID_LEN: usize = 64;
@@ -70,8 +72,9 @@ pub enum Frame {
         result: OpenResult,
         window: u32,
         detail: String,
-        /// The length of the agent's preface: its first bytes on the session, which are for the gateway
-        /// rather than the caller. At most [`MAX_PREFACE_LEN`], and 0 if the gateway sent no preface.
+        /// The length of the agent's preface: its first bytes on the session, which are for the
+        /// gateway rather than the caller. At most [`MAX_PREFACE_LEN`], and 0 if the gateway sent
+        /// no preface.
         preface: u16,
     },
     Data {
@@ -79,8 +82,9 @@ pub enum Frame {
         offset: u64,
         bytes: Bytes,
     },
-    /// Acknowledges that the reader has consumed all bytes before `consumed`, and lets the peer send up to
-    /// `consumed + window`. The fin counts as one byte, so `consumed` is the stream length plus one at EOF.
+    /// Acknowledges that the reader has consumed all bytes before `consumed`, and lets the peer
+    /// send up to `consumed + window`. The fin counts as one byte, so `consumed` is the stream
+    /// length plus one at EOF.
     Credit {
         session: u64,
         consumed: u64,
@@ -123,12 +127,13 @@ pub enum Frame {
         session: u64,
         result: ResumeResult,
         point: ResumePoint,
-        /// The length of the agent's preface. It repeats the value in [`Frame::OpenAck`], which may have been
-        /// lost when the previous tunnel failed.
+        /// The length of the agent's preface. It repeats the value in [`Frame::OpenAck`], which may
+        /// have been lost when the previous tunnel failed.
         preface: u16,
     },
-    /// Announces that the sender has stopped using the tunnel numbered `connection_seq`, and ignores frames
-    /// still in flight on it. When an agent sends this, the gateway resumes the abandoned tunnel's sessions.
+    /// Announces that the sender has stopped using the tunnel numbered `connection_seq`, and
+    /// ignores frames still in flight on it. When an agent sends this, the gateway resumes the
+    /// abandoned tunnel's sessions.
     Abandon {
         connection_seq: u64,
     },
@@ -137,20 +142,24 @@ pub enum Frame {
     ResumeDone {
         connection_seq: u64,
     },
-    /// The number of bulk connections that the sender could use now. The side that dials opens them.
+    /// The number of bulk connections that the sender could use now. The side that dials opens
+    /// them.
     BulkDemand {
         connections: u16,
     },
-    /// The total amount of session data that the sender has received on this bulk connection, in bytes.
+    /// The total amount of session data that the sender has received on this bulk connection, in
+    /// bytes.
     BulkAck {
         received: u64,
     },
-    /// Asks the peer to close a session between two transactions. A peer that cannot do that ignores it.
+    /// Asks the peer to close a session between two transactions. A peer that cannot do that
+    /// ignores it.
     Retire {
         session: u64,
         detail: String,
     },
-    /// The sender has handed over to its successor, which new sessions should use. Open sessions continue.
+    /// The sender has handed over to its successor, which new sessions should use. Open sessions
+    /// continue.
     Handover,
 }
 

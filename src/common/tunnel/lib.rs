@@ -1,18 +1,19 @@
 //! The tunnel between agent and gateway: one TLS connection that multiplexes many sessions.
 //!
-//! The sans-I/O half of the crate has no sockets, tasks or clock: [`frame`] (the codec), [`websocket`]
-//! (WebSocket framing), [`session`] (one session's buffers and flow control) and [`machine`] (the protocol
-//! state machine).
+//! The sans-I/O half of the crate has no sockets, tasks or clock: [`frame`] (the codec),
+//! [`websocket`] (WebSocket framing), [`session`] (one session's buffers and flow control) and
+//! [`machine`] (the protocol state machine).
 //!
-//! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream. [`connection`] runs the
-//! state machine on it, and provides a [`TunnelHandle`] and [`SessionStream`]s. [`splice`], [`relay`],
-//! [`echo`] and [`peer_relay`] are built on sessions. [`websocket_transport`] carries a whole TLS connection
-//! through a load balancer that terminates TLS.
+//! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream.
+//! [`connection`] runs the state machine on it, and provides a [`TunnelHandle`] and
+//! [`SessionStream`]s. [`splice`], [`relay`], [`echo`] and [`peer_relay`] are built on sessions.
+//! [`websocket_transport`] carries a whole TLS connection through a load balancer that terminates
+//! TLS.
 //!
 //! `README.md` specifies the wire format and its versioning rules.
 //!
-//! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`] and [`websocket`] parse
-//! bytes.
+//! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`] and
+//! [`websocket`] parse bytes.
 
 pub mod accept_websocket;
 pub mod congestion_control;

@@ -1,5 +1,5 @@
-//! The tests of the link to a gateway that `warren doctor` runs. Both are requests for the tunnel path with
-//! an additional header, so they take the same route as a tunnel.
+//! The tests of the link to a gateway that `warren doctor` runs. Both are requests for the tunnel
+//! path with an additional header, so they take the same route as a tunnel.
 //!
 //! A throughput test is an upgraded connection on which no hello is sent:
 //!
@@ -15,8 +15,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A request with this header is rejected with the same header, which tests full-size packets in both
-/// directions. Requires no authentication, and the response is no larger than the request.
+/// A request with this header is rejected with the same header, which tests full-size packets in
+/// both directions. Requires no authentication, and the response is no larger than the request.
 pub const PADDING_HEADER: &str = "warren-padding";
 /// The reason code of that rejection.
 pub const PADDING_REASON: &str = "padding";
@@ -24,7 +24,8 @@ pub const PADDING_REASON: &str = "padding";
 pub const PADDING_SIZE: usize = 3_000;
 /// Turns an agent's tunnel request into a throughput test.
 pub const THROUGHPUT_HEADER: &str = "warren-throughput-test";
-/// The limit for a whole throughput test, including the time that a slow link takes to drain its buffers.
+/// The limit for a whole throughput test, including the time that a slow link takes to drain its
+/// buffers.
 pub const THROUGHPUT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Each direction stops after this time, or after [`MAX_BYTES`].

@@ -1,10 +1,12 @@
 //! The sans-I/O state machine of one tunnel.
 //!
 //! [`Tunnel`] has four kinds of methods:
-//! - **inputs**: `handle_frame`, `handle_timeout` (at [`Tunnel::poll_timeout`]) and `handle_connection_lost`
-//! - **application operations**: `open`, `accept`, `reject`, `send`, `recv`, `finish`, `reset`, `release`,
-//!   `drain` and `close`
-//! - **outputs**: `poll_event` after every call, and `poll_transmit` whenever the connection is writable
+//! - **inputs**: `handle_frame`, `handle_timeout` (at [`Tunnel::poll_timeout`]) and
+//!   `handle_connection_lost`
+//! - **application operations**: `open`, `accept`, `reject`, `send`, `recv`, `finish`, `reset`,
+//!   `release`, `drain` and `close`
+//! - **outputs**: `poll_event` after every call, and `poll_transmit` whenever the connection is
+//!   writable
 //! - getters
 //!
 //! ```text
@@ -16,8 +18,8 @@
 //!  (gateway)     ─────────────────▶ Opening ─────────────▶ Open ──────────────────────────────────▶ gone
 //!  (agent)       ─────────────────▶ Offered ─ accept() ──▶ Open          reset by either side ─────▶ gone
 //! ```
-//! Sessions can outlive their tunnel. A [`Bundle`] holds all tunnels between two processes and moves sessions
-//! between them.
+//! Sessions can outlive their tunnel. A [`Bundle`] holds all tunnels between two processes and
+//! moves sessions between them.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -59,8 +61,8 @@ use session_entry::{Lane, SessionEntry, SessionPhase};
 pub(crate) use timeouts::DRAIN_TIMEOUT_DETAIL;
 use transmit::SendQueues;
 
-/// Maximum number of queued resets and rejections that are sent before a close frame. The close ends all
-/// other sessions anyway.
+/// Maximum number of queued resets and rejections that are sent before a close frame. The close
+/// ends all other sessions anyway.
 const MAX_FRAMES_BEFORE_CLOSE: usize = 1024;
 
 /// One side of a tunnel. The [module documentation](self) explains how to drive it.
@@ -73,8 +75,8 @@ pub struct Tunnel {
     phase: TunnelPhase,
     budget: Budget,
     sessions: HashMap<u64, SessionEntry, BuildHasherDefault<SessionIdHasher>>,
-    /// The highest session ID opened on this tunnel. It distinguishes a late frame for an ended session from
-    /// a frame for a session that never existed, which is a protocol error.
+    /// The highest session ID opened on this tunnel. It distinguishes a late frame for an ended
+    /// session from a frame for a session that never existed, which is a protocol error.
     last_opened: u64,
     /// The number of sessions whose open is not acknowledged yet.
     pending_opens: usize,
@@ -119,7 +121,8 @@ struct DrainState {
 }
 
 impl Tunnel {
-    /// Creates a tunnel with its hello queued for sending. `budget` must be exclusive to this tunnel.
+    /// Creates a tunnel with its hello queued for sending. `budget` must be exclusive to this
+    /// tunnel.
     pub fn new(
         config: Config,
         role: TunnelRole,
@@ -358,9 +361,9 @@ impl Tunnel {
         }
     }
 
-    /// Ends the tunnel, and sends a close frame if `send_close` is set. Sessions that can resume on another
-    /// tunnel are kept, and the rest are dropped. Resets that are already queued are sent before the close
-    /// frame.
+    /// Ends the tunnel, and sends a close frame if `send_close` is set. Sessions that can resume on
+    /// another tunnel are kept, and the rest are dropped. Resets that are already queued are sent
+    /// before the close frame.
     fn terminate(&mut self, reason: CloseReason, detail: &str, by_peer: bool, send_close: bool) {
         if self.is_ended() {
             if !send_close {
@@ -465,8 +468,8 @@ impl Tunnel {
     }
 }
 
-/// A fast hasher for sequential session IDs. An authenticated gateway chooses the IDs, so no secret key is
-/// needed. It also makes iteration order deterministic.
+/// A fast hasher for sequential session IDs. An authenticated gateway chooses the IDs, so no secret
+/// key is needed. It also makes iteration order deterministic.
 #[derive(Debug, Default)]
 pub(crate) struct SessionIdHasher(u64);
 

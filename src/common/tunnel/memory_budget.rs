@@ -5,11 +5,12 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-/// A limit on session memory. Clones share their counters, and a child also counts against its parent.
+/// A limit on session memory. Clones share their counters, and a child also counts against its
+/// parent.
 ///
-/// The budget tracks two quantities. *Held* bytes are the data that is buffered now. Once they reach the
-/// limit, existing sessions continue but new ones are rejected. *Grown* bytes are the total growth of receive
-/// windows beyond their initial size, which is capped at half of the limit.
+/// The budget tracks two quantities. *Held* bytes are the data that is buffered now. Once they
+/// reach the limit, existing sessions continue but new ones are rejected. *Grown* bytes are the
+/// total growth of receive windows beyond their initial size, which is capped at half of the limit.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<BudgetInner>);
 
@@ -61,7 +62,8 @@ impl Budget {
         }
     }
 
-    /// Reserves `bytes` of window growth. Returns `false` and reserves nothing if that exceeds a limit.
+    /// Reserves `bytes` of window growth. Returns `false` and reserves nothing if that exceeds a
+    /// limit.
     pub(crate) fn try_reserve_growth(&self, bytes: usize) -> bool {
         let half = self.0.limit / 2;
         let add_within_limit = |grown: usize| grown.checked_add(bytes).filter(|sum| *sum <= half);
@@ -86,8 +88,8 @@ impl Budget {
         false
     }
 
-    /// Adds `bytes` of window growth without checking the limit, for a session that moves in from another
-    /// tunnel.
+    /// Adds `bytes` of window growth without checking the limit, for a session that moves in from
+    /// another tunnel.
     pub(crate) fn transfer_growth(&self, bytes: usize) {
         self.0.grown.fetch_add(bytes, Relaxed);
         if let Some(parent) = &self.0.parent {

@@ -5,8 +5,8 @@
 //!        ─── peer's ID ──▶         ─── stream ──▶ peer   unused offer open on each tunnel.
 //!        ◀════════════ the agents' own mTLS ════▶
 //! ```
-//! The gateway rejects a request by resetting the offer. "Peer relay" in this crate's `README.md` specifies
-//! the format.
+//! The gateway rejects a request by resetting the offer. "Peer relay" in this crate's `README.md`
+//! specifies the format.
 
 use std::io;
 
@@ -42,7 +42,8 @@ pub fn is_offer(request: &OpenRequest) -> bool {
     request.name.is_empty()
 }
 
-/// Agent: asks for `offer` to be connected to the agent with this numeric ID. Data may follow immediately.
+/// Agent: asks for `offer` to be connected to the agent with this numeric ID. Data may follow
+/// immediately.
 ///
 /// # Errors
 ///
@@ -51,7 +52,8 @@ pub async fn request_peer(offer: &mut SessionStream, peer: u64) -> io::Result<()
     offer.write_u64(peer).await
 }
 
-/// Gateway: waits until the agent uses `offer`, and returns the numeric ID of the peer that it names.
+/// Gateway: waits until the agent uses `offer`, and returns the numeric ID of the peer that it
+/// names.
 ///
 /// # Errors
 ///

@@ -50,8 +50,9 @@ impl RelayEndpoint for SessionStream {
     }
 }
 
-/// Forwards chunks in both directions, without copying them, until both directions close or a session is
-/// reset. Backpressure propagates, so nothing is buffered beyond the sessions' own queues.
+/// Forwards chunks in both directions, without copying them, until both directions close or a
+/// session is reset. Backpressure propagates, so nothing is buffered beyond the sessions' own
+/// queues.
 pub async fn relay(first: impl RelayEndpoint, second: SessionStream) -> RelayOutcome {
     let both = async {
         tokio::try_join!(
@@ -104,7 +105,8 @@ async fn copy(
     Ok(())
 }
 
-/// Resets the session `other` with the reason in `reset`, after waiting for its queued data to be delivered.
+/// Resets the session `other` with the reason in `reset`, after waiting for its queued data to be
+/// delivered.
 async fn propagate_reset(reset: &SessionError, other: &SessionStream) {
     wait_until_delivered(other).await;
     other.reset(reset.reason, &reset.detail);

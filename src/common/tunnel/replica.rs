@@ -1,8 +1,10 @@
-//! Selects one of several gateways that share an address, and finds the one that holds a client's sessions.
+//! Selects one of several gateways that share an address, and finds the one that holds a client's
+//! sessions.
 //!
-//! A load balancer picks the gateway for each connection, but a session resumes only on the gateway that
-//! holds it. A client therefore names that gateway in its upgrade request, and the gateway that it reaches
-//! forwards the connection there. In the same way, a gateway forwards it to the predecessor that the client names.
+//! A load balancer picks the gateway for each connection, but a session resumes only on the gateway
+//! that holds it. A client therefore names that gateway in its upgrade request, and the gateway
+//! that it reaches forwards the connection there. In the same way, a gateway forwards it to the
+//! predecessor that the client names.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +16,8 @@ use crate::{Bundles, Hello};
 
 /// The hello feature bit of a gateway that shares its store, and so may have replicas.
 pub const FEATURE: u64 = 2;
-/// The slot of a tunnel that an agent opens only to resume sessions. The gateway closes it once it is idle.
+/// The slot of a tunnel that an agent opens only to resume sessions. The gateway closes it once it
+/// is idle.
 pub const RESUME_SLOT: u16 = u16::MAX;
 /// The HTTP status with which a gateway declines a request because of its [`GatewaySelector`].
 pub const MISDIRECTED: u16 = 421;
@@ -26,7 +29,8 @@ const HEADER: &str = "warren-gateway";
 /// Gives the client's regular reconnection, which may reach the same gateway, a head start.
 const MIN_RESUME_DELAY: Duration = Duration::from_millis(500);
 
-/// Which gateway a client wants its tunnel to reach. The numbers are from [`crate::Hello::gateway_id`].
+/// Which gateway a client wants its tunnel to reach. The numbers are from
+/// [`crate::Hello::gateway_id`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum GatewaySelector {
     /// Whichever gateway receives the connection.
@@ -45,7 +49,8 @@ pub enum GatewaySelector {
 pub enum TunnelRoute {
     Accept,
     Decline,
-    /// Forward it to the gateway `to`. If that fails, accept it if `or_accept` is set, or else decline it.
+    /// Forward it to the gateway `to`. If that fails, accept it if `or_accept` is set, or else
+    /// decline it.
     Forward {
         to: GatewayId,
         or_accept: bool,
@@ -53,8 +58,8 @@ pub enum TunnelRoute {
 }
 
 impl TunnelRoute {
-    /// Decides what the gateway `own` does with an upgrade request that has these headers. The first selector
-    /// that rules out `own` applies. Invalid selectors are ignored.
+    /// Decides what the gateway `own` does with an upgrade request that has these headers. The
+    /// first selector that rules out `own` applies. Invalid selectors are ignored.
     pub fn for_request(headers: &HeaderMap, own: GatewayId) -> Self {
         let lines = headers
             .get_all(HEADER)
@@ -133,11 +138,13 @@ impl GatewaySelector {
     }
 }
 
-/// Calls `run_tunnel`, with a backoff, while resource sessions wait for a tunnel to the sender of `gateway`. Their resume
-/// timeout bounds the retries. Of concurrent calls for one gateway, only one continues. Not cancel safe.
+/// Calls `run_tunnel`, with a backoff, while resource sessions wait for a tunnel to the sender of
+/// `gateway`. Their resume timeout bounds the retries. Of concurrent calls for one gateway, only
+/// one continues. Not cancel safe.
 ///
-/// `run_tunnel` dials [`GatewaySelector::Only`] and returns once that has failed or the tunnel has closed.
-/// `may_have_missed_opens` forces one attempt, for sessions of which only the gateway may know.
+/// `run_tunnel` dials [`GatewaySelector::Only`] and returns once that has failed or the tunnel has
+/// closed. `may_have_missed_opens` forces one attempt, for sessions of which only the gateway may
+/// know.
 pub async fn resume_sessions<F: Future<Output = ()>>(
     bundles: &Bundles,
     gateway: &Hello,

@@ -1,7 +1,8 @@
 //! The buffers and flow control of one session.
 //!
-//! [`SessionBuffers`] tracks offsets and memory, but knows neither its session ID nor its tunnel, so it can
-//! move between tunnels. A peer's error is returned as a [`SessionViolation`], which closes the tunnel.
+//! [`SessionBuffers`] tracks offsets and memory, but knows neither its session ID nor its tunnel,
+//! so it can move between tunnels. A peer's error is returned as a [`SessionViolation`], which
+//! closes the tunnel.
 
 use std::time::{Duration, Instant};
 
@@ -56,7 +57,8 @@ pub struct SessionBuffers {
 }
 
 impl SessionBuffers {
-    /// Creates a session that may send `send_window` bytes and receive `recv_window` bytes before any credit.
+    /// Creates a session that may send `send_window` bytes and receive `recv_window` bytes before
+    /// any credit.
     pub fn new(send_window: u32, recv_window: u32, budget: Budget) -> Self {
         Self {
             send: SendSide::new(send_window),
@@ -97,7 +99,8 @@ impl SessionBuffers {
         self.send.retransmit_from(offset);
     }
 
-    /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
+    /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the
+    /// number taken.
     pub(crate) fn push(&mut self, bytes: &mut Bytes, queue_limit: usize) -> usize {
         let count = self.send.push(bytes, queue_limit);
         self.budget.charge(count);
@@ -157,8 +160,8 @@ impl SessionBuffers {
         self.recv.handle_fin(offset)
     }
 
-    /// Handles data from the session's own tunnel, where it may be duplicated or ahead of data that is still
-    /// on a bulk connection.
+    /// Handles data from the session's own tunnel, where it may be duplicated or ahead of data that
+    /// is still on a bulk connection.
     pub(crate) fn handle_unordered_data(
         &mut self,
         offset: u64,
@@ -189,7 +192,8 @@ impl SessionBuffers {
         Ok(())
     }
 
-    /// Makes readable the buffered data that is next in order. Returns whether there was any, or a fin.
+    /// Makes readable the buffered data that is next in order. Returns whether there was any, or a
+    /// fin.
     pub(crate) fn reassemble(&mut self) -> bool {
         self.recv.reassemble()
     }
@@ -229,9 +233,9 @@ impl SessionBuffers {
         (self.recv.received() - self.recv.consumed()) as usize
     }
 
-    /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next credit then
-    /// passes that pace on to the peer. Returns the bytes by which such credits have enlarged the peer's
-    /// window since the last call.
+    /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next
+    /// credit then passes that pace on to the peer. Returns the bytes by which such credits have
+    /// enlarged the peer's window since the last call.
     pub(crate) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
         self.recv.pace_next_credit(allowance)
     }

@@ -1,7 +1,7 @@
 //! Limits the bandwidth of sessions, by running a [`FairQueue`] on tokio's clock.
 //!
-//! Outgoing data waits before it enters the session's send queue. Incoming data waits before it is read, and
-//! each read returns flow control credit, which paces the peer without its cooperation.
+//! Outgoing data waits before it enters the session's send queue. Incoming data waits before it is
+//! read, and each read returns flow control credit, which paces the peer without its cooperation.
 
 use std::{
     sync::{
@@ -57,7 +57,8 @@ impl Default for Shaper {
 }
 
 impl Shaper {
-    /// Sets the rate in wire bytes per second, or removes the limit. It applies to open sessions at once.
+    /// Sets the rate in wire bytes per second, or removes the limit. It applies to open sessions at
+    /// once.
     pub fn set_rate(self: &Arc<Self>, rate: Option<u64>) {
         let mut state = self.state.lock();
         state.queue.set_rate(rate, Instant::now().into_std());
@@ -142,8 +143,9 @@ impl ShapedFlow {
             .any(|stage| stage.is_limited.load(Relaxed))
     }
 
-    /// Waits for the flow's turn to transfer some of `wanted` bytes, which must not be 0. Returns how many it
-    /// may transfer: at least 1, and possibly more than `wanted`. Report them with [`Self::consume`].
+    /// Waits for the flow's turn to transfer some of `wanted` bytes, which must not be 0. Returns
+    /// how many it may transfer: at least 1, and possibly more than `wanted`. Report them with
+    /// [`Self::consume`].
     pub(crate) fn poll_allowance(&self, cx: &Context<'_>, wanted: usize) -> Poll<usize> {
         let flow = &mut *self.state.lock();
         if flow.allowance > 0 {

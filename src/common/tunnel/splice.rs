@@ -42,16 +42,16 @@ const MAX_WRITE_SIZE: usize = 4 * PACKET_PAYLOAD_SIZE;
 const MAX_WRITE_SLICES: usize = 32;
 /// Bytes copied before yielding to other tasks.
 const YIELD_AFTER_BYTES: usize = 64 * 1024;
-/// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to the peer,
-/// and writing them to the peer's socket.
+/// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to
+/// the peer, and writing them to the peer's socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for writing the last bytes of a retired session to its socket.
 const RETIRED_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Whether a spliced socket is reset on any abnormal close, even if this process is killed. That does not
-/// work on macOS, which cannot change the options of a socket after both directions are shut down. There, a
-/// socket is reset only when this process sees the failure.
+/// Whether a spliced socket is reset on any abnormal close, even if this process is killed. That
+/// does not work on macOS, which cannot change the options of a socket after both directions are
+/// shut down. There, a socket is reset only when this process sees the failure.
 pub const RESETS_WHEN_KILLED: bool = !cfg!(target_vendor = "apple");
 
 /// The byte counts and outcome of a splice.
@@ -69,17 +69,20 @@ pub struct SpliceReport {
 pub enum SpliceOutcome {
     /// Both directions closed normally, or the peer has retired the session.
     Finished,
-    /// The session was reset by either side or by a tunnel failure, and the socket was reset in turn.
+    /// The session was reset by either side or by a tunnel failure, and the socket was reset in
+    /// turn.
     Session(SessionError),
     /// The socket failed, and the session was reset in turn.
     Socket(io::Error),
 }
 
-/// Copies data in both directions until both are closed. A FIN is propagated as a fin, and a reset as a
-/// reset. Any other close resets the socket, even if this process is killed ([`RESETS_WHEN_KILLED`]).
-/// `on_socket_loss` is the reset reason that the peer receives if the socket fails.
+/// Copies data in both directions until both are closed. A FIN is propagated as a fin, and a reset
+/// as a reset. Any other close resets the socket, even if this process is killed
+/// ([`RESETS_WHEN_KILLED`]). `on_socket_loss` is the reset reason that the peer receives if the
+/// socket fails.
 ///
-/// The future is boxed, so that its code is instantiated once and with this crate's optimization level.
+/// The future is boxed, so that its code is instantiated once and with this crate's optimization
+/// level.
 #[inline(never)]
 pub fn splice(
     session: SessionStream,
@@ -106,8 +109,8 @@ async fn run_splice(
     };
     match &end {
         SpliceOutcome::Finished if RESETS_WHEN_KILLED => {
-            // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
-            // socket is already closed.
+            // Restore a normal close, so that buffered bytes are still delivered. This fails only
+            // if the socket is already closed.
             let _ = SockRef::from(&socket).set_linger(None);
         }
         SpliceOutcome::Finished => {}
@@ -132,8 +135,8 @@ fn reset_on_close(socket: &TcpStream, session: u64) {
     }
 }
 
-/// Whether a session was reset because the socket at the other end of the tunnel failed. The caller or target
-/// on that socket may have sent an error message first.
+/// Whether a session was reset because the socket at the other end of the tunnel failed. The caller
+/// or target on that socket may have sent an error message first.
 const fn is_remote_socket_failure(reason: ResetReason) -> bool {
     matches!(
         reason,
@@ -141,15 +144,16 @@ const fn is_remote_socket_failure(reason: ResetReason) -> bool {
     )
 }
 
-/// Runs both directions until they have closed or one side fails. Futures that are needed only at the end of
-/// a session are boxed, to keep idle sessions small.
+/// Runs both directions until they have closed or one side fails. Futures that are needed only at
+/// the end of a session are boxed, to keep idle sessions small.
 async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> SpliceOutcome {
     let eof = Notify::new();
     let write_failed = AtomicBool::new(false);
     let (read, write) = socket.split();
     let mut from = pin!(copy_from_socket(session, read, &eof, &write_failed));
     let mut to = pin!(copy_to_socket(session, write.as_ref()));
-    // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this future does.
+    // Until EOF, a read reports the socket's reset after its last bytes. After EOF, only this
+    // future does.
     let mut error_after_eof = pin!(async {
         eof.notified().await;
         Box::pin(wait_for_socket_error(write.as_ref())).await
@@ -175,8 +179,8 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
                 Err(SpliceOutcome::Socket(error)) => {
                     write_failed.store(true, Relaxed);
                     if !read_all {
-                        // The socket accepts no more data, but what it already sent, such as an error
-                        // message, can still be read.
+                        // The socket accepts no more data, but what it already sent, such as an
+                        // error message, can still be read.
                         let _ = Box::pin(timeout(FLUSH_TIMEOUT, from)).await;
                     }
                     return SpliceOutcome::Socket(error);
@@ -187,13 +191,14 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
             reset = &mut reset => reset,
         };
         if !written_all && reset.reason == ResetReason::Retired {
-            // All data has been read from the session, but a slow client may not have taken the last of it.
+            // All data has been read from the session, but a slow client may not have taken the
+            // last of it.
             if Box::pin(timeout(RETIRED_FLUSH_TIMEOUT, to)).await.is_err() {
                 return SpliceOutcome::Socket(io::ErrorKind::TimedOut.into());
             }
         } else if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
-            // All data that preceded the reset has arrived, but some may not have been written to the socket
-            // yet.
+            // All data that preceded the reset has arrived, but some may not have been written to
+            // the socket yet.
             let _ = Box::pin(timeout(FLUSH_TIMEOUT, to)).await;
         }
         return SpliceOutcome::Session(reset);
@@ -201,8 +206,9 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
     SpliceOutcome::Finished
 }
 
-/// Copies from the socket to the session until EOF, then notifies `eof`. If `write_failed` is set, EOF is
-/// reported as a connection reset, because the failed write has already consumed the socket's error.
+/// Copies from the socket to the session until EOF, then notifies `eof`. If `write_failed` is set,
+/// EOF is reported as a connection reset, because the failed write has already consumed the
+/// socket's error.
 async fn copy_from_socket(
     session: &SessionStream,
     mut socket: ReadHalf<'_>,
@@ -241,8 +247,8 @@ async fn copy_from_socket(
         // Allocated only when the socket is readable, so that an idle session holds no buffer.
         let mut buffer = BytesMut::with_capacity(read_size);
         let Poll::Ready(read) = try_read(&mut socket, &mut buffer).await else {
-            // The socket was empty or the task's coop budget is exhausted. Waiting for readability alone
-            // would never yield.
+            // The socket was empty or the task's coop budget is exhausted. Waiting for readability
+            // alone would never yield.
             consume_budget().await;
             continue;
         };
@@ -266,8 +272,9 @@ async fn copy_from_socket(
     }
 }
 
-/// Waits until the session has sent its queued data, or the socket has failed. Delaying the next read until
-/// then leaves unsent data in the kernel, and lets each read be encrypted while it is still in the CPU cache.
+/// Waits until the session has sent its queued data, or the socket has failed. Delaying the next
+/// read until then leaves unsent data in the kernel, and lets each read be encrypted while it is
+/// still in the CPU cache.
 async fn wait_until_backlog_sent(session: &SessionStream, socket: &TcpStream) {
     tokio::select! {
         biased;
@@ -276,8 +283,8 @@ async fn wait_until_backlog_sent(session: &SessionStream, socket: &TcpStream) {
     }
 }
 
-/// Reads what is available without waiting. Uses `read_buf`, because tokio then treats a short read as an
-/// empty socket and saves a system call.
+/// Reads what is available without waiting. Uses `read_buf`, because tokio then treats a short read
+/// as an empty socket and saves a system call.
 async fn try_read(socket: &mut ReadHalf<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
     poll_fn(|cx| Poll::Ready(pin!(socket.read_buf(buffer)).poll(cx))).await
 }
@@ -332,7 +339,8 @@ async fn write_all(
 ) -> io::Result<usize> {
     let mut total = 0;
     while !chunks.is_empty() {
-        // The slices are rebuilt on each poll, so that they do not enlarge an idle session's future.
+        // The slices are rebuilt on each poll, so that they do not enlarge an idle session's
+        // future.
         let write_once = poll_fn(|cx| {
             let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
             for (slice, chunk) in slices.iter_mut().zip(chunks.iter()) {

@@ -1,9 +1,9 @@
-//! The subset of WebSocket framing (RFC 6455, section 5) that a tunnel needs: binary messages, ping, pong and
-//! close.
+//! The subset of WebSocket framing (RFC 6455, section 5) that a tunnel needs: binary messages,
+//! ping, pong and close.
 //!
-//! The payloads form one byte stream. Message boundaries have no meaning, so payload is returned as it
-//! arrives. Masking is pointless inside TLS: the client sets the mask bit, as proxies expect, but uses a key
-//! of zero, which leaves the bytes unchanged. The decoder accepts any key.
+//! The payloads form one byte stream. Message boundaries have no meaning, so payload is returned as
+//! it arrives. Masking is pointless inside TLS: the client sets the mask bit, as proxies expect,
+//! but uses a key of zero, which leaves the bytes unchanged. The decoder accepts any key.
 
 use aws_lc_rs::digest;
 use base64::{Engine, prelude::BASE64_STANDARD};

@@ -1,12 +1,14 @@
-//! A byte stream in the binary messages of a WebSocket (RFC 6455), for gateway URLs that start with `wss://`.
+//! A byte stream in the binary messages of a WebSocket (RFC 6455), for gateway URLs that start with
+//! `wss://`.
 //!
 //! ```text
 //! client ══ TLS ══ load balancer ══ TLS ══ gateway
 //!        └───── WebSocket at /tunnel/mtls ─────┘
 //!        └── TLS 1.3, verified by Warren's CA ─┘   tunnels, enrollment and the admin API
 //! ```
-//! The load balancer sees only ciphertext. Unlike [`crate::websocket`], which frames a tunnel between two
-//! Warren processes, this layer talks to third-party software, so a general-purpose library implements it.
+//! The load balancer sees only ciphertext. Unlike [`crate::websocket`], which frames a tunnel
+//! between two Warren processes, this layer talks to third-party software, so a general-purpose
+//! library implements it.
 
 use std::{
     io,
@@ -36,12 +38,13 @@ const MAX_MESSAGE_SIZE: usize = 64 * 1024;
 /// Maximum number of pongs that are queued for a peer that does not read.
 const MAX_UNSENT_PONGS: u8 = 32;
 
-/// Turns an upgraded connection into a transport. `read_buf` holds the bytes that followed the handshake.
+/// Turns an upgraded connection into a transport. `read_buf` holds the bytes that followed the
+/// handshake.
 ///
 /// # Errors
 ///
-/// Fails if `read_buf` is not empty. A client must wait for the response (RFC 6455, section 4.1), and the server
-/// has nothing to send before the ClientHello.
+/// Fails if `read_buf` is not empty. A client must wait for the response (RFC 6455, section 4.1),
+/// and the server has nothing to send before the ClientHello.
 pub fn open(stream: TlsStream, read_buf: &[u8], side: WebSocketSide) -> io::Result<Transport> {
     if !read_buf.is_empty() {
         return Err(invalid_data(
@@ -139,7 +142,8 @@ impl AsyncWrite for WebSocketBytes {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends a Close frame, but does not wait for the peer's, which would discard the data before it.
+    /// Sends a Close frame, but does not wait for the peer's, which would discard the data before
+    /// it.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // This fails if either side has already sent one.
         let _ = Pin::new(&mut self.messages).start_send(Message::close(None, ""));

@@ -38,8 +38,8 @@ pub(crate) struct ScopedApi {
     pub(crate) fanout: Option<FanoutContext>,
 }
 
-/// The gateway components that handlers may use directly. The store and the session log are missing on
-/// purpose: they are reachable only through [`ScopedStore`].
+/// The gateway components that handlers may use directly. The store and the session log are missing
+/// on purpose: they are reachable only through [`ScopedStore`].
 #[derive(Debug, Clone)]
 pub(crate) struct GatewayHandles {
     pub(crate) registry: Registry,

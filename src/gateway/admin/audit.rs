@@ -15,8 +15,8 @@ pub(super) use details::{AuditDetails, AuditRecorder};
 pub(super) const ANONYMOUS_ACTOR: &str = "(anonymous)";
 
 impl ApiState {
-    /// Records an action that `user` performed or attempted. Entries for failures are rate-limited, so that
-    /// they cannot flood the audit log.
+    /// Records an action that `user` performed or attempted. Entries for failures are rate-limited,
+    /// so that they cannot flood the audit log.
     pub(super) async fn audit_user_action(
         &self,
         user: &UserRecord,
@@ -38,8 +38,8 @@ impl ApiState {
             count_dropped_entries(AuditDropReason::RateLimited, 1);
             return;
         }
-        // An error is written for its user, and may name anything in that user's scope. So a narrower scope sees
-        // a failed request only if it may have changed something there.
+        // An error is written for its user, and may name anything in that user's scope. So a
+        // narrower scope sees a failed request only if it may have changed something there.
         let scope = details
             .scope
             .as_ref()
@@ -72,8 +72,8 @@ impl ApiState {
         }
     }
 
-    /// Records a sign-in that identified no user, subject to a rate limit. Only users with global scope can
-    /// see the entry.
+    /// Records a sign-in that identified no user, subject to a rate limit. Only users with global
+    /// scope can see the entry.
     pub(super) async fn audit_failed_sign_in(&self, method: &str, reason: &str) {
         let Some(suppressed) = audit_writer::client_address()
             .and_then(|from| self.rate_limit_sign_in_audit(from.ip()))

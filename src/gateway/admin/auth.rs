@@ -39,7 +39,8 @@ use crate::{
 };
 use method_table::MethodSpec;
 
-/// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
+/// Deadline for an authenticated request, including its body. It exceeds the timeout of any
+/// proposal.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Deadline for authentication, and for a whole request that needs no API token.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,9 +83,9 @@ impl Actor {
     }
 }
 
-/// A request extension that signals that an anonymous request's whole body has arrived. The handler signals
-/// this by canceling the `CancellationToken`. From then on, the request cannot be evicted to make room for
-/// other anonymous requests.
+/// A request extension that signals that an anonymous request's whole body has arrived. The handler
+/// signals this by canceling the `CancellationToken`. From then on, the request cannot be evicted
+/// to make room for other anonymous requests.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BodyReceived(pub(super) CancellationToken);
 
@@ -143,7 +144,8 @@ async fn authorize_and_serve(
     }
 }
 
-/// Charges the current request to the user's tenant, unless that has been done. Call this before reading the body.
+/// Charges the current request to the user's tenant, unless that has been done. Call this before
+/// reading the body.
 pub(super) async fn admit(
     state: &ApiState,
     user: &UserRecord,
@@ -157,7 +159,8 @@ pub(super) async fn admit(
     ) else {
         return Ok(());
     };
-    // Only the tenant's own admins have the reserve for removing access. Otherwise, a misused token could exhaust it.
+    // Only the tenant's own admins have the reserve for removing access. Otherwise, a misused token
+    // could exhaust it.
     let is_subordinate = matches!(&user.scope, Scope::Group(group) if group.customer.is_some());
     let has_reserve = user.role == UserRole::Admin && !is_subordinate;
     let spec = &spec.with_reserve_if(has_reserve);
@@ -181,7 +184,8 @@ async fn check_revocation_quota(
     } else {
         limit
     };
-    // Some changes, such as terminating a session, work without the store. Those that revoke will report its error.
+    // Some changes, such as terminating a session, work without the store. Those that revoke will
+    // report its error.
     let used = state
         .context
         .store
@@ -196,8 +200,8 @@ async fn check_revocation_quota(
     }
 }
 
-/// Serves a method that needs no API token. A registration token is in the body, so the body must be read
-/// before the client is known.
+/// Serves a method that needs no API token. A registration token is in the body, so the body must
+/// be read before the client is known.
 async fn serve_anonymous(
     state: &ApiState,
     from: IpAddr,
@@ -215,8 +219,8 @@ async fn serve_anonymous(
     }
 }
 
-/// Authorizes a request for `method` in REST handlers that need the user before the gRPC auth middleware
-/// runs. Returns the user and the bearer token.
+/// Authorizes a request for `method` in REST handlers that need the user before the gRPC auth
+/// middleware runs. Returns the user and the bearer token.
 pub(super) async fn authorize_request(
     state: &ApiState,
     head: &Parts,
@@ -267,7 +271,8 @@ async fn authorize(
         None
     };
     let found = match owner {
-        // The lookup by hash reveals nothing about the token, and this comparison takes constant time.
+        // The lookup by hash reveals nothing about the token, and this comparison takes constant
+        // time.
         Some(TokenOwner::User(user)) => user
             .matching_token_expiry(|hash| bearer_secret::matches_hash(bearer, hash))
             .zip(Some(user)),

@@ -137,7 +137,8 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
     router
 }
 
-/// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in `meta`.
+/// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in
+/// `meta`.
 pub(super) fn index_page_response(meta: &[(&str, &str)]) -> Response {
     static_response(INDEX, render_index(meta), "no-store")
 }
@@ -160,13 +161,15 @@ fn render_index(meta: &[(&str, &str)]) -> String {
     })
 }
 
-/// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no content.
+/// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no
+/// content.
 pub fn asset_route(name: &'static str) -> MethodRouter {
     let file = FILES.iter().find(|(file_name, _)| *file_name == name);
     file_route(name, file.map_or("", |&(_, content)| content))
 }
 
-/// Serves a static file with an entity tag. Browsers must revalidate it, because an upgrade changes it.
+/// Serves a static file with an entity tag. Browsers must revalidate it, because an upgrade changes
+/// it.
 pub fn file_route(name: &'static str, content: impl AsRef<str> + Into<Bytes>) -> MethodRouter {
     let tag = format!(
         "\"{:.22}\"",
@@ -174,7 +177,8 @@ pub fn file_route(name: &'static str, content: impl AsRef<str> + Into<Bytes>) ->
     );
     let content: Bytes = content.into();
     get(move |headers: HeaderMap| async move {
-        // A proxy that compresses the file makes the tag weak, which still matches (RFC 9110, section 13.1.2).
+        // A proxy that compresses the file makes the tag weak, which still matches (RFC 9110,
+        // section 13.1.2).
         let mut lists = headers
             .get_all(IF_NONE_MATCH)
             .iter()

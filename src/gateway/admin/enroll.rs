@@ -1,9 +1,9 @@
-//! The `Enrollment` service: agents use it to exchange a registration token for a certificate, renew the
-//! certificate and discover their group.
+//! The `Enrollment` service: agents use it to exchange a registration token for a certificate,
+//! renew the certificate and discover their group.
 //!
-//! Anyone on the network can call this service. Each request is therefore limited in time and size, and
-//! changes the store only with a token, certificate or key that a gateway knows. Each credential has its own
-//! rate limit. Every rejection has a reason code in `warren-reason`.
+//! Anyone on the network can call this service. Each request is therefore limited in time and size,
+//! and changes the store only with a token, certificate or key that a gateway knows. Each
+//! credential has its own rate limit. Every rejection has a reason code in `warren-reason`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -131,7 +131,8 @@ impl EnrollmentService {
         EnrollmentServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
-    /// Fails if the group's tenant has no room for another agent. An agent that repeats its enrollment needs none.
+    /// Fails if the group's tenant has no room for another agent. An agent that repeats its
+    /// enrollment needs none.
     async fn check_agent_quota(&self, agent: &NewAgent) -> Result<(), Problem> {
         let tenant = self.registry.directory().tenant(agent.group);
         for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
@@ -159,7 +160,8 @@ impl EnrollmentService {
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(&params, &request, claims.group)?;
         Box::pin(self.check_agent_quota(&new_agent)).await?;
-        // Only holders of a correctly signed token get audit entries. Anyone else could flood the log.
+        // Only holders of a correctly signed token get audit entries. Anyone else could flood the
+        // log.
         let actor = format!("token {}", claims.id);
         let enrolled = match (
             self.store
@@ -196,7 +198,8 @@ impl EnrollmentService {
             .await
     }
 
-    /// Adds the rejection of a correctly signed token to its group's recent failures, and returns `problem`.
+    /// Adds the rejection of a correctly signed token to its group's recent failures, and returns
+    /// `problem`.
     fn record_rejected_token(&self, claims: &TokenClaims, problem: Problem) -> Problem {
         let failure = RecentFailure {
             source: FailureSource::Enrollment,
@@ -287,8 +290,8 @@ impl EnrollmentService {
         })
     }
 
-    /// Counts a request against the rate limit for its verified credential and source address. Fails if the
-    /// limit is exceeded.
+    /// Counts a request against the rate limit for its verified credential and source address.
+    /// Fails if the limit is exceeded.
     fn check_rate_limit(&self, credential: String, from: SocketAddr) -> Result<(), Problem> {
         if self.rate_limit.lock().admit(
             (credential, client_source_address(from.ip())),
@@ -305,11 +308,11 @@ impl EnrollmentService {
         ))
     }
 
-    /// Verifies a token's signature and returns its claims. For an expired token, also returns the error to
-    /// report.
+    /// Verifies a token's signature and returns its claims. For an expired token, also returns the
+    /// error to report.
     ///
-    /// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token expires, and
-    /// only the store has a record of that.
+    /// Expiry alone is not fatal: an agent that enrolled in time may be approved after its token
+    /// expires, and only the store has a record of that.
     fn verify_token(
         &self,
         text: &str,
@@ -444,7 +447,8 @@ impl EnrollmentService {
         })
     }
 
-    /// Revokes the calling agent at its own request. A background task then removes it from its group.
+    /// Revokes the calling agent at its own request. A background task then removes it from its
+    /// group.
     async fn leave(
         &self,
         client: &ClientInfo,
@@ -471,8 +475,9 @@ impl EnrollmentService {
         Ok(LeaveResponse {})
     }
 
-    /// Authenticates an agent by its client certificate, checks in the store that it is not revoked, and
-    /// records its process and certificate. Fails if another process is connected with the same identity.
+    /// Authenticates an agent by its client certificate, checks in the store that it is not
+    /// revoked, and records its process and certificate. Fails if another process is connected with
+    /// the same identity.
     async fn authenticate_agent<'c>(
         &self,
         client: &'c ClientInfo,
@@ -515,8 +520,8 @@ impl EnrollmentService {
         }
     }
 
-    /// Records a request's result in the metrics and converts it to a response. Denying an agent that has a
-    /// certificate also writes an audit entry.
+    /// Records a request's result in the metrics and converts it to a response. Denying an agent
+    /// that has a certificate also writes an audit entry.
     async fn record_and_respond<T>(
         &self,
         method: &'static str,
@@ -603,8 +608,8 @@ impl EnrollmentService {
             Ok(true) => {}
             // Withhold the certificate if the agent was revoked meanwhile.
             Ok(false) => return Err(revoked_error(agent.id)),
-            // A read-only store must not let agents expire. It adopts the certificate when it is next
-            // presented.
+            // A read-only store must not let agents expire. It adopts the certificate when it is
+            // next presented.
             Err(error) => {
                 warn!(agent = %agent.id, error = error_chain(&error), "issued a certificate that the store could not record");
                 issued = issue(&request.with_predecessor(&issued.serial).unrecorded())?;
@@ -769,7 +774,8 @@ fn rejection_error(rejection: EnrollRejection) -> Problem {
     Problem::new(Code::PermissionDenied, reason, rejection.to_string())
 }
 
-/// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent retry.
+/// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent
+/// retry.
 fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
     let message = format!(
         "an admin must approve agent {agent} before it can join group `{}`",

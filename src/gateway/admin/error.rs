@@ -20,8 +20,8 @@ use warren_proxy::{
 };
 use warren_store::StoreError;
 
-/// Maximum length of an error message, in bytes. It is sent in a header, where percent-encoding can triple
-/// its size, and clients accept 16 KiB of headers.
+/// Maximum length of an error message, in bytes. It is sent in a header, where percent-encoding can
+/// triple its size, and clients accept 16 KiB of headers.
 const MAX_MESSAGE_BYTES: usize = 4_096;
 
 /// Reason code for a group that has no agent connected to this gateway.
@@ -30,7 +30,8 @@ pub(crate) const NO_AGENT_AVAILABLE: &str = "no_agent_available";
 pub(crate) const MAYBE_APPLIED_KEY: &str = "warren-maybe-applied";
 /// Metadata key for the path of an invalid request field.
 pub(crate) const FIELD_KEY: &str = "warren-field";
-/// Maximum length of a field path in an error, in bytes. Unknown fields in a request can have any length.
+/// Maximum length of a field path in an error, in bytes. Unknown fields in a request can have any
+/// length.
 const MAX_FIELD_PATH_BYTES: usize = 200;
 
 /// An API error. gRPC sends it as a status with metadata, and REST as problem details (RFC 9457).
@@ -83,8 +84,8 @@ impl Problem {
         }
     }
 
-    /// Marks an error that occurred when the change, or a part of it, may already have been made. The message
-    /// says so too, because most clients show nothing else.
+    /// Marks an error that occurred when the change, or a part of it, may already have been made.
+    /// The message says so too, because most clients show nothing else.
     pub(crate) fn after_possible_change(self) -> Self {
         if self.maybe_applied {
             return self;
@@ -130,7 +131,8 @@ impl Problem {
 impl From<Problem> for Status {
     fn from(problem: Problem) -> Self {
         let mut status = Self::new(problem.code, truncate(&problem.message, MAX_MESSAGE_BYTES));
-        // A reason code from an agent may not be a valid header value. The message still explains the error.
+        // A reason code from an agent may not be a valid header value. The message still explains
+        // the error.
         if let Ok(reason) = MetadataValue::try_from(problem.reason.as_ref()) {
             status.metadata_mut().insert(REASON_HEADER, reason);
         }

@@ -1,4 +1,5 @@
-//! gRPC message framing ("gRPC over HTTP2", Length-Prefixed-Message) and the admin API's size limits.
+//! gRPC message framing ("gRPC over HTTP2", Length-Prefixed-Message) and the admin API's size
+//! limits.
 
 use prost::{Message, bytes::Bytes};
 

@@ -74,7 +74,8 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
     )
 }
 
-/// Implements every admin service. Handlers reach data only through the calling user's [`ScopedApi`].
+/// Implements every admin service. Handlers reach data only through the calling user's
+/// [`ScopedApi`].
 #[derive(Debug)]
 struct AdminServices {
     state: ApiState,
@@ -90,8 +91,8 @@ impl AdminServices {
         })
     }
 
-    /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a client that
-    /// disconnects cannot leave it half done.
+    /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a
+    /// client that disconnects cannot leave it half done.
     async fn run_audited_change<T, M, F>(
         &self,
         request: Request<M>,
@@ -119,7 +120,8 @@ impl AdminServices {
             .map_err(|_| internal_error())
     }
 
-    /// The part of [`Self::run_audited_change`] that is not generic, so that it is compiled only once.
+    /// The part of [`Self::run_audited_change`] that is not generic, so that it is compiled only
+    /// once.
     async fn spawn_and_audit(
         &self,
         change: BoxFuture<'static, Result<(), Problem>>,

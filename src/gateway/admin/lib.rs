@@ -3,13 +3,14 @@
 //! ```text
 //! rest ─▶ auth ─▶ peers::forward ─▶ grpc ─▶ api ─▶ store, or the group's controller
 //! ```
-//! [`rest`] transcodes JSON requests to gRPC, so every request takes the same path. [`auth`] authenticates the
-//! user and checks the role that [`auth::method_table`] requires. [`peers`] involves other gateways where needed. [`grpc`]
-//! has one module per service, built on the scope-checked operations in [`api`]. [`audit`] records every
-//! attempted change, and [`error`] gives all errors one form.
+//! [`rest`] transcodes JSON requests to gRPC, so every request takes the same path. [`auth`]
+//! authenticates the user and checks the role that [`auth::method_table`] requires. [`peers`]
+//! involves other gateways where needed. [`grpc`] has one module per service, built on the
+//! scope-checked operations in [`api`]. [`audit`] records every attempted change, and [`error`]
+//! gives all errors one form.
 //!
-//! [`console`] serves the web UI, [`auth::oidc`] and [`auth::token_sign_in`] sign its users in, [`enroll`] issues agent
-//! certificates, and [`reconcilers`] holds the background work.
+//! [`console`] serves the web UI, [`auth::oidc`] and [`auth::token_sign_in`] sign its users in,
+//! [`enroll`] issues agent certificates, and [`reconcilers`] holds the background work.
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;

@@ -4,8 +4,9 @@
 //! PATCH /v1/groups/site/resources/db  {"target": …} ─▶ UpdateResourceRequest ─▶ auth, forward, services
 //!                                200  {"name": …}   ◀─ ResourceView          ◀──────────┘
 //! ```
-//! Each request becomes the gRPC method that declares its path in `proto/admin.proto`, so both APIs have the
-//! same permissions, audit entries and errors. The body is read only after the user is authenticated.
+//! Each request becomes the gRPC method that declares its path in `proto/admin.proto`, so both APIs
+//! have the same permissions, audit entries and errors. The body is read only after the user is
+//! authenticated.
 
 use std::{
     convert::Infallible,
@@ -56,8 +57,8 @@ pub(super) mod openapi;
 pub(super) mod operations;
 mod problem;
 
-/// The response fields that supply the `ETag`, in order of preference. `config_revision` comes first, because
-/// a resource's `revision` is its own and not that of the group's config.
+/// The response fields that supply the `ETag`, in order of preference. `config_revision` comes
+/// first, because a resource's `revision` is its own and not that of the group's config.
 const ETAG_FIELDS: [&str; 2] = ["config_revision", "revision"];
 /// Responses of at least this many bytes are converted to JSON on the blocking thread pool.
 const LARGE_RESPONSE_BYTES: usize = 16 << 10;
@@ -262,7 +263,8 @@ impl RestRequest {
                 return Err(Problem::new(Code::Aborted, "revision_conflict", message));
             }
         }
-        // Protobuf cannot tell an empty list from an absent one, so "no network" would leave the port open.
+        // Protobuf cannot tell an empty list from an absent one, so "no network" would leave the
+        // port open.
         let has_no_networks = fields
             .get("allowed_networks")
             .and_then(Value::as_array)
@@ -277,7 +279,8 @@ impl RestRequest {
             };
             return Err(Problem::invalid_field("allowed_networks", message));
         }
-        // Checked last, because a missing field is often a misspelled one, for which there is a better error.
+        // Checked last, because a missing field is often a misspelled one, for which there is a
+        // better error.
         if let Some(missing_field) = missing_field {
             return Err(Problem::invalid_field(missing_field, "required"));
         }
@@ -285,8 +288,8 @@ impl RestRequest {
     }
 }
 
-/// Protobuf cannot tell an empty string from an absent one, which selects everything. A client's unset variable
-/// would otherwise create a global user, or list every customer's objects.
+/// Protobuf cannot tell an empty string from an absent one, which selects everything. A client's
+/// unset variable would otherwise create a global user, or list every customer's objects.
 fn reject_empty_selectors(
     operation: &RestOperation,
     fields: &Map<String, Value>,

@@ -15,8 +15,8 @@ pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> 
         .map_err(|error| Problem::invalid_field(field, error))
 }
 
-/// Why an object cannot have a name that is also a valid ID of its kind. Requests accept either, so such a name
-/// would refer to another object.
+/// Why an object cannot have a name that is also a valid ID of its kind. Requests accept either, so
+/// such a name would refer to another object.
 pub(crate) const NAME_IS_ID: &str = "must not have the form of an ID";
 
 /// Parses the `name` of a new object whose IDs have the type `Id`.
@@ -29,7 +29,8 @@ pub(crate) fn parse_new_name<Id: FromStr>(text: &str) -> Result<Name, Problem> {
 
 /// Returns a duration in seconds, or `None` if the field is unset.
 ///
-/// Fractions are rejected rather than rounded, because a `ttl` that is rounded down to 0 would never expire.
+/// Fractions are rejected rather than rounded, because a `ttl` that is rounded down to 0 would
+/// never expire.
 pub(crate) fn duration_seconds(
     field: &str,
     value: Option<time::Duration>,

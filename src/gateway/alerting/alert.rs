@@ -17,7 +17,8 @@ const SECOND_MS: u64 = 1_000;
 /// Pending period for an agent that shut down gracefully, for example for an upgrade.
 const GRACEFUL_STOP_PENDING_MS: u64 = 300 * SECOND_MS;
 
-/// The type of an alert, in ascending order of severity. Notifications list the most severe alert first.
+/// The type of an alert, in ascending order of severity. Notifications list the most severe alert
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlertKind {
@@ -51,7 +52,8 @@ pub struct Alert {
     /// The code of the condition that is the likeliest cause. Empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub condition: String,
-    /// Whether the affected agents are expected soon, for example because they shut down gracefully.
+    /// Whether the affected agents are expected soon, for example because they shut down
+    /// gracefully.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expected: bool,
 }
@@ -84,8 +86,8 @@ impl AlertKind {
         }
     }
 
-    /// How long the condition must hold before the alert fires, like `for` in a Prometheus rule. Long enough
-    /// to ignore an agent restart or a leader election.
+    /// How long the condition must hold before the alert fires, like `for` in a Prometheus rule.
+    /// Long enough to ignore an agent restart or a leader election.
     const fn pending_period_ms(self) -> u64 {
         match self {
             Self::AgentNotResponding
@@ -99,8 +101,8 @@ impl AlertKind {
 }
 
 impl Alert {
-    /// Returns an alert if the certificate's remaining validity is below both `threshold` and a quarter of
-    /// its lifetime.
+    /// Returns an alert if the certificate's remaining validity is below both `threshold` and a
+    /// quarter of its lifetime.
     pub fn for_expiring_certificate(
         id: String,
         name: String,
@@ -173,8 +175,8 @@ impl Alert {
         }
     }
 
-    /// Returns whether this alert masks `other`, which then must not be reported as resolved. For example,
-    /// while a group is down, it is unknown whether its resources have recovered.
+    /// Returns whether this alert masks `other`, which then must not be reported as resolved. For
+    /// example, while a group is down, it is unknown whether its resources have recovered.
     pub(crate) fn blocks_resolution_of(&self, other: &Self) -> bool {
         match self.kind {
             AlertKind::GroupDown => {

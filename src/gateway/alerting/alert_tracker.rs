@@ -4,8 +4,9 @@
 //! pending ── pending period ──▶ firing ── resolve delay ──▶ resolved ── 30 minutes ──▶ evicted
 //!   └─ condition clears: dropped without a notification
 //! ```
-//! The resolve delay doubles each time an alert fires again before it is evicted, which dampens flapping.
-//! Fired alerts are saved in the store, so neither a restart nor a failover repeats a notification.
+//! The resolve delay doubles each time an alert fires again before it is evicted, which dampens
+//! flapping. Fired alerts are saved in the store, so neither a restart nor a failover repeats a
+//! notification.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +20,11 @@ const MAX_RESOLVE_DELAY_DOUBLINGS: u32 = 6;
 const FLAP_WINDOW_MS: u64 = 1_800_000;
 /// How long a resolution may be held back to be reported together with others in the same group.
 const RESOLVE_BATCH_WINDOW_MS: u64 = 30_000;
-/// When an alert fires, other pending alerts of its group fire early with it if they have been active for at
-/// least this long.
+/// When an alert fires, other pending alerts of its group fire early with it if they have been
+/// active for at least this long.
 const EARLY_FIRE_MIN_AGE_MS: u64 = 1_000;
-/// Only alerts whose pending period is at most this long may fire early, together with another alert of their
-/// group.
+/// Only alerts whose pending period is at most this long may fire early, together with another
+/// alert of their group.
 const EARLY_FIRE_MAX_PENDING_MS: u64 = 15_000;
 
 /// The alerts of one group that fired or resolved, and those that are still firing.
@@ -82,8 +83,8 @@ impl AlertTracker {
         self.active_since.is_empty() && self.fired.is_empty()
     }
 
-    /// Updates the tracker with the currently active conditions. If this returns changes, the caller must
-    /// persist [`Self::snapshot`] and send them.
+    /// Updates the tracker with the currently active conditions. If this returns changes, the
+    /// caller must persist [`Self::snapshot`] and send them.
     pub(crate) fn update(&mut self, alerts: &[Alert], now_ms: u64) -> Option<AlertChanges> {
         self.record_conditions(alerts, now_ms);
         let age_ms = |alert: &Alert| {
@@ -169,8 +170,8 @@ impl AlertTracker {
         });
     }
 
-    /// Returns the keys of the alerts to resolve now. To batch resolutions, returns none while more alerts
-    /// are about to resolve, unless a notification is being sent anyway (`is_notifying`).
+    /// Returns the keys of the alerts to resolve now. To batch resolutions, returns none while more
+    /// alerts are about to resolve, unless a notification is being sent anyway (`is_notifying`).
     fn keys_to_resolve(&self, now_ms: u64, is_notifying: bool) -> Vec<String> {
         let cleared_for =
             |fired: &FiredAlert| now_ms.saturating_sub(fired.cleared_ms.unwrap_or(now_ms));

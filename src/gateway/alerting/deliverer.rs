@@ -1,6 +1,8 @@
-//! Sends the deliveries that are due, to webhooks and alert receivers alike, and saves the result of each attempt.
+//! Sends the deliveries that are due, to webhooks and alert receivers alike, and saves the result
+//! of each attempt.
 //!
-//! A delivery stays due in the store until its result is saved. After a crash it is therefore sent again.
+//! A delivery stays due in the store until its result is saved. After a crash it is therefore sent
+//! again.
 
 use std::{error::Error, sync::Arc, time::Duration};
 
@@ -52,7 +54,8 @@ pub(crate) async fn run(task: &Arc<EventTask>, recorded: &Notify) {
                 ended.extend(std::iter::from_fn(|| deliverer.requests.try_join_next()));
                 match ended.into_iter().collect::<Result<Vec<_>, _>>() {
                     Ok(attempts) => deliverer.unsaved.extend(attempts),
-                    // A request has panicked. Everything that was in flight is still due in the store.
+                    // A request has panicked. Everything that was in flight is still due in the
+                    // store.
                     Err(_) => {
                         deliverer = Deliverer::default();
                         sleep(TICK).await;
@@ -121,8 +124,9 @@ impl Deliverer {
         Ok(())
     }
 
-    /// Repeats the failed attempts whose result cannot be saved. The notifier sends later alerts from memory
-    /// meanwhile, so an alert that waited for the disk would arrive after the one that resolves it.
+    /// Repeats the failed attempts whose result cannot be saved. The notifier sends later alerts
+    /// from memory meanwhile, so an alert that waited for the disk would arrive after the one that
+    /// resolves it.
     async fn retry_unsaved_alerts(&mut self, task: &Arc<EventTask>) -> Result<()> {
         while let Some(index) = self.unsaved.iter().position(is_due_alert) {
             let AttemptRecord {

@@ -1,6 +1,7 @@
 //! Email delivery over SMTP (RFC 5321).
 //!
-//! All recipients share one mail transaction. A rejected recipient does not prevent delivery to the others.
+//! All recipients share one mail transaction. A rejected recipient does not prevent delivery to the
+//! others.
 
 use std::{path::Path, time::Duration};
 
@@ -55,7 +56,8 @@ fn describe_smtp_error(error: &SmtpError) -> String {
     }
 }
 
-/// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is empty.
+/// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is
+/// empty.
 pub(crate) async fn send(
     config: &EmailConfig,
     ca: Option<&Path>,
@@ -87,7 +89,8 @@ pub(crate) async fn send(
     outcome.map_err(|error| failed(format!("failed to send email through {server}: {error}")))?
 }
 
-/// Returns the server's decision about the recipients, or fails if the transaction did not get that far.
+/// Returns the server's decision about the recipients, or fails if the transaction did not get that
+/// far.
 async fn submit_email(
     connection: &mut AsyncSmtpConnection,
     config: &EmailConfig,
@@ -185,7 +188,8 @@ fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailEr
     Ok(parameters.build()?)
 }
 
-/// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop duplicates.
+/// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop
+/// duplicates.
 fn build_email(
     config: &EmailConfig,
     notification: &Notification,

@@ -1,7 +1,7 @@
 //! Alert rules: derives the active alerts of each group from a gateway's view of it.
 //!
-//! An agent may be connected to a different gateway, so an alert counts only if every gateway with a tunnel
-//! to the group observes it. A group that has no tunnel to any gateway is down.
+//! An agent may be connected to a different gateway, so an alert counts only if every gateway with
+//! a tunnel to the group observes it. A group that has no tunnel to any gateway is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,8 @@ pub(crate) struct ObservedAlerts {
     pub groups: BTreeMap<GroupId, Vec<Alert>>,
     /// Alerts about the gateway itself.
     pub gateway: Vec<Alert>,
-    /// The resource ports that are not listening on this gateway. Every peer includes them in its own status.
+    /// The resource ports that are not listening on this gateway. Every peer includes them in its
+    /// own status.
     #[serde(default)]
     pub port_errors: PortErrors,
 }
@@ -48,8 +49,8 @@ pub(crate) enum GroupEvaluation {
     /// The group's agents may still be reconnecting, or none has enrolled.
     Unknown,
     Connected(Vec<Alert>),
-    /// No agent of the group is connected to this gateway. The contained alerts apply only if no other
-    /// gateway has a connected agent either.
+    /// No agent of the group is connected to this gateway. The contained alerts apply only if no
+    /// other gateway has a connected agent either.
     Disconnected(Vec<Alert>),
 }
 
@@ -212,7 +213,8 @@ impl GroupRules<'_> {
                 // The first agent is about to join. If it does not, it has an alert of its own.
                 (ConditionKind::NoAgents, _) | (_, Severity::Info) => None,
                 (ConditionKind::NoQuorum, _) => Some(with(AlertKind::NoQuorum, &cause.detail)),
-                // Allow time to install the other agents, or to restart one. A crash has its own alert.
+                // Allow time to install the other agents, or to restart one. A crash has its own
+                // alert.
                 (ConditionKind::FewerAgentsThanExpected, _) => Some(Alert {
                     expected: true,
                     ..with(AlertKind::GroupDegraded, &cause.to_string())
@@ -269,8 +271,8 @@ fn new_alert(kind: AlertKind, id: String, name: &str, cause: &Condition, reason:
     }
 }
 
-/// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no longer
-/// monitored, which must not be reported as a recovery.
+/// Determines why `alert` stopped firing. An alert also ends when its resource or agent is no
+/// longer monitored, which must not be reported as a recovery.
 pub(crate) fn determine_resolution(
     alert: &Alert,
     view: &RoutingTable,
@@ -308,12 +310,14 @@ pub(crate) fn determine_resolution(
     }
 }
 
-/// Truncates `text` and replaces control characters. It comes from agents and may end up in email headers.
+/// Truncates `text` and replaces control characters. It comes from agents and may end up in email
+/// headers.
 pub(crate) fn sanitize_line(text: &str) -> String {
     truncate(text, MAX_REASON_BYTES).replace(char::is_control, " ")
 }
 
-/// Returns the alerts of one group that are in every gateway's report, or `None` if there is no report.
+/// Returns the alerts of one group that are in every gateway's report, or `None` if there is no
+/// report.
 pub(crate) fn intersect_alerts<'a>(
     mut reports: impl Iterator<Item = &'a Vec<Alert>>,
 ) -> Option<Vec<Alert>> {

@@ -20,13 +20,14 @@ use crate::{
     retention,
 };
 
-/// Interval between evaluations of all groups, polls for due deliveries, and attempts to acquire the lease.
+/// Interval between evaluations of all groups, polls for due deliveries, and attempts to acquire
+/// the lease.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// Another gateway takes over if the lease is not renewed within this time.
 const LEASE_TTL: Duration = Duration::from_secs(12);
 
-/// Observes the groups on one gateway. While that gateway holds the lease, also records and delivers alerts and
-/// lifecycle events.
+/// Observes the groups on one gateway. While that gateway holds the lease, also records and
+/// delivers alerts and lifecycle events.
 #[allow(missing_debug_implementations, reason = "holds a closure")]
 pub struct EventTask {
     pub registry: Registry,
@@ -40,7 +41,8 @@ pub struct EventTask {
 }
 
 impl EventTask {
-    /// Runs until `stop` is canceled, then releases the lease so that another gateway can take over.
+    /// Runs until `stop` is canceled, then releases the lease so that another gateway can take
+    /// over.
     pub async fn run(self, stop: CancellationToken) {
         // Prometheus cannot compute a rate from a counter's first sample.
         EVENT_TYPES
@@ -94,7 +96,8 @@ impl EventTask {
             sleep(LEASE_TTL / 4).await;
             let started = Instant::now();
             let acquired = self.acquire_lease(observations).await;
-            // Even if this renewal succeeded, another gateway may have held the lease since it expired.
+            // Even if this renewal succeeded, another gateway may have held the lease since it
+            // expired.
             if acquired == Some(false)
                 || self.store.is_shared() && renewed_at.elapsed() >= LEASE_TTL
             {

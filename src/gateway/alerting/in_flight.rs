@@ -1,4 +1,5 @@
-//! Decides which due deliveries may start, so that slow endpoints delay only their own customer's events.
+//! Decides which due deliveries may start, so that slow endpoints delay only their own customer's
+//! events.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use warren_store::{Destination, DueDelivery, EventId};
 pub(crate) const MAX_PER_WEBHOOK_AND_CUSTOMER: u32 = 4;
 /// Maximum number of concurrent requests to all webhooks of one customer.
 const MAX_PER_CUSTOMER: usize = 8;
-/// Maximum number of concurrent requests to one global webhook or receiver. They do not count toward
-/// [`MAX_REQUESTS`], so customers cannot delay them.
+/// Maximum number of concurrent requests to one global webhook or receiver. They do not count
+/// toward [`MAX_REQUESTS`], so customers cannot delay them.
 const MAX_PER_GLOBAL_WEBHOOK: usize = 32;
 /// Maximum number of concurrent requests to the webhooks of all customers.
 const MAX_REQUESTS: usize = 256;

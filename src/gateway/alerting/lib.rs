@@ -1,13 +1,13 @@
-//! Alerting: sends webhook and email notifications when an alert fires or resolves, and [`lifecycle`] events
-//! when an agent, group or resource changes state.
+//! Alerting: sends webhook and email notifications when an alert fires or resolves, and
+//! [`lifecycle`] events when an agent, group or resource changes state.
 //!
 //! ```text
 //! all gateways' ─▶ observer ─┬─▶ notifier: alerts, batched ─┬─▶ events in ─▶ deliverer ─┬─▶ receivers
 //!    reports                 └─▶ lifecycle: state changes ──┘   the store               └─▶ webhooks
 //! ```
-//! Every gateway runs the [`observer`]. Only the holder of the lease runs the rest ([`EventTask`]). An event is
-//! saved in one transaction with the state that it leads to, so it is recorded once. It is sent again, with the
-//! same ID, only if a delivery fails or the gateway crashes during it.
+//! Every gateway runs the [`observer`]. Only the holder of the lease runs the rest ([`EventTask`]).
+//! An event is saved in one transaction with the state that it leads to, so it is recorded once. It
+//! is sent again, with the same ID, only if a delivery fails or the gateway crashes during it.
 
 use std::error::Error;
 

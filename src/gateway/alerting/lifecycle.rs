@@ -4,9 +4,9 @@
 //! all gateways' reports ─▶ observation ─▶ tracker ─▶ recorder ─▶ store ─┬─▶ deliverer ─▶ sender ─▶ webhooks
 //!                                                                       └─▶ list, event stream
 //! ```
-//! An event is the difference between what the gateways observe and what the earlier events have said. The
-//! latter is in the store, so a change that happens while no gateway runs is reported afterward, and a restart
-//! alone reports nothing.
+//! An event is the difference between what the gateways observe and what the earlier events have
+//! said. The latter is in the store, so a change that happens while no gateway runs is reported
+//! afterward, and a restart alone reports nothing.
 
 mod event;
 pub(crate) mod observation;

@@ -95,7 +95,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Sends this gateway's alerts about the store itself, which can depend on neither the lease nor the store.
+/// Sends this gateway's alerts about the store itself, which can depend on neither the lease nor
+/// the store.
 pub(crate) async fn report_store_outages(task: &Arc<EventTask>) {
     let mut notifier = Notifier::default();
     while !task.receivers.is_empty() {
@@ -129,7 +130,8 @@ impl Notifier {
                 default_if_disk_full(task, count_groups_in_flight(&task.store, name).await)?,
             ));
         }
-        // From here on, the state runs ahead of the store. It is loaded again unless `self.saved` is put back.
+        // From here on, the state runs ahead of the store. It is loaded again unless `self.saved`
+        // is put back.
         let saved = match self.saved.take() {
             Some(saved) => saved,
             None => self.load(task).await?,
@@ -343,7 +345,8 @@ pub(crate) mod tests {
         })
     }
 
-    /// Runs a newly started notifier while the groups in `down` are down. Returns all deliveries, newest first.
+    /// Runs a newly started notifier while the groups in `down` are down. Returns all deliveries,
+    /// newest first.
     pub(crate) async fn run_for(
         task: &Arc<EventTask>,
         seconds: Range<u64>,

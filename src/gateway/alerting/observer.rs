@@ -1,4 +1,5 @@
-//! Evaluates all groups once per second, and combines the result with what the peer gateways observe.
+//! Evaluates all groups once per second, and combines the result with what the peer gateways
+//! observe.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -117,8 +118,8 @@ impl Observer<'_> {
         let mut evaluation = LocalEvaluation::default();
         evaluation.observed.lifecycle.started_ms = self.started_ms;
         evaluation.observed.has_receivers = !self.task.receivers.is_empty();
-        // Lifecycle events are recorded even without a webhook, because they can be listed later. Alerts are only
-        // for receivers, which a peer gateway may have.
+        // Lifecycle events are recorded even without a webhook, because they can be listed later.
+        // Alerts are only for receivers, which a peer gateway may have.
         let needs_alerts = evaluation.observed.has_receivers || self.task.store.is_shared();
         for (number, group) in (1..).zip(self.task.registry.directory().stored_groups()) {
             if number % GROUPS_PER_YIELD == 0 {
@@ -257,8 +258,8 @@ impl Observer<'_> {
         Ok(())
     }
 
-    /// Reads the reports of peer gateways. Returns `false` if a peer's report is missing or unreadable,
-    /// because an agent that appears to be down may be connected to that peer.
+    /// Reads the reports of peer gateways. Returns `false` if a peer's report is missing or
+    /// unreadable, because an agent that appears to be down may be connected to that peer.
     async fn load_peer_reports(&mut self) -> Result<bool, StoreError> {
         let reports = self.task.store.observations().list().await?;
         self.peer_reports

@@ -3,8 +3,9 @@
 //! ```text
 //! changes ─▶ queued ── batch delay, rate limit ──▶ notification ─▶ deliverer
 //! ```
-//! At most one notification is in flight, and later changes are merged into a single batch. Memory use is
-//! therefore bounded while a receiver is down, and the receiver gets a summary when it recovers.
+//! At most one notification is in flight, and later changes are merged into a single batch. Memory
+//! use is therefore bounded while a receiver is down, and the receiver gets a summary when it
+//! recovers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,8 @@ use warren_store::{DeliveryRecord, DeliveryState, Destination, EventRecord, Resu
 
 use crate::alert_tracker::{AlertChanges, FiredAlert};
 
-/// Maximum number of notifications per [`RATE_WINDOW_MS`]. Further changes are batched until one is allowed.
+/// Maximum number of notifications per [`RATE_WINDOW_MS`]. Further changes are batched until one is
+/// allowed.
 const MAX_NOTIFICATIONS_PER_WINDOW: usize = 6;
 const RATE_WINDOW_MS: u64 = 300_000;
 /// A notification that cannot be delivered is dropped after this long.
@@ -89,7 +91,8 @@ impl Notification {
     }
 }
 
-/// Returns the number of groups in the notification that is being delivered to a receiver, or 0 if there is none.
+/// Returns the number of groups in the notification that is being delivered to a receiver, or 0 if
+/// there is none.
 pub(crate) async fn count_groups_in_flight(store: &Store, receiver: &Name) -> Result<usize> {
     let destination = Destination::Receiver(receiver.clone());
     let pending = store
@@ -105,7 +108,8 @@ pub(crate) async fn count_groups_in_flight(store: &Store, receiver: &Name) -> Re
 }
 
 impl Outbox {
-    /// Returns the receiver's outbox in the notifier's saved state. It is empty if it is missing or unreadable.
+    /// Returns the receiver's outbox in the notifier's saved state. It is empty if it is missing or
+    /// unreadable.
     pub(crate) fn load(saved: &BTreeMap<String, String>, receiver: &Name) -> Self {
         let text = saved.get(&format!("{KEY_PREFIX}{receiver}"));
         text.and_then(|text| serde_json::from_str(text).ok())
@@ -135,7 +139,8 @@ impl Outbox {
         }
     }
 
-    /// Turns the queued changes into a notification if it is time to. Call this only while none is in flight.
+    /// Turns the queued changes into a notification if it is time to. Call this only while none is
+    /// in flight.
     pub(crate) fn take_batch_if_due(&mut self, now_ms: u64) -> Option<Notification> {
         // `abs_diff`, because the clock may move backward.
         if self.queued.is_empty()
@@ -163,9 +168,10 @@ impl Outbox {
 }
 
 impl AlertChanges {
-    /// Merges `later` into these undelivered changes. An alert that fired and then resolved is reported only
-    /// as resolved. Of an alert that resolved several times, the first and the last resolution are kept: the
-    /// receiver may know that the first outage began, and must learn when it ended.
+    /// Merges `later` into these undelivered changes. An alert that fired and then resolved is
+    /// reported only as resolved. Of an alert that resolved several times, the first and the last
+    /// resolution are kept: the receiver may know that the first outage began, and must learn when
+    /// it ended.
     fn merge(mut self, later: Self) -> Self {
         let has = |list: &[FiredAlert], fired: &FiredAlert| {
             let key = fired.alert.key();

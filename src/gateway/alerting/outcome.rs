@@ -20,7 +20,8 @@ pub(crate) struct Accepted {
     pub warning: String,
 }
 
-/// Why an attempt failed. The destination's owner sees the message, and only the log has the source.
+/// Why an attempt failed. The destination's owner sees the message, and only the log has the
+/// source.
 #[derive(Debug, Error)]
 pub enum DeliveryError {
     /// The response's status is not 2xx.
@@ -34,7 +35,8 @@ pub enum DeliveryError {
     Timeout(Duration),
     #[error(transparent)]
     Connection(HttpError),
-    /// Has the same message as [`Self::Forbidden`], so that it does not reveal which internal names exist.
+    /// Has the same message as [`Self::Forbidden`], so that it does not reveal which internal names
+    /// exist.
     #[error("{host} does not resolve to an address that webhooks may use")]
     Dns { host: String, source: io::Error },
     #[error("{host} does not resolve to an address that webhooks may use")]

@@ -1,4 +1,5 @@
-//! The configured receivers: routes alerts to them, delivers notifications and reports delivery status.
+//! The configured receivers: routes alerts to them, delivers notifications and reports delivery
+//! status.
 
 use std::sync::Arc;
 
@@ -55,7 +56,8 @@ impl Receivers {
             .map(|receiver| &receiver.name)
     }
 
-    /// Returns the status of every receiver. It is read from the store, so all gateways report the same.
+    /// Returns the status of every receiver. It is read from the store, so all gateways report the
+    /// same.
     pub async fn list_status(&self, store: &Store) -> Result<Vec<v1::Receiver>> {
         let saved = store.notifier().load_state().await?;
         let mut list = Vec::new();
@@ -96,7 +98,8 @@ impl Receivers {
         Ok(list)
     }
 
-    /// Sends a test notification without retries. Returns a warning, which is empty if all recipients accepted it.
+    /// Sends a test notification without retries. Returns a warning, which is empty if all
+    /// recipients accepted it.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! Renders notifications as plain text: the alerts, their start times, their impact and the next step.
+//! Renders notifications as plain text: the alerts, their start times, their impact and the next
+//! step.
 
 use std::fmt::Write;
 
@@ -9,7 +10,8 @@ use crate::{
     outbox::{GroupChanges, Notification},
 };
 
-/// Maximum number of groups for a detailed notification. With more, each group gets one summary line.
+/// Maximum number of groups for a detailed notification. With more, each group gets one summary
+/// line.
 const MAX_DETAILED_GROUPS: usize = 5;
 const MAX_SUMMARY_LINES: usize = 20;
 /// Maximum number of alerts listed in each section of a group.

@@ -1,4 +1,5 @@
-//! Webhook signatures as specified by Standard Webhooks: HMAC-SHA256 over the ID, timestamp and body.
+//! Webhook signatures as specified by Standard Webhooks: HMAC-SHA256 over the ID, timestamp and
+//! body.
 
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};

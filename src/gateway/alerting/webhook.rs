@@ -1,4 +1,5 @@
-//! Webhook delivery: one POST per connection. Redirects are not followed and the response body is ignored.
+//! Webhook delivery: one POST per connection. Redirects are not followed and the response body is
+//! ignored.
 
 use std::{io, path::Path, time::Duration};
 
@@ -24,7 +25,8 @@ use crate::{
     signature::{InvalidWebhookSecret, WebhookSigner},
 };
 
-/// Why a receiver's files or its webhook could not be used. Messages never include the URL's path, which may be a secret.
+/// Why a receiver's files or its webhook could not be used. Messages never include the URL's path,
+/// which may be a secret.
 #[derive(Debug, Error)]
 pub enum ReceiverError {
     #[error("failed to read {path}: {source}")]
@@ -81,7 +83,8 @@ pub(crate) async fn send(
     check_status(&url, &response)
 }
 
-/// Builds the head of a request with the Standard Webhooks headers and one signature for each signer.
+/// Builds the head of a request with the Standard Webhooks headers and one signature for each
+/// signer.
 pub(crate) fn signed_post(
     url: &WebhookUrl,
     id: &str,

@@ -70,8 +70,8 @@ config_section! {
         /// [load balancers](../guides/load-balancers.md#pass-on-client-addresses) whose PROXY
         /// protocol and `X-Forwarded-For` headers the gateway accepts.
         pub trusted_proxies: TrustedProxies,
-        /// If `true`, clients with a `wss://` URL can connect through a
-        /// [load balancer that terminates TLS](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
+        /// If `true`, clients with a `wss://` URL can connect through a [load balancer that
+        /// terminates TLS](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
         #[key(default = false)]
         pub websocket_transport: bool,
         /// Parent domain for [resource host names](../guides/install-gateway.md).
@@ -88,7 +88,8 @@ config_section! {
         pub metrics: Option<SocketAddr>,
         /// JSON file that the gateway writes once it is ready.
         pub ready_file: Option<PathBuf>,
-        /// `sqlite:PATH` or `postgres://USER@HOST:PORT/DATABASE`. Default: `gateway.db` in `data_dir`.
+        /// `sqlite:PATH` or `postgres://USER@HOST:PORT/DATABASE`. Default: `gateway.db` in
+        /// `data_dir`.
         #[key(default = "sqlite:gateway.db")]
         pub store: StoreLocation,
         /// File containing the PostgreSQL password. The file is reread when the server rejects a
@@ -129,12 +130,12 @@ config_section! {
         /// A file to which the gateway also appends its
         /// [audit entries](../guides/monitoring.md#review-the-audit-log), as JSON lines.
         pub audit_log: Option<PathBuf>,
-        /// The limit of a [quota](../guides/quotas.md), such as `quotas.callers`, for every customer
-        /// that does not have its own. Default: Depends on the quota.
+        /// The limit of a [quota](../guides/quotas.md), such as `quotas.callers`, for every
+        /// customer that does not have its own. Default: Depends on the quota.
         pub quotas: Quotas,
-        /// How long the gateway uses its
-        /// [local copy of a PostgreSQL store](../concepts/high-availability.md#the-local-copy-of-the-store)
-        /// during an outage. `0s` disables the copy.
+        /// How long the gateway uses its [local copy of a PostgreSQL
+        /// store](../concepts/high-availability.md#the-local-copy-of-the-store) during an outage.
+        /// `0s` disables the copy.
         #[key(default = "1d", range = "0s"..="90d")]
         pub store_cache_max_age: Duration,
         /// How long open sessions can continue after `SIGTERM`.
@@ -325,8 +326,8 @@ impl IngressConfig {
         })
     }
 
-    /// Whether users other than global admins may have a resource listen on `port`. Port 0 is permitted,
-    /// because it selects a free port from `ports`.
+    /// Whether users other than global admins may have a resource listen on `port`. Port 0 is
+    /// permitted, because it selects a free port from `ports`.
     pub fn permits_listen_port(&self, port: u16) -> bool {
         let mut ranges = self.allowed_ports.iter().chain([&self.ports]);
         port == 0 || ranges.any(|range| range.contains(port))
@@ -481,8 +482,8 @@ impl GatewayConfig {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or any setting is invalid. All invalid settings are reported
-    /// together.
+    /// Fails if the file cannot be read or any setting is invalid. All invalid settings are
+    /// reported together.
     pub fn load(
         file: Option<&Path>,
         overrides: &GatewayOverrides,
@@ -501,7 +502,8 @@ impl GatewayConfig {
         Ok(Self::parse(&origin, &text, overrides)?)
     }
 
-    /// Parses `text` as a config file and applies `overrides`. `origin` names the file in error messages.
+    /// Parses `text` as a config file and applies `overrides`. `origin` names the file in error
+    /// messages.
     ///
     /// # Errors
     ///
@@ -518,8 +520,8 @@ impl GatewayConfig {
         })
     }
 
-    /// Returns the effective configuration as YAML, without inline operator keys, passwords and header
-    /// values.
+    /// Returns the effective configuration as YAML, without inline operator keys, passwords and
+    /// header values.
     pub fn dump(&self) -> String {
         config_schema::to_yaml(&self.to_value())
     }

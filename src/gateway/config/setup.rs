@@ -1,7 +1,9 @@
-//! Opens a gateway's persistent state: the data directory, operator key, store and encrypted signing keys.
+//! Opens a gateway's persistent state: the data directory, operator key, store and encrypted
+//! signing keys.
 //!
-//! The first start creates all of these and logs the path of the initial admin token. After that, a missing
-//! or wrong operator key is fatal, because a new key could not decrypt the existing secrets.
+//! The first start creates all of these and logs the path of the initial admin token. After that, a
+//! missing or wrong operator key is fatal, because a new key could not decrypt the existing
+//! secrets.
 
 use std::{
     fs, io,
@@ -127,12 +129,14 @@ pub struct GatewayState {
 }
 
 impl GatewayState {
-    /// Opens the data directory, store and keys, and creates any that do not exist yet. After the first
-    /// start, this needs no write, and uses a local copy of the store if the database is unavailable.
+    /// Opens the data directory, store and keys, and creates any that do not exist yet. After the
+    /// first start, this needs no write, and uses a local copy of the store if the database is
+    /// unavailable.
     ///
     /// # Errors
     ///
-    /// Fails if the data directory or store is unusable, or if the operator key is missing or wrong.
+    /// Fails if the data directory or store is unusable, or if the operator key is missing or
+    /// wrong.
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         create_data_dir(&config.data_dir)?;
         let store = Store::open_with_cache(&config.store, &config.store_cache()).await?;
@@ -211,8 +215,8 @@ pub struct ServerCertificate {
 }
 
 impl ServerCertificate {
-    /// Renews the certificate if half of its lifetime has passed or the CA has changed, and returns whether
-    /// it did. Existing connections are not affected. Call this at least every few hours.
+    /// Renews the certificate if half of its lifetime has passed or the CA has changed, and returns
+    /// whether it did. Existing connections are not affected. Call this at least every few hours.
     ///
     /// # Errors
     ///
@@ -249,8 +253,8 @@ async fn load_or_create_token_key(
     Ok(TokenKey::import(&stored, operator_key)?)
 }
 
-/// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID, so the
-/// gateway keeps it if the file is lost.
+/// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID,
+/// so the gateway keeps it if the file is lost.
 async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
     let corrupt = |_| SetupError::CorruptSetting {
         key: GATEWAY_ID_KEY,
@@ -312,7 +316,8 @@ fn create_data_dir(path: &Path) -> Result<(), SetupError> {
     if let Some(mode) =
         permissions::insecure_mode(&metadata).filter(|_| !permissions::is_fs_group_dir(&metadata))
     {
-        // Only warn, because some volumes do not allow a stricter mode. Secret files have mode 0600 anyway.
+        // Only warn, because some volumes do not allow a stricter mode. Secret files have mode 0600
+        // anyway.
         warn!(path = %path.display(), mode = format!("{mode:o}"), "data directory is accessible to other users");
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! The controller of one group on one gateway.
 //!
-//! It holds the latest config and site record that this gateway has seen anywhere, and neither ever goes back in
-//! time. Each [poll](GroupController::poll) compares them with the store and with the agents, and asks for what is
-//! missing:
+//! It holds the latest config and site record that this gateway has seen anywhere, and neither ever
+//! goes back in time. Each [poll](GroupController::poll) compares them with the store and with the
+//! agents, and asks for what is missing:
 //!
 //! | It finds | It asks for |
 //! |---|---|
@@ -12,7 +12,8 @@
 //! | A group that cannot form a quorum, or whose log went back | [`Task::SaveSite`] with a grant |
 //! | A declared resource that does not exist, or one without a port | [`Task::Edit`] |
 //!
-//! Nothing is remembered about work in progress except that it is, so a gateway may die at any point.
+//! Nothing is remembered about work in progress except that it is, so a gateway may die at any
+//! point.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -48,7 +49,8 @@ use crate::{
 pub(crate) const GATEWAY_AUTHOR: &str = "gateway";
 /// How often to poll while anything is unsettled. This and all other times are in milliseconds.
 const TICK_MS: u64 = 250;
-/// How long an agent may be ahead before its config is fetched. A peer gateway's commit arrives sooner.
+/// How long an agent may be ahead before its config is fetched. A peer gateway's commit arrives
+/// sooner.
 const FETCH_DELAY_MS: u64 = 200;
 /// How long edits wait for the config of an agent that is ahead.
 const FETCH_WAIT_MS: u64 = 2_000;
@@ -62,8 +64,8 @@ const PEER_REPORT_LIFETIME_MS: u64 = 3_000;
 const CONDITION_DELAY_MS: u64 = 2_000;
 /// How long the conflicts of a merge are a condition, unless they are resolved.
 const CONFLICT_LIFETIME_MS: u64 = 24 * 3_600_000;
-/// How long a resource waits for its port after a restore of the store. The store may only seem to have given it to a
-/// resource of a group whose agents have not reconnected yet.
+/// How long a resource waits for its port after a restore of the store. The store may only seem to
+/// have given it to a resource of a group whose agents have not reconnected yet.
 const PORT_WAIT_MS: u64 = 60_000;
 /// How many fetched configs are remembered as included.
 const MAX_INCLUDED: usize = 32;
@@ -133,10 +135,12 @@ pub struct SiteWrite {
     pub grant: Option<SignedGrant>,
 }
 
-/// I/O that the controller asks for. Each task must be followed by a call of the method that it names.
+/// I/O that the controller asks for. Each task must be followed by a call of the method that it
+/// names.
 #[derive(Debug, Clone)]
 pub enum Task {
-    /// Read the group's row. See [`GroupController::on_loaded`] and [`GroupController::finish_store_task`].
+    /// Read the group's row. See [`GroupController::on_loaded`] and
+    /// [`GroupController::finish_store_task`].
     Load,
     /// See [`GroupController::on_config_saved`] and [`GroupController::finish_store_task`].
     SaveConfig(ConfigWrite),
@@ -153,9 +157,11 @@ pub enum Task {
         update: ConfigUpdate,
         is_catch_up: bool,
     },
-    /// Make the [`GroupController::automatic_edit`]. See [`GroupController::finish_automatic_edit`].
+    /// Make the [`GroupController::automatic_edit`]. See
+    /// [`GroupController::finish_automatic_edit`].
     Edit,
-    /// Find out which agents may replace the revoked members. See [`GroupController::finish_listing_replacements`].
+    /// Find out which agents may replace the revoked members. See
+    /// [`GroupController::finish_listing_replacements`].
     ListReplacements,
 }
 
@@ -248,7 +254,8 @@ impl GroupController {
         }
     }
 
-    /// Takes in the agents' latest reports. Call this after every other input too, and before every output.
+    /// Takes in the agents' latest reports. Call this after every other input too, and before every
+    /// output.
     pub fn observe(&mut self, surroundings: Surroundings, now: Now) {
         self.surroundings = surroundings;
         self.peers
@@ -318,7 +325,8 @@ impl GroupController {
         }
     }
 
-    /// Ends a [`Task::Load`], [`Task::SaveConfig`] or [`Task::SaveSite`]. A write that failed may have happened.
+    /// Ends a [`Task::Load`], [`Task::SaveConfig`] or [`Task::SaveSite`]. A write that failed may
+    /// have happened.
     pub fn finish_store_task(&mut self, has_succeeded: bool, now: Now) {
         self.is_stored_stale |= !has_succeeded;
         if has_succeeded && self.taken_addresses.is_empty() {
@@ -449,7 +457,8 @@ impl GroupController {
                 }
                 self.site.membership.set.clone_from(&statement.set);
             }
-            // The latest epoch that its seed has started is the group's, even if the store has forgotten the grant.
+            // The latest epoch that its seed has started is the group's, even if the store has
+            // forgotten the grant.
             let started = self
                 .site
                 .grant
@@ -515,8 +524,8 @@ impl GroupController {
         }
     }
 
-    /// A config is installed once a majority of the voters reports it. If no majority can report to this gateway, one
-    /// member's word has to do, as in Raft itself.
+    /// A config is installed once a majority of the voters reports it. If no majority can report to
+    /// this gateway, one member's word has to do, as in Raft itself.
     fn update_installed(&mut self) {
         let voters = self.voters();
         let has_config =
@@ -601,7 +610,8 @@ impl GroupController {
         tasks
     }
 
-    /// Returns after how many milliseconds to poll again if no input arrives. A settled group needs no timer.
+    /// Returns after how many milliseconds to poll again if no input arrives. A settled group needs
+    /// no timer.
     pub fn next_poll_ms(&self, now: Now) -> Option<u64> {
         let lacks_config = |(_, report): (AgentId, &AgentReport)| {
             report.config != self.config.version()
@@ -655,7 +665,8 @@ impl GroupController {
         }
     }
 
-    /// Returns each condition that the controller is responsible for, with its detail if it is raised.
+    /// Returns each condition that the controller is responsible for, with its detail if it is
+    /// raised.
     pub fn conditions(&self, now: Now) -> [(ConditionKind, Option<String>); 4] {
         let is_lasting = |since_ms: Option<u64>| {
             since_ms.is_some_and(|since_ms| now.ms >= since_ms + CONDITION_DELAY_MS)
@@ -754,8 +765,8 @@ impl GroupController {
         }
     }
 
-    /// Returns the write that grants a new epoch to `seed`, or `None` if the group's row has not been read. This is
-    /// the only way to start a group, or to recover one.
+    /// Returns the write that grants a new epoch to `seed`, or `None` if the group's row has not
+    /// been read. This is the only way to start a group, or to recover one.
     pub fn grant(&self, seed: AgentId, reason: GrantReason, now: Now) -> Option<SiteWrite> {
         let epoch = self.evidence().next_epoch(now.unix_ms);
         let grant = EpochGrant {
@@ -777,7 +788,8 @@ impl GroupController {
         })
     }
 
-    /// Returns the edit that creates a declared resource, or gives ports to the resources without one.
+    /// Returns the edit that creates a declared resource, or gives ports to the resources without
+    /// one.
     pub fn automatic_edit(&self) -> Option<AutomaticEdit> {
         if !self.is_saved() {
             return None;
@@ -830,8 +842,9 @@ impl GroupController {
         }
     }
 
-    /// Checks that the store has everything that this gateway has seen. An edit that began at `started_ms` also waits a
-    /// moment for what the gateway is about to see. Any agent can claim to be ahead, so that wait must end.
+    /// Checks that the store has everything that this gateway has seen. An edit that began at
+    /// `started_ms` also waits a moment for what the gateway is about to see. Any agent can claim
+    /// to be ahead, so that wait must end.
     pub(crate) fn check_saved(&self, started_ms: u64, now: Now) -> Result<(), EditError> {
         let is_fetching = |link: &AgentLink| {
             link.fetch.failures == 0
@@ -947,7 +960,8 @@ impl GroupController {
         self.store_tasks.try_start(now.ms).then_some(task)
     }
 
-    /// Returns the write that gives a store which went back in time everything that this gateway has seen.
+    /// Returns the write that gives a store which went back in time everything that this gateway
+    /// has seen.
     fn repair_of(&self, stored: &Arc<SignedConfig>, now: Now) -> ConfigWrite {
         let mut write = ConfigWrite {
             base: stored.clone(),
@@ -964,7 +978,8 @@ impl GroupController {
                 write.conflicts.extend(conflicts);
             }
         }
-        // The resource that has the port in the store keeps it. The other one gets a new port on the same host.
+        // The resource that has the port in the store keeps it. The other one gets a new port on
+        // the same host.
         let has_waited = self
             .unsaved_since_ms
             .is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
@@ -997,7 +1012,8 @@ impl GroupController {
         write
     }
 
-    /// Sends the stored config to one member of a group that lacks it: to the leader, or else to each in turn.
+    /// Sends the stored config to one member of a group that lacks it: to the leader, or else to
+    /// each in turn.
     fn next_install(&mut self, now: Now) -> Option<Task> {
         let version = self.config.version();
         if !self.is_saved()
@@ -1037,8 +1053,9 @@ impl GroupController {
         self.start_install(agent, report.replicated_config, false, now)
     }
 
-    /// Sends the config to each member that has no quorum to get it from, but only if the group has installed it
-    /// before. This carries no change to a site, and lets an agent that was restored from a backup serve.
+    /// Sends the config to each member that has no quorum to get it from, but only if the group has
+    /// installed it before. This carries no change to a site, and lets an agent that was restored
+    /// from a backup serve.
     fn next_catch_ups(&mut self, now: Now) -> Vec<Task> {
         let version = self.config.version();
         let lagging = reports(&self.surroundings.local).filter(|(agent, report)| {
@@ -1082,7 +1099,8 @@ impl GroupController {
         })
     }
 
-    /// Returns the pending grant for as long as its seed should get it. A bootstrap grant goes by enrollment instead.
+    /// Returns the pending grant for as long as its seed should get it. A bootstrap grant goes by
+    /// enrollment instead.
     fn offered_grant(&self, evidence: &Evidence, now: Now) -> Option<SignedGrant> {
         let grant = self.site.pending_grant()?;
         let is_needed = match grant.reason {
@@ -1125,8 +1143,9 @@ impl GroupController {
         (!holders.is_empty()).then(|| holders.join(", "))
     }
 
-    /// Returns whether a voter is stuck with a log that the store has forgotten. That is another log of the same epoch, if
-    /// the store was restored to before the group's first agent, or a learner's copy of a later epoch that has no leader.
+    /// Returns whether a voter is stuck with a log that the store has forgotten. That is another
+    /// log of the same epoch, if the store was restored to before the group's first agent, or a
+    /// learner's copy of a later epoch that has no leader.
     fn has_conflicting_log(&self) -> bool {
         let known = &self.site.membership;
         reports(&self.surroundings.local)
@@ -1152,7 +1171,8 @@ impl GroupController {
             .find(|version| !self.includes(*version))
     }
 
-    /// Returns whether the store had every config that this gateway has seen, when it was last read or written.
+    /// Returns whether the store had every config that this gateway has seen, when it was last read
+    /// or written.
     fn is_saved(&self) -> bool {
         self.diverged.is_none()
             && self
@@ -1167,8 +1187,8 @@ impl GroupController {
             .is_some_and(|stored| self.site.differs_from(&stored.site))
     }
 
-    /// Returns the agreed voters that are not revoked. A revoked one never reports again, so a majority that counted
-    /// it could be out of reach for good.
+    /// Returns the agreed voters that are not revoked. A revoked one never reports again, so a
+    /// majority that counted it could be out of reach for good.
     fn voters(&self) -> BTreeSet<AgentId> {
         &self.site.membership.set.voters - &self.surroundings.revoked
     }

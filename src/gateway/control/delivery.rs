@@ -5,8 +5,8 @@ use warren_core::{
     limits::backoff::Backoff,
 };
 
-/// How long to wait for the report that follows a successful install, and for the response of one agent before
-/// another is asked too.
+/// How long to wait for the report that follows a successful install, and for the response of one
+/// agent before another is asked too.
 const RESPONSE_TIMEOUT_MS: u64 = 1_000;
 
 /// The response to a [`Task::Install`](crate::Task::Install).
@@ -31,8 +31,8 @@ pub(crate) struct Pacer {
 #[derive(Debug, Default)]
 pub(crate) struct AgentLink {
     pub(crate) arrival: u64,
-    /// Whether the gateway's config has included the agent's at some time since it connected. Until then, the
-    /// gateway's access rules may be older than the agent's, so it gets no sessions.
+    /// Whether the gateway's config has included the agent's at some time since it connected. Until
+    /// then, the gateway's access rules may be older than the agent's, so it gets no sessions.
     pub(crate) is_routable: bool,
     /// Since when the agent has reported a config that the gateway's is not known to include.
     pub(crate) unknown_since_ms: Option<u64>,
@@ -79,8 +79,8 @@ impl Pacer {
 }
 
 impl AgentLink {
-    /// Returns whether `version` may be sent to this agent now. A new config need not wait for the backoff of an
-    /// older one.
+    /// Returns whether `version` may be sent to this agent now. A new config need not wait for the
+    /// backoff of an older one.
     pub(crate) fn may_install(&self, version: ConfigVersion, now_ms: u64) -> bool {
         self.install.is_ready(if version == self.sent {
             now_ms
@@ -89,7 +89,8 @@ impl AgentLink {
         })
     }
 
-    /// Returns whether a request to this agent may yet deliver `version`, so that no other agent needs to be asked.
+    /// Returns whether a request to this agent may yet deliver `version`, so that no other agent
+    /// needs to be asked.
     pub(crate) fn is_installing(&self, version: ConfigVersion, now_ms: u64) -> bool {
         match self.install.started_ms {
             _ if self.was_catch_up => false,

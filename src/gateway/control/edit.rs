@@ -5,9 +5,10 @@
 //!        ▲                            │
 //!        └── another gateway was first┘
 //! ```
-//! A change is *committed* when the store has it, *pending* from then until it is *installed* on a majority of the
-//! voters, and *acknowledged* when its request has succeeded after that. A committed change takes effect even if its
-//! request fails, which the error [`EditError::Unconfirmed`] says.
+//! A change is *committed* when the store has it, *pending* from then until it is *installed* on a
+//! majority of the voters, and *acknowledged* when its request has succeeded after that. A
+//! committed change takes effect even if its request fails, which the error
+//! [`EditError::Unconfirmed`] says.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ use warren_core::{
 
 use crate::controller::{CommitResult, ConfigWrite, GroupController, Now};
 
-/// How long an edit may take, in milliseconds. This leaves ample time for an election, and clients wait 10 s.
+/// How long an edit may take, in milliseconds. This leaves ample time for an election, and clients
+/// wait 10 s.
 const TIMEOUT_MS: u64 = 8_000;
 /// How long an edit waits for something that is not known to be on its way, in milliseconds.
 const SHORT_TIMEOUT_MS: u64 = 2_000;
@@ -30,7 +32,8 @@ const SHORT_TIMEOUT_MS: u64 = 2_000;
 /// What an edit requires of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EditMode {
-    /// It is refused without quorum, and succeeds once it is installed. Before the group's first agent, it is deferred.
+    /// It is refused without quorum, and succeeds once it is installed. Before the group's first
+    /// agent, it is deferred.
     Direct,
     /// It succeeds once it is committed.
     Deferred,
@@ -41,7 +44,8 @@ pub enum EditMode {
 /// What to do next for an edit.
 #[derive(Debug, Clone)]
 pub enum EditStep {
-    /// Read the group's row from the store, and pass it to the controller and to [`Edit::on_loaded`].
+    /// Read the group's row from the store, and pass it to the controller and to
+    /// [`Edit::on_loaded`].
     Load,
     /// Decide on the changes to this config, and pass them to [`Edit::propose`].
     Prepare(Arc<SignedConfig>),
@@ -148,7 +152,8 @@ impl Edit {
         }
     }
 
-    /// Returns whether the edit has yet to be committed. Edits of one gateway should take turns until then.
+    /// Returns whether the edit has yet to be committed. Edits of one gateway should take turns
+    /// until then.
     pub const fn is_uncommitted(&self) -> bool {
         matches!(self.phase, Phase::Loading | Phase::Admitting)
     }
@@ -169,7 +174,8 @@ impl Edit {
         }
     }
 
-    /// `stored` is the config that the store has. If the store could not be read before the commit, drop the edit.
+    /// `stored` is the config that the store has. If the store could not be read before the commit,
+    /// drop the edit.
     pub fn on_loaded(&mut self, stored: Option<&SignedConfig>) {
         self.phase = match (&self.phase, stored) {
             (Phase::Verifying(config), Some(stored)) if is_unmerged_successor(stored, config) => {
@@ -186,8 +192,9 @@ impl Edit {
         };
     }
 
-    /// Makes the revision after `base`. Returns the write that commits it, whose result goes to the controller and to
-    /// [`Self::on_saved`]. If the outcome of that write is unknown, drop the edit. Without a write, just go on.
+    /// Makes the revision after `base`. Returns the write that commits it, whose result goes to the
+    /// controller and to [`Self::on_saved`]. If the outcome of that write is unknown, drop the
+    /// edit. Without a write, just go on.
     pub fn propose(
         &mut self,
         controller: &GroupController,
@@ -254,7 +261,8 @@ impl Edit {
         self.check_level(controller)
     }
 
-    /// A new group needs a moment to learn which feature level all its members support, so this is worth a wait.
+    /// A new group needs a moment to learn which feature level all its members support, so this is
+    /// worth a wait.
     fn check_level(&self, controller: &GroupController) -> Result<(), EditError> {
         match controller.feature_level() {
             Some(level) if level < self.needs => Err(EditError::Level {
@@ -272,7 +280,8 @@ impl Edit {
         now: Now,
     ) -> EditStep {
         if !is_unmerged_successor(controller.config(), &config) {
-            // The edit was decided on a config that lacked some changes, so its preconditions may have been false.
+            // The edit was decided on a config that lacked some changes, so its preconditions may
+            // have been false.
             return EditStep::Done(Err(unconfirmed(
                 &config,
                 "it was merged with changes that the store had lost",

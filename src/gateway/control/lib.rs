@@ -5,8 +5,9 @@
 //!                                              │   ▲                                  │
 //!                        routing table, ports ◀┘   └───────────── reports ◀───────────┘
 //! ```
-//! [`GroupController`] and [`Edit`] make every decision, and perform no I/O. Each gateway runs one controller for
-//! each group. The `runtime` module carries out their tasks in the product, and `tests/simulation` in a simulation.
+//! [`GroupController`] and [`Edit`] make every decision, and perform no I/O. Each gateway runs one
+//! controller for each group. The `runtime` module carries out their tasks in the product, and
+//! `tests/simulation` in a simulation.
 
 mod controller;
 mod delivery;

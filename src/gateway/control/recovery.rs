@@ -1,7 +1,7 @@
 //! Decides when a group needs a new epoch, and which agent is its seed.
 //!
-//! No config depends on these rules. They keep a group from being disturbed without need, and an agent from deposing
-//! the others by its word alone: the gateways must have lost them too.
+//! No config depends on these rules. They keep a group from being disturbed without need, and an
+//! agent from deposing the others by its word alone: the gateways must have lost them too.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -33,7 +33,8 @@ pub struct Evidence {
     pub is_complete: bool,
     /// Whether any of the `contacts` comes from another gateway, and may therefore be seconds old.
     pub(crate) has_remote_contacts: bool,
-    /// The agents that are no members, but may take over a group whose voters have all been revoked.
+    /// The agents that are no members, but may take over a group whose voters have all been
+    /// revoked.
     pub(crate) replacements: BTreeSet<AgentId>,
     /// An agent has a log that the store has forgotten, which it gives up only for a later epoch.
     pub(crate) has_conflicting_log: bool,
@@ -59,7 +60,8 @@ pub(crate) struct RecoveryTimer {
 }
 
 impl RecoveryTimer {
-    /// Returns the seed and the reason once a recovery is due. Call this several times a second until then.
+    /// Returns the seed and the reason once a recovery is due. Call this several times a second
+    /// until then.
     pub(crate) fn check(
         &mut self,
         evidence: &Evidence,
@@ -94,14 +96,15 @@ impl Evidence {
         self.contacts.get(&agent)?.report.as_ref()
     }
 
-    /// Returns whether a voter reports a quorum in the current epoch. Without a connected voter, any member's report
-    /// counts.
+    /// Returns whether a voter reports a quorum in the current epoch. Without a connected voter,
+    /// any member's report counts.
     pub fn has_quorum(&self) -> bool {
         self.quorum_reports()
             .any(|report| report.epoch == self.epoch())
     }
 
-    /// Chooses the seed for an admin's recovery: `preferred`, or else the member with the newest log.
+    /// Chooses the seed for an admin's recovery: `preferred`, or else the member with the newest
+    /// log.
     ///
     /// # Errors
     ///
@@ -115,7 +118,8 @@ impl Evidence {
             .ok_or(refusal)
     }
 
-    /// Returns the seed of the recovery that the group needs, if it can have one without an admin's decision.
+    /// Returns the seed of the recovery that the group needs, if it can have one without an admin's
+    /// decision.
     pub(crate) fn automatic_seed(&self) -> Option<(AgentId, GrantReason)> {
         let remaining: BTreeSet<_> = self.voters().collect();
         if remaining.is_empty() {
@@ -123,7 +127,8 @@ impl Evidence {
                 .newest(|_| self.is_orphaned())
                 .map(|seed| (seed, GrantReason::Replacement));
         }
-        // The agent with the conflicting log is never the seed, so claiming to have one gains it nothing.
+        // The agent with the conflicting log is never the seed, so claiming to have one gains it
+        // nothing.
         let is_current = |agent| {
             self.report(agent)
                 .is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
@@ -151,10 +156,12 @@ impl Evidence {
             .filter(|voter| self.may_vote(*voter))
             .collect();
         let unreachable = self.unreachable_voters();
-        // In a group of two, the gateway may give up on the other voter. In a larger one, only an admin may.
+        // In a group of two, the gateway may give up on the other voter. In a larger one, only an
+        // admin may.
         let is_tie = remaining.len() <= 2 && working.len() <= 1 && unreachable <= 1;
         let seed = self.newest(|agent| working.is_empty() || working.contains(&agent))?;
-        // After restores, the only log that can win an election may name other voters than the store does.
+        // After restores, the only log that can win an election may name other voters than the
+        // store does.
         let cannot_win = |report: &AgentReport| {
             let unable = report
                 .raft
@@ -182,16 +189,16 @@ impl Evidence {
             && bootstrap.is_none_or(|grant| self.revoked.contains(&grant.seed))
     }
 
-    /// Returns whether a majority of the voters lacks log entries that a majority has applied. Raft cannot repair
-    /// that, because the logs may now differ at the same term and index.
+    /// Returns whether a majority of the voters lacks log entries that a majority has applied. Raft
+    /// cannot repair that, because the logs may now differ at the same term and index.
     pub(crate) fn is_rolled_back(&self) -> bool {
         let running = || {
             self.voters()
                 .filter_map(|voter| self.report(voter))
                 .filter(|report| !report.raft.failed)
         };
-        // While part of the group works, a voter that is cut off from it is merely lagging. Counting that voter would
-        // let one liar complete the majority.
+        // While part of the group works, a voter that is cut off from it is merely lagging.
+        // Counting that voter would let one liar complete the majority.
         let is_working = running().any(|report| report.has_quorum && !self.is_behind(report));
         let behind =
             running().filter(|report| self.is_behind(report) && (report.has_quorum || !is_working));
@@ -204,10 +211,12 @@ impl Evidence {
             < self.site.membership.set.position()
     }
 
-    /// Returns the epoch for a new grant, which is later than any that a member is in or was granted.
+    /// Returns the epoch for a new grant, which is later than any that a member is in or was
+    /// granted.
     pub(crate) fn next_epoch(&self, unix_ms: u64) -> u64 {
         let known = self.epoch().max(self.site.granted_epoch());
-        // An offline recovery may have put a member ahead. A liar must not be able to use up the epochs.
+        // An offline recovery may have put a member ahead. A liar must not be able to use up the
+        // epochs.
         let limit = known.saturating_add(MAX_UNKNOWN_RECOVERIES * EPOCHS_PER_RECOVERY);
         let reported = reports(&self.contacts).filter(|(agent, _)| self.is_eligible(*agent));
         match reported
@@ -243,7 +252,8 @@ impl Evidence {
             .count()
     }
 
-    /// Returns whether a voter is connected and has not itself said that it cannot vote in the current epoch.
+    /// Returns whether a voter is connected and has not itself said that it cannot vote in the
+    /// current epoch.
     fn may_vote(&self, voter: AgentId) -> bool {
         let can_vote = |report: &AgentReport| {
             !report.raft.failed && !report.raft.voters.is_empty() && report.epoch == self.epoch()

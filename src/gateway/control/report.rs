@@ -1,5 +1,5 @@
-//! What a gateway knows about each connected agent. Gateways exchange this, as JSON, for a group that one of them
-//! cannot settle alone.
+//! What a gateway knows about each connected agent. Gateways exchange this, as JSON, for a group
+//! that one of them cannot settle alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,8 @@ pub type Contacts = BTreeMap<AgentId, AgentContact>;
 pub struct AgentContact {
     /// How long the agent has had a responding tunnel, in milliseconds. `None` if it has none now.
     pub responding_ms: Option<u64>,
-    /// Increases each time that the agent reconnects to this gateway. `report` is never from an earlier connection.
+    /// Increases each time that the agent reconnects to this gateway. `report` is never from an
+    /// earlier connection.
     #[serde(skip)]
     pub arrival: u64,
     /// The agent has announced a shutdown.

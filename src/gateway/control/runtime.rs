@@ -1,7 +1,8 @@
 //! Runs the controllers of all groups in a gateway.
 //!
-//! [`Control`] tells each [`GroupHandle`] when its row in the store has changed, and exchanges contacts with the
-//! other gateways. Each handle runs one task, which sleeps while its group is settled.
+//! [`Control`] tells each [`GroupHandle`] when its row in the store has changed, and exchanges
+//! contacts with the other gateways. Each handle runs one task, which sleeps while its group is
+//! settled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -113,7 +114,8 @@ impl Control {
         }
     }
 
-    /// Reads every group from the store and opens its ports. Call this before accepting connections.
+    /// Reads every group from the store and opens its ports. Call this before accepting
+    /// connections.
     ///
     /// # Errors
     ///
@@ -137,11 +139,13 @@ impl Control {
         Ok(())
     }
 
-    /// Gives this gateway every change that a peer gateway has committed before the call, in any group.
+    /// Gives this gateway every change that a peer gateway has committed before the call, in any
+    /// group.
     ///
     /// # Errors
     ///
-    /// Fails if the store is unavailable. A group that cannot be read is skipped, and its controller reports that.
+    /// Fails if the store is unavailable. A group that cannot be read is skipped, and its
+    /// controller reports that.
     pub async fn refresh_all(&self) -> Result<(), StoreError> {
         if !self.services.store.is_shared() {
             return Ok(());
@@ -178,7 +182,8 @@ impl Control {
                 Ok(()) = notifications.changed() => {}
                 _ = ticks.tick() => self.follow_registry(),
             }
-            // The store's monitor reports an outage. After one, the store may be another, with the same counter.
+            // The store's monitor reports an outage. After one, the store may be another, with the
+            // same counter.
             let counter = store.changes().counter().await.ok();
             if counter.is_none() || counter == seen_counter {
                 seen_counter = counter;
@@ -226,8 +231,9 @@ impl Control {
         }
     }
 
-    /// A gateway that cannot settle a group by itself publishes an inquiry in the store, and every other gateway
-    /// answers with the agents that it can reach. What was published expires by itself.
+    /// A gateway that cannot settle a group by itself publishes an inquiry in the store, and every
+    /// other gateway answers with the agents that it can reach. What was published expires by
+    /// itself.
     async fn exchange_contacts(&self) {
         let mut ticks = interval(CONTACTS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,7 +1,8 @@
 //! What the store records about the agents of a group, and how their reports change it.
 //!
-//! No single agent is trusted about the membership. It changes when a majority of the known voters reports the same
-//! members, when the seed of a grant has started its epoch, or when an agent shows a gateway's signed statement.
+//! No single agent is trusted about the membership. It changes when a majority of the known voters
+//! reports the same members, when the seed of a grant has started its epoch, or when an agent shows
+//! a gateway's signed statement.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,7 +27,8 @@ pub struct SiteRecord {
     pub grant: Option<SignedGrant>,
     /// The latest config that a majority of the voters is known to have had.
     pub installed: ConfigVersion,
-    /// The highest feature level that a member has reported. It is checked while no member is connected.
+    /// The highest feature level that a member has reported. It is checked while no member is
+    /// connected.
     pub level: Option<FeatureLevel>,
 }
 
@@ -51,7 +53,8 @@ impl SiteRecord {
         self.level = self.level.max(other.level);
     }
 
-    /// Returns whether the records differ in more than the log index, which changes too often to be saved each time.
+    /// Returns whether the records differ in more than the log index, which changes too often to be
+    /// saved each time.
     pub(crate) fn differs_from(&self, other: &Self) -> bool {
         !self.membership.has_same_members(&other.membership)
             || self.grant != other.grant
@@ -100,8 +103,8 @@ impl Membership {
             && self.members == other.members
     }
 
-    /// Returns the membership that a majority of `voters` reports, unless it is older than this one. A report from a
-    /// peer gateway counts as a vote for a `local` one with the same digest.
+    /// Returns the membership that a majority of `voters` reports, unless it is older than this
+    /// one. A report from a peer gateway counts as a vote for a `local` one with the same digest.
     pub(crate) fn agreed(
         &self,
         voters: &BTreeSet<AgentId>,
@@ -117,10 +120,11 @@ impl Membership {
             .find_map(|(_, proposal)| self.backed_by(proposal, votes.clone(), majority(voters)))
     }
 
-    /// Returns the later membership that most of the `local` voters report, if they are only a minority. It applies
-    /// to routing until more voters connect, and is never saved.
+    /// Returns the later membership that most of the `local` voters report, if they are only a
+    /// minority. It applies to routing until more voters connect, and is never saved.
     pub(crate) fn unconfirmed(&self, voters: &BTreeSet<AgentId>, local: &Contacts) -> Option<Self> {
-        // A voter that is connected counts even without a report. Otherwise, a liar could stall the others.
+        // A voter that is connected counts even without a report. Otherwise, a liar could stall the
+        // others.
         if local.keys().filter(|id| voters.contains(id)).count() >= majority(voters) {
             return None;
         }

@@ -5,7 +5,8 @@
 //! the token or the lease ─▶ Credential ──┼─▶ decide ─▶ allowed, or a Denial
 //! the entry point ─▶ AccessRequest ──────┘
 //! ```
-//! Every session has an [`Access`], which repeats the decision whenever the policy or the credential changes.
+//! Every session has an [`Access`], which repeats the decision whenever the policy or the
+//! credential changes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,8 +21,8 @@ pub(crate) use credential::{CallerPermissions, CallerState, Credential, Principa
 pub(crate) use decision::{AccessRequest, Denial, EntryPoint, GroupPolicy};
 pub(crate) use port::{Port, PortLease};
 
-/// How long a session outlives its dedicated port. Clients release the port right after they disconnect, when
-/// their last bytes and their close may still be on the way to the target.
+/// How long a session outlives its dedicated port. Clients release the port right after they
+/// disconnect, when their last bytes and their close may still be on the way to the target.
 const PORT_CLOSE_GRACE: Duration = Duration::from_millis(250);
 
 /// One caller's access to one resource.
@@ -31,7 +32,8 @@ pub(crate) struct Access {
     /// `None` for a caller without a token or a dedicated port.
     pub(crate) credential: Option<Arc<Credential>>,
     policy: watch::Receiver<Arc<GroupPolicy>>,
-    /// Whether the resource existed at first. If not, this gateway may only have been behind its peers.
+    /// Whether the resource existed at first. If not, this gateway may only have been behind its
+    /// peers.
     was_known: bool,
 }
 
@@ -70,8 +72,8 @@ impl Access {
     ///
     /// # Errors
     ///
-    /// Returns why the caller may not use the resource. A resource that this gateway has not heard of is no error,
-    /// because routing waits for it or leaves the decision to a peer.
+    /// Returns why the caller may not use the resource. A resource that this gateway has not heard
+    /// of is no error, because routing waits for it or leaves the decision to a peer.
     pub(crate) fn check(&self) -> Result<(), Denial> {
         let caller = self
             .credential
@@ -114,7 +116,8 @@ impl Access {
     }
 }
 
-/// Returns the access of a caller at the loopback port of the TCP resource `db`. It is anonymous if `caller` is empty.
+/// Returns the access of a caller at the loopback port of the TCP resource `db`. It is anonymous if
+/// `caller` is empty.
 #[cfg(test)]
 pub(crate) fn loopback_access(
     dispatcher: &crate::dispatch::Dispatcher,

@@ -7,8 +7,8 @@
 //! | `CONNECT site-1.orders:5432`, for one session | [`connect`] |
 //! | `GET /tunnel` (`warren connect`), for any number of sessions | [`CallerTunnels`] |
 //!
-//! All of them use the [`Authenticator`] and the [`ResourceResolver`]. Each gateway revalidates the tokens of its
-//! connected callers twice a second, and passes any change on to their sessions.
+//! All of them use the [`Authenticator`] and the [`ResourceResolver`]. Each gateway revalidates the
+//! tokens of its connected callers twice a second, and passes any change on to their sessions.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -93,8 +93,8 @@ pub struct CallersConfig {
     pub access_keys: AccessKeys,
     /// Encrypts browser session cookies.
     pub cookie_key: CookieKey,
-    /// The base TLS config, from which each protocol derives its own. It must have no ALPN IDs and must not
-    /// request client certificates.
+    /// The base TLS config, from which each protocol derives its own. It must have no ALPN IDs and
+    /// must not request client certificates.
     pub tls: Arc<ServerConfig>,
     /// The protocol settings of caller tunnels.
     pub tunnel: Config,
@@ -102,8 +102,8 @@ pub struct CallersConfig {
     pub tunnel_budget: Budget,
     /// The parent domain of the resources' host names.
     pub domain: Option<Domain>,
-    /// Whether clients in a resource's allowed networks may connect to the resource's host name without a
-    /// token.
+    /// Whether clients in a resource's allowed networks may connect to the resource's host name
+    /// without a token.
     pub trust_source_networks: bool,
     /// The load balancers that may report a client's address.
     pub trusted_proxies: TrustedProxies,
@@ -149,7 +149,8 @@ impl CallerServices {
 }
 
 impl Callers {
-    /// Creates the components. After `draining` is canceled, new tunnels and `CONNECT` requests are rejected.
+    /// Creates the components. After `draining` is canceled, new tunnels and `CONNECT` requests are
+    /// rejected.
     pub fn new(
         config: CallersConfig,
         store: Store,
@@ -216,8 +217,8 @@ impl Callers {
         &self.unauthenticated
     }
 
-    /// Adds a newly accepted connection to the pool of unauthenticated connections. The connection holds the
-    /// returned ticket until it authenticates or closes.
+    /// Adds a newly accepted connection to the pool of unauthenticated connections. The connection
+    /// holds the returned ticket until it authenticates or closes.
     pub(crate) fn admit_unauthenticated(&self, remote_addr: SocketAddr) -> Ticket {
         self.unauthenticated.admit(remote_addr.ip())
     }
@@ -227,8 +228,8 @@ impl Callers {
         self.logins.detect_protocol(first_byte)
     }
 
-    /// Spawns a task to serve a connection to the main port whose login protocol was detected from its first
-    /// byte.
+    /// Spawns a task to serve a connection to the main port whose login protocol was detected from
+    /// its first byte.
     pub(crate) fn serve_detected_login(
         &self,
         socket: TcpStream,
@@ -281,8 +282,8 @@ impl Callers {
         }
     }
 
-    /// Spawns a task to reject a connection to a resource's port. A load balancer is often outside the allowed
-    /// networks, so its health checks are not recorded.
+    /// Spawns a task to reject a connection to a resource's port. A load balancer is often outside
+    /// the allowed networks, so its health checks are not recorded.
     pub(crate) fn deny(
         &self,
         socket: TcpStream,
@@ -319,8 +320,8 @@ impl Callers {
         self.tunnels.announce_handover();
     }
 
-    /// Has busy HTTP clients reconnect ahead of a drain. Closing an idle connection can race with its next request
-    /// (RFC 9112, section 9.5), which a response with `Connection: close` cannot.
+    /// Has busy HTTP clients reconnect ahead of a drain. Closing an idle connection can race with
+    /// its next request (RFC 9112, section 9.5), which a response with `Connection: close` cannot.
     pub fn end_keep_alive(&self) {
         self.services.keep_alive_ended.cancel();
     }
@@ -330,8 +331,8 @@ impl Callers {
         !self.unauthenticated.is_empty()
     }
 
-    /// Refuses new sessions on caller tunnels and waits up to `deadline` for open ones to end. Returns how
-    /// many were reset.
+    /// Refuses new sessions on caller tunnels and waits up to `deadline` for open ones to end.
+    /// Returns how many were reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         self.tunnels.drain(deadline).await
     }
@@ -357,7 +358,8 @@ impl Callers {
         client: &ClientInfo,
         kind: CallerRequestKind,
     ) -> Response<Body> {
-        // Any page can open a WebSocket to this port, and the browser would attach cached Basic credentials.
+        // Any page can open a WebSocket to this port, and the browser would attach cached Basic
+        // credentials.
         if request.headers().contains_key(header::ORIGIN) {
             let refusal = warren_protocols::http::BrowserRefusal::CrossOrigin;
             crate::metrics::count_rejected_request(refusal.reason());

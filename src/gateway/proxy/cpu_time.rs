@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Returns the CPU time that this thread has used. Unlike elapsed time, it does not grow while the thread waits
-/// for a CPU, so a busy host does not make work look expensive.
+/// Returns the CPU time that this thread has used. Unlike elapsed time, it does not grow while the
+/// thread waits for a CPU, so a busy host does not make work look expensive.
 #[cfg(target_os = "linux")]
 pub fn thread_cpu_time() -> Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)

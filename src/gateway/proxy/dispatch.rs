@@ -1,4 +1,5 @@
-//! Routes each caller's session to an agent or a peer gateway, retries failed attempts and proxies the data.
+//! Routes each caller's session to an agent or a peer gateway, retries failed attempts and proxies
+//! the data.
 //!
 //! ```text
 //! caller ─▶ route ─▶ attempt on the best agent ── ok ─▶ proxy until both directions finish
@@ -11,12 +12,12 @@
 //! reset the caller's connection, and log, count and record the reason
 //! ```
 //!
-//! The caller's first bytes (early data) are sent right behind the open request. The gateway keeps a copy
-//! until the target is reached, so that it can replay them to the next agent. An agent that rejects the
-//! request guarantees that it has not passed them to a target.
+//! The caller's first bytes (early data) are sent right behind the open request. The gateway keeps
+//! a copy until the target is reached, so that it can replay them to the next agent. An agent that
+//! rejects the request guarantees that it has not passed them to a target.
 //!
-//! The load balancer ranks all agents of the group. One that has no tunnel to this gateway is tried through a
-//! peer gateway.
+//! The load balancer ranks all agents of the group. One that has no tunnel to this gateway is tried
+//! through a peer gateway.
 
 use std::{
     collections::BTreeMap,
@@ -96,12 +97,12 @@ pub struct DispatchLimits {
     pub agent_wait_timeout: Duration,
     /// How long an agent may take to connect to the target. Default 5 s.
     pub open_timeout: Duration,
-    /// Time allowed in addition to `open_timeout` for the open request and its response to cross the network.
-    /// If it expires, the outcome of the attempt is unknown. Default 1.5 s, which is shorter than the
-    /// tunnel's own timeout.
+    /// Time allowed in addition to `open_timeout` for the open request and its response to cross
+    /// the network. If it expires, the outcome of the attempt is unknown. Default 1.5 s, which is
+    /// shorter than the tunnel's own timeout.
     pub response_grace: Duration,
-    /// Maximum number of concurrent sessions. Further callers are reset. One tenant or source address may use
-    /// at most four fifths of them.
+    /// Maximum number of concurrent sessions. Further callers are reset. One tenant or source
+    /// address may use at most four fifths of them.
     pub max_sessions: usize,
 }
 
@@ -146,8 +147,8 @@ struct DispatcherInner {
 /// The two phases of gateway shutdown, as they affect callers.
 #[derive(Debug, Clone, Default)]
 pub struct ShutdownPhases {
-    /// Canceled when draining starts. Callers then stop waiting for an agent, because agents are moving to
-    /// other gateways.
+    /// Canceled when draining starts. Callers then stop waiting for an agent, because agents are
+    /// moving to other gateways.
     pub drain: CancellationToken,
     /// Canceled when draining ends. Callers that have not reached their target are then reset.
     pub stop: CancellationToken,
@@ -189,8 +190,8 @@ struct SessionOpenOptions<'a> {
     open_timeout: Duration,
     /// No retry starts later than this after the caller connected.
     retry_window: Duration,
-    /// Whether the session is opened without an authenticated caller waiting for it. Such a session is not
-    /// retried, and its failure does not count toward ejecting the agent.
+    /// Whether the session is opened without an authenticated caller waiting for it. Such a session
+    /// is not retried, and its failure does not count toward ejecting the agent.
     is_best_effort: bool,
     /// Whether the caller's early data may safely be sent to a target twice.
     is_idempotent: bool,
@@ -200,8 +201,8 @@ struct SessionOpenOptions<'a> {
     is_observed: bool,
     /// The only agent that may serve the session, if a peer gateway has asked for one.
     only_agent: Option<AgentId>,
-    /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
-    /// reaches a target, so it can always be replayed.
+    /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty.
+    /// It never reaches a target, so it can always be replayed.
     preface: &'a Bytes,
 }
 
@@ -346,13 +347,14 @@ impl Dispatcher {
         self.inner.peers.is_standalone()
     }
 
-    /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP or an
-    /// unknown resource.
+    /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP
+    /// or an unknown resource.
     pub(crate) fn protocol(&self, key: &ResourceKey) -> Option<Protocol> {
         self.with_resource(key, Resource::protocol).flatten()
     }
 
-    /// Calls `read` with the resource's current config. Returns `None` if the resource does not exist.
+    /// Calls `read` with the resource's current config. Returns `None` if the resource does not
+    /// exist.
     pub(crate) fn with_resource<T>(
         &self,
         key: &ResourceKey,
@@ -365,8 +367,9 @@ impl Dispatcher {
             .map(|known| read(&known.resource))
     }
 
-    /// Applies the resource's resume timeout to a session that arrives on a caller's or a peer gateway's
-    /// tunnel. Returns `None` after rejecting a session that has already been delayed for too long.
+    /// Applies the resource's resume timeout to a session that arrives on a caller's or a peer
+    /// gateway's tunnel. Returns `None` after rejecting a session that has already been delayed for
+    /// too long.
     pub(crate) fn apply_resume_timeout(
         &self,
         incoming: IncomingSession,
@@ -382,7 +385,8 @@ impl Dispatcher {
         Some(incoming)
     }
 
-    /// Returns the resource's current revision, and a receiver that is notified of every change in its group.
+    /// Returns the resource's current revision, and a receiver that is notified of every change in
+    /// its group.
     pub(crate) fn watch_resource(
         &self,
         key: &ResourceKey,
@@ -530,8 +534,8 @@ impl DispatcherInner {
         drop(opened.slot);
     }
 
-    /// Opens the session, unless the caller is denied or the gateway stops first. `routed` is the agent for the
-    /// first attempt, if the load balancer has already chosen it.
+    /// Opens the session, unless the caller is denied or the gateway stops first. `routed` is the
+    /// agent for the first attempt, if the load balancer has already chosen it.
     async fn open(
         &self,
         caller: EarlyDataSource<'_>,
@@ -548,8 +552,8 @@ impl DispatcherInner {
         }
     }
 
-    /// Records the failure and resets the caller's connection, so that the caller does not mistake it for an
-    /// empty response.
+    /// Records the failure and resets the caller's connection, so that the caller does not mistake
+    /// it for an empty response.
     fn reset_caller(caller: TcpStream, recorder: SessionRecorder, error: DispatchError) {
         recorder.end(SessionOutcome::NotOpened(error.failure), error.detail);
         // This fails only if the caller has already disconnected.
@@ -574,7 +578,8 @@ fn preface_len(preface: &Bytes) -> u16 {
     u16::try_from(preface.len()).unwrap_or(u16::MAX)
 }
 
-/// Returns the hash key for sticky balancing. It ignores the port, which changes with every connection.
+/// Returns the hash key for sticky balancing. It ignores the port, which changes with every
+/// connection.
 fn sticky_routing_key(from: SocketAddr) -> u64 {
     match from.ip().to_canonical() {
         IpAddr::V4(ip) => caller_key(&ip.octets()),

@@ -22,8 +22,8 @@ use crate::{
 /// Maximum number of agents per group that get their own time series.
 const MAX_AGENT_SERIES: usize = 256;
 
-/// Sets the gauges of one group. `names` are the agents' names in the store. Returns the series that the
-/// caller must clear once they are no longer returned.
+/// Sets the gauges of one group. `names` are the agents' names in the store. Returns the series
+/// that the caller must clear once they are no longer returned.
 pub fn set_group_gauges(
     observed: &GroupObservation,
     report: &GroupHealthReport,
@@ -86,8 +86,8 @@ impl GaugeSeries {
     }
 }
 
-/// Returns the series of the group's agents and conditions, and whether each has the value 1. Only enrolled
-/// agents are included, because a group could report any number of arbitrary names.
+/// Returns the series of the group's agents and conditions, and whether each has the value 1. Only
+/// enrolled agents are included, because a group could report any number of arbitrary names.
 fn changing_series(
     observed: &GroupObservation,
     report: &GroupHealthReport,
@@ -148,7 +148,8 @@ fn changing_series(
     all
 }
 
-/// Removes the gauges of a deleted group. A gauge cannot be unregistered, but the exporter omits NaN values.
+/// Removes the gauges of a deleted group. A gauge cannot be unregistered, but the exporter omits
+/// NaN values.
 pub fn clear_group_gauges(label: &str) {
     for name in [
         TUNNELS,

@@ -1,10 +1,11 @@
 //! The per-resource listeners that callers connect to.
 //!
-//! Each resource's address is part of its group's config, and the listeners follow that ([`Ingress::open_ports`]).
-//! A new address is bound before it is committed ([`Ingress::reserve_ports`]).
+//! Each resource's address is part of its group's config, and the listeners follow that
+//! ([`Ingress::open_ports`]). A new address is bound before it is committed
+//! ([`Ingress::reserve_ports`]).
 //!
-//! If no agent is connected, callers wait briefly and are then reset. If that lasts, or if every agent
-//! reports the target as down, the port refuses connections ([`availability`]).
+//! If no agent is connected, callers wait briefly and are then reset. If that lasts, or if every
+//! agent reports the target as down, the port refuses connections ([`availability`]).
 
 use std::{
     collections::BTreeMap,
@@ -104,8 +105,8 @@ pub enum IngressError {
 }
 
 impl IngressError {
-    /// Describes the error for a resource's status, without the advice for someone who is choosing an
-    /// address.
+    /// Describes the error for a resource's status, without the advice for someone who is choosing
+    /// an address.
     fn describe_for_status(&self) -> String {
         match self {
             Self::InUse { address } => format!("{address} is in use by another process"),
@@ -293,8 +294,8 @@ impl IngressInner {
         });
     }
 
-    /// Starts to serve a connection to a resource's port, after looking for a PROXY header if any proxy is
-    /// trusted.
+    /// Starts to serve a connection to a resource's port, after looking for a PROXY header if any
+    /// proxy is trusted.
     fn accept_caller(
         self: &Arc<Self>,
         mut socket: TcpStream,
@@ -350,7 +351,8 @@ impl IngressInner {
             ) if !is_http_proxy => {
                 callers.deny(socket, access, denial, meters);
             }
-            // These clients authenticate first, and learn of any other denial in their own protocol.
+            // These clients authenticate first, and learn of any other denial in their own
+            // protocol.
             (Some(protocol), _) => callers.serve_resource_port(socket, from, protocol, port),
         }
     }
@@ -364,7 +366,8 @@ impl IngressInner {
         }
     }
 
-    /// Tells the registry which ports are not listening, and forgets the errors of deleted resources.
+    /// Tells the registry which ports are not listening, and forgets the errors of deleted
+    /// resources.
     fn publish_port_errors(&self) {
         let errors = self.port_errors.lock().clone();
         let mut published = PortErrors::new();

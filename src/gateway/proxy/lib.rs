@@ -1,5 +1,5 @@
-//! The gateway's data plane: listeners, caller authentication, the agent registry, dispatch and session
-//! records.
+//! The gateway's data plane: listeners, caller authentication, the agent registry, dispatch and
+//! session records.
 //!
 //! ```text
 //! caller ─▶ ingress ─▶ dispatch ─▶ registry (tunnels and group state) ─▶ tunnel ─▶ agent ─▶ target
@@ -10,8 +10,8 @@
 //! dispatch ─▶ peering ═▶ peer gateway's peer_listener ─▶ its dispatch (if the group has no local tunnel)
 //! ```
 //!
-//! Invariants: this crate decides nothing about a group's config or members, and only `warren_core::balance`
-//! decides which agent gets a session.
+//! Invariants: this crate decides nothing about a group's config or members, and only
+//! `warren_core::balance` decides which agent gets a session.
 
 mod access;
 pub mod callers;

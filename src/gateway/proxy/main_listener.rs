@@ -1,10 +1,11 @@
-//! The gateway's main port: TLS 1.3 with an optional client certificate, serving tunnels, enrollment and the
-//! admin API.
+//! The gateway's main port: TLS 1.3 with an optional client certificate, serving tunnels,
+//! enrollment and the admin API.
 //!
-//! Anyone on the network can reach this port, so no client may hold up another. The accept loop only accepts.
-//! Every connection holds a ticket in the gateway's pool of unauthenticated connections until its client
-//! presents a valid token or its connection becomes a tunnel. A full pool evicts from the heaviest source and
-//! never refuses a newcomer. Each step before authentication also has a deadline.
+//! Anyone on the network can reach this port, so no client may hold up another. The accept loop
+//! only accepts. Every connection holds a ticket in the gateway's pool of unauthenticated
+//! connections until its client presents a valid token or its connection becomes a tunnel. A full
+//! pool evicts from the heaviest source and never refuses a newcomer. Each step before
+//! authentication also has a deadline.
 
 use std::{
     convert::Infallible,
@@ -73,8 +74,8 @@ pub const ALPN: &[&str] = &["h2", "http/1.1"];
 
 /// Timeout for a connection's first request, and for the headers of each request.
 const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that has not authenticated by then is closed after its pending requests. Long enough for an
-/// enrollment.
+/// A connection that has not authenticated by then is closed after its pending requests. Long
+/// enough for an enrollment.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for the response to an API request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -92,8 +93,8 @@ const WEB_PATH_ROOTS: [&str; 2] = ["/v1", "/console"];
 /// Limits for the main port.
 #[derive(Debug, Clone)]
 pub struct ListenerLimits {
-    /// Maximum number of authenticated connections, not counting tunnels. Further ones are closed after their
-    /// first request.
+    /// Maximum number of authenticated connections, not counting tunnels. Further ones are closed
+    /// after their first request.
     pub max_connections: usize,
     /// Timeout for the TLS handshake.
     pub handshake_timeout: Duration,
@@ -254,7 +255,8 @@ impl MainListener {
         }
     }
 
-    /// Runs a handshake until it times out or is evicted. Counts a failure, and returns `None` for it.
+    /// Runs a handshake until it times out or is evicted. Counts a failure, and returns `None` for
+    /// it.
     async fn limit_handshake<T>(
         &self,
         handshake: impl Future<Output = io::Result<T>>,
@@ -376,7 +378,8 @@ impl MainListener {
         }
     }
 
-    /// Returns an error response if the request is not meant for one of the gateway's own endpoints.
+    /// Returns an error response if the request is not meant for one of the gateway's own
+    /// endpoints.
     fn reject_misdirected(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
         let uri = request.uri();
         let is_gateway_path = is_gateway_path(request.uri().path());
@@ -394,8 +397,8 @@ impl MainListener {
                 "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
             ));
         }
-        // A client whose SNI named a resource that it may not use must not get the gateway's own pages
-        // instead.
+        // A client whose SNI named a resource that it may not use must not get the gateway's own
+        // pages instead.
         let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
         (!is_gateway_path || !names_host)
             .then(|| text_response(StatusCode::NOT_FOUND, "not found\n"))
@@ -488,7 +491,8 @@ fn text_response(status: StatusCode, text: &'static str) -> Response<Body> {
     response
 }
 
-/// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason header.
+/// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason
+/// header.
 fn is_size_rejection(response: &Response<Body>) -> bool {
     let status = response
         .headers()
@@ -499,8 +503,8 @@ fn is_size_rejection(response: &Response<Body>) -> bool {
 
 /// Enforces the deadlines and limits of one connection.
 ///
-/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges its ticket
-/// for one of `connection_permits`.
+/// Resolves when the gateway must close the connection. Once the client authenticates, exchanges
+/// its ticket for one of `connection_permits`.
 async fn enforce_connection_limits(
     ticket: &mut Option<Ticket>,
     connection_permits: &ConnectionPermits,

@@ -320,8 +320,8 @@ pub(crate) enum RejectionReason {
     /// The client did not authenticate in time, or was evicted by newer unauthenticated clients.
     Unauthenticated,
     ConnectionLimit,
-    /// The request's headers are too large. Over HTTP/2, hyper rejects such requests and they are not
-    /// counted.
+    /// The request's headers are too large. Over HTTP/2, hyper rejects such requests and they are
+    /// not counted.
     HeadersTooLarge,
     RequestTooLarge,
     /// The path is neither a tunnel endpoint nor part of an API.
@@ -473,7 +473,8 @@ pub fn set_certificate_expiry(name: &'static str, not_after: SystemTime) {
     gauge!(CERTIFICATE_EXPIRY, "certificate" => name).set(expires.as_secs_f64());
 }
 
-/// Records whether a version of the setup file was applied. `None` removes the series of an older version.
+/// Records whether a version of the setup file was applied. `None` removes the series of an older
+/// version.
 pub fn set_setup_file_applied(document: &str, is_applied: Option<bool>) {
     let sha256 = hash_secret(document)
         .map(|byte| format!("{byte:02x}"))

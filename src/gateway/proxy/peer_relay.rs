@@ -1,11 +1,13 @@
 //! Relays connections between agents of one group that cannot reach each other directly.
 //!
-//! The agents run their own mTLS inside each stream, so the gateway only copies ciphertext. Streams are not
-//! caller sessions: they bypass the dispatcher, and with it drains, session limits and session records.
+//! The agents run their own mTLS inside each stream, so the gateway only copies ciphertext. Streams
+//! are not caller sessions: they bypass the dispatcher, and with it drains, session limits and
+//! session records.
 //!
-//! Reaching a member's peer port is what proves that a new agent is at the site. The relay must not replace
-//! that proof, so both ends of a stream must be admitted: by the group's membership, by the option of their
-//! registration token, or by an admin's approval. Nothing that an agent reports about itself counts.
+//! Reaching a member's peer port is what proves that a new agent is at the site. The relay must not
+//! replace that proof, so both ends of a stream must be admitted: by the group's membership, by the
+//! option of their registration token, or by an admin's approval. Nothing that an agent reports
+//! about itself counts.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -63,8 +65,8 @@ struct RelayRequest {
     group: GroupId,
     source: AgentId,
     peer: AgentId,
-    /// Whether a gateway has found that the source may use the relay. With agents on different gateways, each
-    /// gateway may know only its own agent to be a member.
+    /// Whether a gateway has found that the source may use the relay. With agents on different
+    /// gateways, each gateway may know only its own agent to be a member.
     source_admitted: bool,
     peer_admitted: bool,
 }
@@ -98,7 +100,8 @@ struct StreamPermit {
 
 impl PeerRelay {
     pub fn new(registry: Registry, store: Store, gateways: PeerGateways) -> Self {
-        // Export the series before the first stream, so that dashboards show zero instead of nothing.
+        // Export the series before the first stream, so that dashboards show zero instead of
+        // nothing.
         gauge!(RELAY_STREAMS).increment(0.0);
         counter!(RELAY_REQUESTS_TOTAL, "result" => "ok").increment(0);
         let tenant_limiter = KeyedLimiter::fair_share(MAX_STREAMS, 1);
@@ -111,8 +114,8 @@ impl PeerRelay {
         }
     }
 
-    /// Keeps one offer open on `tunnel`, and serves the agent's requests. Never returns. The caller drops
-    /// this future when the tunnel closes.
+    /// Keeps one offer open on `tunnel`, and serves the agent's requests. Never returns. The caller
+    /// drops this future when the tunnel closes.
     pub(crate) async fn serve_tunnel(&self, tunnel: &AgentTunnel) {
         if !peer_relay::is_supported(&tunnel.hello) {
             return std::future::pending().await;
@@ -132,7 +135,8 @@ impl PeerRelay {
                 peer_admitted: false,
             };
             let relaying = self.clone();
-            // Check admission in this task, so that a tunnel has one store lookup in progress at a time.
+            // Check admission in this task, so that a tunnel has one store lookup in progress at a
+            // time.
             match relaying.admit(request).await {
                 Ok(request) => drop(tokio::spawn(async move {
                     relaying.connect_and_copy(request, stream).await
@@ -185,7 +189,8 @@ impl PeerRelay {
         })
     }
 
-    /// Members are admitted without the store, so that a group keeps its quorum during a store outage.
+    /// Members are admitted without the store, so that a group keeps its quorum during a store
+    /// outage.
     async fn is_admitted(&self, group: GroupId, agent: AgentId) -> Result<bool, RelayRejection> {
         if self.registry.get_or_create_group(group).is_member(agent) {
             return Ok(true);
@@ -217,8 +222,8 @@ impl PeerRelay {
         }
     }
 
-    /// Picks one of the peer's tunnels at random, so that a retry can avoid one that has failed silently. The
-    /// peer is looked up within the source's group.
+    /// Picks one of the peer's tunnels at random, so that a retry can avoid one that has failed
+    /// silently. The peer is looked up within the source's group.
     fn tunnel_to_peer(&self, request: &RelayRequest) -> Option<Arc<AgentTunnel>> {
         let mut tunnels = self
             .registry
@@ -239,7 +244,8 @@ impl PeerRelay {
             deadline: OPEN_TIMEOUT,
             ..peer_relay::stream(request.source.to_string())
         };
-        // The TLS handshake starts without waiting for the peer's response. A failed open resets the stream.
+        // The TLS handshake starts without waiting for the peer's response. A failed open resets
+        // the stream.
         let opened = tunnel.handle.open_early(open).await;
         Ok((
             permit,
@@ -350,7 +356,8 @@ impl RelayRejection {
     }
 }
 
-/// Opens an offer and waits until the agent uses it. Returns the stream and the peer that the agent names.
+/// Opens an offer and waits until the agent uses it. Returns the stream and the peer that the agent
+/// names.
 async fn wait_for_request(tunnel: &AgentTunnel) -> Option<(SessionStream, AgentId)> {
     let mut offer = tunnel.handle.open(peer_relay::offer()).await.ok()?;
     let peer = AgentId::from_number(peer_relay::read_requested_peer(&mut offer).await.ok()?)?;

@@ -1,15 +1,15 @@
-//! Peering between gateways that share a store. Sessions and API requests are forwarded to a peer when their
-//! group has no local tunnel.
+//! Peering between gateways that share a store. Sessions and API requests are forwarded to a peer
+//! when their group has no local tunnel.
 //!
 //! ```text
 //! caller ─▶ this gateway (dialer) ══ tunnel, mTLS ══▶ peer gateway (peer_listener) ══▶ agent ─▶ target
 //! ```
-//! Only the gateway that dials a tunnel opens sessions on it, so each pair of gateways has one tunnel in each
-//! direction. As with agents, sessions resume on the next tunnel if one breaks.
+//! Only the gateway that dials a tunnel opens sessions on it, so each pair of gateways has one
+//! tunnel in each direction. As with agents, sessions resume on the next tunnel if one breaks.
 //!
-//! A gateway usually chooses the agent itself, from what its peers have reported, and asks for that agent. If it
-//! knows of none, it tries its peers, starting with the one that accepted the group's last session. A peer without
-//! a suitable agent declines immediately.
+//! A gateway usually chooses the agent itself, from what its peers have reported, and asks for that
+//! agent. If it knows of none, it tries its peers, starting with the one that accepted the group's
+//! last session. A peer without a suitable agent declines immediately.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,8 @@ pub use dialer::{PeerConnector, PeerGatewayDialer};
 use forward_throttle::ForwardThrottle;
 pub(crate) use forwarded_name::ForwardedName;
 
-/// Name of the control session in which a peer gateway asks this one to take over. Accepting it means yes.
+/// Name of the control session in which a peer gateway asks this one to take over. Accepting it
+/// means yes.
 pub(crate) const TAKE_OVER: &str = "take-over";
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of groups with a preferred peer. The map is cleared when it is full.
@@ -77,8 +78,8 @@ struct PeerGatewaysInner {
     throttle: ForwardThrottle,
     /// Incremented whenever a tunnel to a peer comes up.
     connected: watch::Sender<u64>,
-    /// The limits for each peer gateway. They are kept when a tunnel closes, because its sessions resume on
-    /// the next tunnel.
+    /// The limits for each peer gateway. They are kept when a tunnel closes, because its sessions
+    /// resume on the next tunnel.
     limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
     /// The session state of all outbound peer tunnels.
     bundles: OnceLock<Bundles>,
@@ -190,7 +191,8 @@ impl PeerGateways {
         self.inner.connected.subscribe()
     }
 
-    /// Records that `gateway` accepted a session for the group, so that it is tried first next time.
+    /// Records that `gateway` accepted a session for the group, so that it is tried first next
+    /// time.
     pub fn set_preferred_peer(&self, group: GroupId, gateway: GatewayId) {
         if self.inner.preferred.read().get(&group) == Some(&gateway) {
             return;
@@ -207,7 +209,8 @@ impl PeerGateways {
         !self.inner.addresses.read().is_empty()
     }
 
-    /// Returns the public URLs of the peers that the store lists as alive, or `None` if they are not known yet.
+    /// Returns the public URLs of the peers that the store lists as alive, or `None` if they are
+    /// not known yet.
     pub fn public_urls(&self) -> Option<BTreeSet<String>> {
         if self.is_standalone() {
             Some(BTreeSet::new())
@@ -216,7 +219,8 @@ impl PeerGateways {
         }
     }
 
-    /// Returns the peers that last reported having agents, whether or not this gateway can reach them.
+    /// Returns the peers that last reported having agents, whether or not this gateway can reach
+    /// them.
     pub fn peers_with_agents(&self) -> BTreeSet<GatewayId> {
         self.inner.with_agents.read().clone()
     }
@@ -243,7 +247,8 @@ impl PeerGateways {
         }
     }
 
-    /// Sets the tunnel to `gateway`, replacing any earlier one. Returns the tunnel's sequence number.
+    /// Sets the tunnel to `gateway`, replacing any earlier one. Returns the tunnel's sequence
+    /// number.
     pub fn add_tunnel(&self, gateway: GatewayId, tunnel: TunnelHandle) -> u64 {
         let number = self.inner.next_sequence.fetch_add(1, Relaxed) + 1;
         let mut tunnels = self.inner.tunnels.write();
@@ -266,7 +271,8 @@ impl PeerGateways {
         metrics::set_connected_peers(tunnels.len());
     }
 
-    /// Drops the limiters of all gateways that are not in the given set. Outstanding permits stay valid.
+    /// Drops the limiters of all gateways that are not in the given set. Outstanding permits stay
+    /// valid.
     pub(crate) fn prune_peer_limits(&self, of: &BTreeSet<GatewayId>) {
         self.inner
             .limits
@@ -309,8 +315,9 @@ impl PeerGateways {
         lingering.push(tunnel);
     }
 
-    /// Stops offering this gateway as a successor, and returns whether a peer agrees to be its successor. Of two
-    /// gateways that call this at the same time, at least one is refused by the other.
+    /// Stops offering this gateway as a successor, and returns whether a peer agrees to be its
+    /// successor. Of two gateways that call this at the same time, at least one is refused by the
+    /// other.
     pub async fn find_successor(&self) -> bool {
         self.inner.is_shutting_down.store(true, SeqCst);
         let requests = self.available().into_iter().map(|peer| async move {

@@ -1,9 +1,10 @@
 //! The in-memory registry of agents' tunnels and of each group's reported state.
 //!
-//! [`Registry::admit_tunnel`] adds a tunnel after it has passed an echo check, and [`Registry::apply_snapshot`]
-//! records what its agent reports. The group's controller decides on its config and members
-//! ([`Registry::set_routing_inputs`]). The registry routes sessions by them ([`GroupEntry::route`]), and provides the
-//! group's status ([`Registry::group`], [`Registry::health`]).
+//! [`Registry::admit_tunnel`] adds a tunnel after it has passed an echo check, and
+//! [`Registry::apply_snapshot`] records what its agent reports. The group's controller decides on
+//! its config and members ([`Registry::set_routing_inputs`]). The registry routes sessions by them
+//! ([`GroupEntry::route`]), and provides the group's status ([`Registry::group`],
+//! [`Registry::health`]).
 //!
 //! Each group has its own lock, which is never held across an await.
 
@@ -162,14 +163,15 @@ impl Registry {
             .map(|key| *key.verifier().public_key())
     }
 
-    /// Returns the group as this gateway sees it, or `None` if none of its agents has connected since
-    /// startup.
+    /// Returns the group as this gateway sees it, or `None` if none of its agents has connected
+    /// since startup.
     pub fn group(&self, group: GroupId) -> Option<Arc<GroupObservation>> {
         let observed = self.get_group(group)?.observe();
         (!observed.members.is_empty()).then(|| Arc::new(observed))
     }
 
-    /// Like [`Self::group`], but includes the stored view of a group whose agents have not connected.
+    /// Like [`Self::group`], but includes the stored view of a group whose agents have not
+    /// connected.
     pub fn observe_group(&self, group: GroupId) -> Option<Arc<GroupObservation>> {
         Some(Arc::new(self.get_group(group)?.observe()))
     }
@@ -180,8 +182,8 @@ impl Registry {
         ids.into_iter().filter_map(|id| self.group(id)).collect()
     }
 
-    /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If the reason
-    /// is [`CloseReason::Revoked`], the agent is rejected from then on.
+    /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If
+    /// the reason is [`CloseReason::Revoked`], the agent is rejected from then on.
     pub fn disconnect_agent(&self, group: GroupId, agent: AgentId, reason: CloseReason) -> usize {
         let newly_revoked =
             reason == CloseReason::Revoked && self.inner.revoked.write().insert(agent);
@@ -210,7 +212,8 @@ impl Registry {
             .map(|group| group.all_tunnels())
             .unwrap_or_default();
         tunnels.retain(|tunnel| tunnel.agent == *chosen);
-        // Only one of the agent's processes has the session, and the tunnels of the others ignore this.
+        // Only one of the agent's processes has the session, and the tunnels of the others ignore
+        // this.
         tunnels.iter().for_each(|tunnel| {
             tunnel
                 .handle
@@ -255,8 +258,9 @@ impl Registry {
         self.get_or_create_group(group).watch()
     }
 
-    /// Adds a verified tunnel. It replaces the agent's tunnels from an earlier boot, and its previous tunnel
-    /// in the same slot. If either end has handed over, it only carries the sessions that resume on it.
+    /// Adds a verified tunnel. It replaces the agent's tunnels from an earlier boot, and its
+    /// previous tunnel in the same slot. If either end has handed over, it only carries the
+    /// sessions that resume on it.
     pub(crate) fn admit_tunnel(
         &self,
         identity: &PeerIdentity,
@@ -271,7 +275,8 @@ impl Registry {
         } else {
             group.admit_tunnel(&tunnel, Instant::now())?;
         }
-        // A concurrent revocation or drill either finds the tunnel in its group, or is detected here.
+        // A concurrent revocation or drill either finds the tunnel in its group, or is detected
+        // here.
         let rejection = if self.is_revoked(identity.agent) {
             Some(TunnelAdmissionError::Revoked)
         } else {
@@ -288,7 +293,8 @@ impl Registry {
         Ok(tunnel)
     }
 
-    /// Returns the agents that have opened a tunnel since the last call, even if it has closed again.
+    /// Returns the agents that have opened a tunnel since the last call, even if it has closed
+    /// again.
     pub(crate) fn take_arrivals(&self) -> BTreeSet<AgentId> {
         std::mem::take(&mut self.inner.arrivals.lock())
     }
@@ -302,15 +308,16 @@ impl Registry {
         self.inner.lingering.is_cancelled()
     }
 
-    /// Waits until either end of the tunnel has handed over, and then keeps the tunnel only for its open sessions. It
-    /// no longer counts as a connection of its agent.
+    /// Waits until either end of the tunnel has handed over, and then keeps the tunnel only for its
+    /// open sessions. It no longer counts as a connection of its agent.
     pub(crate) async fn linger_after_handover(&self, tunnel: &Arc<AgentTunnel>, bundles: &Bundles) {
         self.inner
             .lingering
             .run_until_cancelled(tunnel.handle.peer_handed_over())
             .await;
         if bundles.has_handed_over() {
-            // The agent's successor has connected to this gateway's successor, so the last requests need this tunnel.
+            // The agent's successor has connected to this gateway's successor, so the last requests
+            // need this tunnel.
             self.inner.lingering.cancelled().await;
         }
         if let Some(Err(error)) = self
@@ -340,8 +347,8 @@ impl Registry {
         self.notify_changed();
     }
 
-    /// Notifies watchers of a change in the group, such as a tunnel becoming unresponsive or starting to
-    /// drain.
+    /// Notifies watchers of a change in the group, such as a tunnel becoming unresponsive or
+    /// starting to drain.
     pub(crate) fn notify_group_changed(&self, group: GroupId) {
         if let Some(group) = self.get_group(group) {
             group.notify_changed();
@@ -385,7 +392,8 @@ impl Registry {
             .any(|group| group.tunnels().iter().any(is_alive))
     }
 
-    /// Returns whether the agent is a member. After a restore, it may be known as a voter before it is in the table.
+    /// Returns whether the agent is a member. After a restore, it may be known as a voter before it
+    /// is in the table.
     pub fn is_member(&self, group: GroupId, agent: AgentId) -> bool {
         self.get_group(group)
             .is_some_and(|group| group.is_member(agent))
@@ -412,7 +420,8 @@ impl Registry {
         by_agent
     }
 
-    /// Returns the address that an agent connects from, or `None` if it has no tunnel to this gateway.
+    /// Returns the address that an agent connects from, or `None` if it has no tunnel to this
+    /// gateway.
     pub fn agent_address(&self, group: GroupId, agent: AgentId) -> Option<IpAddr> {
         self.agent_tunnels(group, agent)
             .iter()
@@ -482,7 +491,8 @@ impl Registry {
             .clone()
     }
 
-    /// Returns a copy of the list of groups, so that the list's lock is not held while a group is locked.
+    /// Returns a copy of the list of groups, so that the list's lock is not held while a group is
+    /// locked.
     fn all_groups(&self) -> Vec<Arc<GroupEntry>> {
         self.inner.groups.read().values().cloned().collect()
     }

@@ -1,9 +1,9 @@
 //! Records each session's caller, agent, routing decisions and outcome.
 //!
 //! The log holds all open sessions, the latest [`MAX_CLOSED`] that closed normally and the latest
-//! [`MAX_FAILED`] that failed. The limits are separate, so that a busy resource cannot push out another's
-//! failures. Failed sessions also survive a restart. Rejected connections have their own history, in memory
-//! only.
+//! [`MAX_FAILED`] that failed. The limits are separate, so that a busy resource cannot push out
+//! another's failures. Failed sessions also survive a restart. Rejected connections have their own
+//! history, in memory only.
 
 use std::{
     collections::BTreeMap,
@@ -135,7 +135,8 @@ impl SessionLog {
         self.state.lock().registry = registry;
     }
 
-    /// Appends `@GATEWAY` to the session IDs in messages and logs. Call this if the gateway may have peers.
+    /// Appends `@GATEWAY` to the session IDs in messages and logs. Call this if the gateway may
+    /// have peers.
     pub fn qualify_ids(&self, gateway: GatewayId) {
         self.gateway.get_or_init(|| gateway);
     }
@@ -152,7 +153,8 @@ impl SessionLog {
         Self { access_log, ..self }
     }
 
-    /// Loads the failed sessions of earlier runs from the file at `path`, and appends new ones to it.
+    /// Loads the failed sessions of earlier runs from the file at `path`, and appends new ones to
+    /// it.
     pub fn with_failed_log(self, path: &Path) -> Self {
         let (records, failed_log) = failed_sessions_file::load_and_open(path, SystemTime::now());
         let mut log = self.state.lock();
@@ -181,8 +183,9 @@ impl SessionLog {
         }
     }
 
-    /// Returns the matching sessions, open ones first and then newest first. Also returns the total number of
-    /// open sessions in the groups of `filter.within`, excluding sessions that peer gateways forwarded.
+    /// Returns the matching sessions, open ones first and then newest first. Also returns the total
+    /// number of open sessions in the groups of `filter.within`, excluding sessions that peer
+    /// gateways forwarded.
     pub fn list(&self, filter: &SessionFilter) -> (Vec<SessionRecord>, usize) {
         self.search(filter).finish()
     }
@@ -257,7 +260,8 @@ impl SessionLog {
         self.spans.is_enabled()
     }
 
-    /// Creates the session record for a caller that has just connected, and adds it to the session list.
+    /// Creates the session record for a caller that has just connected, and adds it to the session
+    /// list.
     pub fn begin(
         &self,
         key: &ResourceKey,
@@ -271,7 +275,8 @@ impl SessionLog {
         recorder
     }
 
-    /// Starts the record of a session that the gateway opens for itself. It is neither listed nor traced.
+    /// Starts the record of a session that the gateway opens for itself. It is neither listed nor
+    /// traced.
     pub(crate) fn begin_internal(
         &self,
         key: &ResourceKey,
@@ -285,9 +290,9 @@ impl SessionLog {
         recorder
     }
 
-    /// Like [`Self::begin`], for a session that a peer gateway forwarded. The record enters the session list
-    /// only once an agent is tried, because the peer already lists the session and retries while there is no
-    /// agent.
+    /// Like [`Self::begin`], for a session that a peer gateway forwarded. The record enters the
+    /// session list only once an agent is tried, because the peer already lists the session and
+    /// retries while there is no agent.
     ///
     /// `parent_span` is the peer's span for the forwarding attempt.
     pub(crate) fn begin_forwarded(
@@ -301,8 +306,8 @@ impl SessionLog {
         self.new_recorder(key, label, None, Some(parent_span), caller, trace)
     }
 
-    /// Creates a recorder whose session is not in the session list yet. `meters` is set for a local session,
-    /// and `parent_span` for a forwarded one.
+    /// Creates a recorder whose session is not in the session list yet. `meters` is set for a local
+    /// session, and `parent_span` for a forwarded one.
     fn new_recorder(
         &self,
         key: &ResourceKey,

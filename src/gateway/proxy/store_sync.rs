@@ -1,9 +1,11 @@
-//! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared store.
+//! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared
+//! store.
 //!
-//! Users, tokens and agents are read from the store on every use. Revocations, locks, quotas and group names
-//! are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
-//! notification for each change, and the counter is also polled twice a second. Each round also compares the
-//! store with this gateway's revocation journal. During an outage, the journal is kept up to date through a peer gateway.
+//! Users, tokens and agents are read from the store on every use. Revocations, locks, quotas and
+//! group names are cached, and are reloaded when the store's change counter moves. PostgreSQL sends
+//! a notification for each change, and the counter is also polled twice a second. Each round also
+//! compares the store with this gateway's revocation journal. During an outage, the journal is kept
+//! up to date through a peer gateway.
 
 use std::{collections::BTreeSet, error::Error, time::Duration};
 
@@ -83,7 +85,8 @@ impl StoreSync {
     pub async fn sync_once(&mut self) -> Result<(), StoreError> {
         // Read the counter first, so that changes made during the reload trigger another one.
         let change_counter = self.store.changes().counter_without_group_states().await?;
-        // A store that is read-only must not hold up the rest. The journal rejects revoked tokens meanwhile.
+        // A store that is read-only must not hold up the rest. The journal rejects revoked tokens
+        // meanwhile.
         let journal = Box::pin(self.sync_revocation_journal()).await;
         if let Err(error) = &journal {
             sampled!(
@@ -190,7 +193,8 @@ impl StoreSync {
     }
 
     async fn sync_groups(&mut self) -> Result<(), StoreError> {
-        // List the known groups first, so that one created during the read is not mistaken for a deleted one.
+        // List the known groups first, so that one created during the read is not mistaken for a
+        // deleted one.
         let known = self
             .registry
             .directory()
@@ -202,7 +206,8 @@ impl StoreSync {
         Ok(())
     }
 
-    /// Applies a list of groups. `known` has the groups that this gateway knew before it read the list.
+    /// Applies a list of groups. `known` has the groups that this gateway knew before it read the
+    /// list.
     fn apply_groups(&self, mut known: BTreeSet<GroupId>, groups: &[GroupRecord]) {
         for group in groups {
             match known.remove(&group.id) {

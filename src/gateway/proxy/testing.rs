@@ -1,4 +1,5 @@
-//! Test helpers: in-process agents on real tunnels over in-memory pipes, and callers on real sockets.
+//! Test helpers: in-process agents on real tunnels over in-memory pipes, and callers on real
+//! sockets.
 #![allow(
     clippy::unwrap_used,
     missing_debug_implementations,

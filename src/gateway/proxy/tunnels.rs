@@ -54,10 +54,12 @@ mod link_tests;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for each periodic echo check.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
-/// A tunnel is closed after this many consecutive failed echo checks, even if it still answers pings.
+/// A tunnel is closed after this many consecutive failed echo checks, even if it still answers
+/// pings.
 const MAX_ECHO_FAILURES: u32 = 2;
-/// The factor for the fair-share limiter. A value of 1 lets one tenant use at most half of the tunnel limit.
-/// The cap is needed because a group's registration token can enroll any number of agents.
+/// The factor for the fair-share limiter. A value of 1 lets one tenant use at most half of the
+/// tunnel limit. The cap is needed because a group's registration token can enroll any number of
+/// agents.
 const FAIR_SHARE_FACTOR: usize = 1;
 /// How long a tunnel may outlive its agent's newest certificate, in seconds.
 const EXPIRY_GRACE_S: u64 = 300;
@@ -92,8 +94,8 @@ pub struct TunnelLimits {
     pub gateway: GatewayId,
     pub tunnel_config: Config,
     pub echo_interval: Duration,
-    /// Maximum number of concurrent tunnels. One group gets at most half of them. A quarter as many bulk
-    /// connections are allowed in addition.
+    /// Maximum number of concurrent tunnels. One group gets at most half of them. A quarter as many
+    /// bulk connections are allowed in addition.
     pub max_tunnels: usize,
     /// The memory budget for the sessions of all tunnels.
     pub budget: Budget,
@@ -163,7 +165,8 @@ impl AgentTunnels {
         }
     }
 
-    /// Handles an agent's tunnel request. On success, responds with 101 and spawns a task for the tunnel.
+    /// Handles an agent's tunnel request. On success, responds with 101 and spawns a task for the
+    /// tunnel.
     pub(crate) async fn handle_upgrade<B>(
         &self,
         request: &mut Request<B>,
@@ -198,8 +201,8 @@ impl AgentTunnels {
         self.inner.draining.is_cancelled() && !self.inner.bundles.has_handed_over()
     }
 
-    /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
-    /// how many had to be reset.
+    /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to
+    /// finish. Returns how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         handshake_drain::drain_tunnels(&self.inner.bundles, &self.handles(), deadline).await
     }
@@ -243,8 +246,8 @@ impl AgentTunnels {
         if request.headers().contains_key(THROUGHPUT_HEADER) {
             return self.inner.throughput_tests.start(request, identity);
         }
-        // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be out of
-        // date.
+        // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be
+        // out of date.
         if request.headers().contains_key(SEC_WEBSOCKET_KEY) {
             let instance = request
                 .headers()
@@ -286,8 +289,8 @@ impl AgentTunnels {
 }
 
 impl AgentTunnelsInner {
-    /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While the store
-    /// is unavailable, its local copy decides.
+    /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While
+    /// the store is unavailable, its local copy decides.
     async fn authorize_agent(
         &self,
         identity: &PeerIdentity,
@@ -364,7 +367,8 @@ impl AgentTunnelsInner {
         drop(driver.await);
     }
 
-    /// Verifies and registers a tunnel, then monitors it until it closes. A separate task drives its I/O.
+    /// Verifies and registers a tunnel, then monitors it until it closes. A separate task drives
+    /// its I/O.
     async fn run_tunnel(
         self: &Arc<Self>,
         handle: TunnelHandle,
@@ -418,8 +422,8 @@ impl AgentTunnelsInner {
         info!(group = %identity.group, %agent, tunnel = tunnel.id, %reason, detail, by_peer, "tunnel closed");
     }
 
-    /// Resets a disconnected agent's sessions as soon as its peers confirm that its process has exited. Until
-    /// then, the sessions wait to resume.
+    /// Resets a disconnected agent's sessions as soon as its peers confirm that its process has
+    /// exited. Until then, the sessions wait to resume.
     async fn reset_sessions_if_exited(self: Arc<Self>, group: GroupId, agent: AgentId) {
         let group = self.registry.get_or_create_group(group);
         let mut changes = group.watch();
@@ -445,8 +449,9 @@ impl AgentTunnelsInner {
         }
     }
 
-    /// Notifies the registry of the tunnel's status changes. Closes the tunnel if it fails its echo checks,
-    /// the agent's certificate expires, or the sessions that it was opened to resume have ended.
+    /// Notifies the registry of the tunnel's status changes. Closes the tunnel if it fails its echo
+    /// checks, the agent's certificate expires, or the sessions that it was opened to resume have
+    /// ended.
     async fn monitor_tunnel(&self, tunnel: &AgentTunnel, identity: &PeerIdentity) -> TunnelClosed {
         let mut status = tunnel.handle.status();
         let mut echoes = interval_at(Instant::now() + self.echo_interval, self.echo_interval);
@@ -485,8 +490,8 @@ impl AgentTunnelsInner {
         }
     }
 
-    /// Returns why the tunnel must close, if the agent's newest certificate has expired or its record is
-    /// gone. A tunnel may outlive the certificate that it was opened with.
+    /// Returns why the tunnel must close, if the agent's newest certificate has expired or its
+    /// record is gone. A tunnel may outlive the certificate that it was opened with.
     async fn check_agent_expiry(&self, identity: &PeerIdentity) -> Option<String> {
         if identity.check_validity(SystemTime::now()).is_ok() {
             return None;

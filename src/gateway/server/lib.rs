@@ -1,5 +1,5 @@
-//! The gateway server: accepts agent tunnels on one port and exposes each resource to callers as a host and
-//! port.
+//! The gateway server: accepts agent tunnels on one port and exposes each resource to callers as a
+//! host and port.
 //!
 //! ```text
 //! operators, enrolling agents ─▶ admin ─┐

@@ -84,7 +84,8 @@ pub use handover::GatewayHandover;
 const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
 /// Buffer budget, in bytes, for caller tunnels. Separate, because anyone with a token can open one.
 const CALLER_BUDGET_BYTES: usize = TUNNEL_BUDGET_BYTES / 4;
-/// How long a drain waits for already accepted callers to reach their targets before it drains the tunnels.
+/// How long a drain waits for already accepted callers to reach their targets before it drains the
+/// tunnels.
 const PENDING_OPENS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for each shutdown step, such as resetting the remaining sessions or closing the store.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -209,13 +210,14 @@ impl ShutdownTokens {
 }
 
 impl Gateway {
-    /// Opens the store, initializes it on the first start, and binds all ports. Session spans are sent to
-    /// `tracer`. The caller must have locked the data directory. `generation` is `None` unless this is a hot restart.
+    /// Opens the store, initializes it on the first start, and binds all ports. Session spans are
+    /// sent to `tracer`. The caller must have locked the data directory. `generation` is `None`
+    /// unless this is a hot restart.
     ///
     /// # Errors
     ///
-    /// The future fails if the store, keys or certificates cannot be loaded, the main port cannot be bound,
-    /// or another gateway is using the same ID.
+    /// The future fails if the store, keys or certificates cannot be loaded, the main port cannot
+    /// be bound, or another gateway is using the same ID.
     pub fn build(
         config: GatewayConfig,
         tracer: Tracer,
@@ -318,7 +320,8 @@ impl Gateway {
         })
     }
 
-    /// Makes a shutdown wait for the load balancers whose requests for `/readyz` are recorded in `probes`.
+    /// Makes a shutdown wait for the load balancers whose requests for `/readyz` are recorded in
+    /// `probes`.
     #[must_use]
     pub fn with_readiness_probes(mut self, probes: ReadinessProbes) -> Self {
         self.components.readiness_probes = probes;
@@ -348,8 +351,9 @@ impl Gateway {
             .subscribe()
     }
 
-    /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one, or until the sessions have
-    /// ended after a hot restart. Returns the number of sessions that were terminated.
+    /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one, or until the
+    /// sessions have ended after a hot restart. Returns the number of sessions that were
+    /// terminated.
     pub fn run(
         self,
         drain: CancellationToken,
@@ -470,7 +474,8 @@ impl Gateway {
         components.sessions.stop_persisting_failures();
         components.ingress.wait_for_accept_loops().await;
         let terminated = components.drain(drain_timeout, &stop).await;
-        // Both tasks began to stop when the drain started, but may be blocked on an unavailable store.
+        // Both tasks began to stop when the drain started, but may be blocked on an unavailable
+        // store.
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, heartbeat_task).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, notifier_task).await);
         shutdown.stop.cancel();
@@ -493,8 +498,8 @@ impl Gateway {
     }
 }
 
-/// Returns the additional names for the gateway's certificate. Ingress addresses and resource hostnames are
-/// included because database clients verify the certificate against them.
+/// Returns the additional names for the gateway's certificate. Ingress addresses and resource
+/// hostnames are included because database clients verify the certificate against them.
 fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
     let addresses = config
         .ingress
@@ -619,7 +624,8 @@ impl GatewayComponents {
         };
         let peers = PeerGateways::default();
         if state.store.is_shared() {
-            // Start discovery before the first caller connects, because no agent may be connected here yet.
+            // Start discovery before the first caller connects, because no agent may be connected
+            // here yet.
             peers.enable_peering();
             sessions.qualify_ids(info.id);
         }
@@ -754,8 +760,8 @@ impl GatewayComponents {
         )
     }
 
-    /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose
-    /// sessions.
+    /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and
+    /// lose sessions.
     async fn check_id_is_unique(&self) -> Result<(), GatewayStartError> {
         let gateways = self.state.store.gateways().list().await?;
         let other = gateways.into_iter().find(|other| {
@@ -769,7 +775,8 @@ impl GatewayComponents {
         })
     }
 
-    /// Removes this gateway from the store, so that peers need not wait for its heartbeat to expire.
+    /// Removes this gateway from the store, so that peers need not wait for its heartbeat to
+    /// expire.
     async fn deregister(&self) {
         let store = &self.state.store;
         if store.is_shared()
@@ -830,8 +837,8 @@ impl GatewayComponents {
         ))
     }
 
-    /// Gives load balancers time to notice that `/readyz` fails, if they can turn to another gateway. Returns
-    /// what is left of `drain_timeout`.
+    /// Gives load balancers time to notice that `/readyz` fails, if they can turn to another
+    /// gateway. Returns what is left of `drain_timeout`.
     async fn wait_for_load_balancers(
         &self,
         shutdown_delay: Duration,
@@ -852,8 +859,8 @@ impl GatewayComponents {
         drain_timeout - delay
     }
 
-    /// Waits for sessions to finish until `deadline` or `stop`, then terminates the rest and returns their
-    /// number.
+    /// Waits for sessions to finish until `deadline` or `stop`, then terminates the rest and
+    /// returns their number.
     async fn drain(&self, deadline: Duration, stop: &CancellationToken) -> usize {
         let open = self.sessions.open_session_count();
         if open > 0 && !stop.is_cancelled() {
@@ -864,14 +871,15 @@ impl GatewayComponents {
         let finish = async {
             let until = Instant::now() + deadline;
             let drain_outbound = async {
-                // Callers accepted before the drain can still be routed to an agent or a peer gateway.
+                // Callers accepted before the drain can still be routed to an agent or a peer
+                // gateway.
                 let pending_opens = self.dispatcher.wait_for_pending_opens();
                 drop(timeout(PENDING_OPENS_TIMEOUT.min(deadline), pending_opens).await);
                 let remaining = until.saturating_duration_since(Instant::now());
                 tokio::join!(self.tunnels.drain(remaining), self.peers.drain(remaining))
             };
-            // Peer gateways are notified immediately. Sessions that they forwarded here run over agent
-            // tunnels and are counted there.
+            // Peer gateways are notified immediately. Sessions that they forwarded here run over
+            // agent tunnels and are counted there.
             let ((own, forwarded), _, _) = tokio::join!(
                 drain_outbound,
                 self.inbound_peers.drain(deadline),

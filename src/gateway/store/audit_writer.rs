@@ -45,11 +45,11 @@ pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Out
     CLIENT_ADDRESS.scope(address, future).await
 }
 
-/// Writes an audit entry for an action that no user performed. `actor` is `token tok-…`, `agent agt-…` or the
-/// gateway.
+/// Writes an audit entry for an action that no user performed. `actor` is `token tok-…`,
+/// `agent agt-…` or the gateway.
 ///
-/// The entry is attributed to a group by looking up the first ID that appears in `actor` or `subject`. Errors
-/// are handled as in [`append`].
+/// The entry is attributed to a group by looking up the first ID that appears in `actor` or
+/// `subject`. Errors are handled as in [`append`].
 pub async fn write(store: &Store, actor: &str, action: &str, subject: &str, outcome: &str) {
     write_entry_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
 }
@@ -145,8 +145,8 @@ pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> Aud
     }
 }
 
-/// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has already
-/// happened.
+/// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has
+/// already happened.
 pub async fn append(store: &Store, entry: AuditRecord) {
     copy_to_file(store, &entry);
     if let Err(error) = store.audit_log().append(&entry).await {
@@ -154,8 +154,8 @@ pub async fn append(store: &Store, entry: AuditRecord) {
     }
 }
 
-/// The entry that a config change writes in its own transaction. The request's final entry replaces it, unless the
-/// store fails or the gateway dies first.
+/// The entry that a config change writes in its own transaction. The request's final entry replaces
+/// it, unless the store fails or the gateway dies first.
 #[derive(Debug, Clone)]
 pub struct ProvisionalEntry {
     numbers: Vec<u64>,

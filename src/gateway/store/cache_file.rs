@@ -1,7 +1,8 @@
-//! The file in which a gateway keeps a copy of a shared store, so that it can start during an outage.
+//! The file in which a gateway keeps a copy of a shared store, so that it can start during an
+//! outage.
 //!
-//! The file is an [export](crate::StoreExport) without the audit log. Keys in it are encrypted with the
-//! operator key, and tokens are only hashes.
+//! The file is an [export](crate::StoreExport) without the audit log. Keys in it are encrypted with
+//! the operator key, and tokens are only hashes.
 
 use std::{
     fs,
@@ -72,7 +73,8 @@ impl StoreCacheConfig {
 
     /// Atomically replaces the file, unless `saved` shows that it is up to date.
     ///
-    /// If the rows have changed and cannot be written, the file is removed, because it may lack a revocation.
+    /// If the rows have changed and cannot be written, the file is removed, because it may lack a
+    /// revocation.
     pub(crate) fn save(
         &self,
         export: &StoreExport,

@@ -1,7 +1,8 @@
 //! Runs statements and transactions on SQLite or PostgreSQL.
 //!
-//! Each statement is written once, in SQL that both databases accept, and has a deadline. Errors distinguish
-//! an unavailable database ([`StoreError::Unavailable`]) from one that rejects the statement.
+//! Each statement is written once, in SQL that both databases accept, and has a deadline. Errors
+//! distinguish an unavailable database ([`StoreError::Unavailable`]) from one that rejects the
+//! statement.
 
 use std::{
     error::Error,
@@ -57,21 +58,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Timeout for the statements of an export or import.
 const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Begins a PostgreSQL transaction under a global lock, so that writes run one at a time as on SQLite. Reads
-/// then stay valid until the commit, and sequence numbers increase in commit order. The lock ID is arbitrary.
+/// Begins a PostgreSQL transaction under a global lock, so that writes run one at a time as on
+/// SQLite. Reads then stay valid until the commit, and sequence numbers increase in commit order.
+/// The lock ID is arbitrary.
 const BEGIN_WRITE: &str =
     "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
 const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
-/// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that is
-/// starting or stopping; and a statement, lock or transaction timeout.
+/// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that
+/// is starting or stopping; and a statement, lock or transaction timeout.
 const UNAVAILABLE_SQLSTATES: [&str; 7] = [
     "53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03",
 ];
 /// The SQLSTATE codes `read_only_sql_transaction` and `disk_full`.
 const READ_ONLY_SQLSTATES: [&str; 2] = ["25006", "53100"];
-/// `SQLITE_READONLY`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`. A full or read-only disk causes
-/// any of them, depending on which file SQLite touches first.
+/// `SQLITE_READONLY`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`. A full or read-only disk
+/// causes any of them, depending on which file SQLite touches first.
 const READ_ONLY_SQLITE_CODES: [u32; 4] = [8, 10, 13, 14];
 
 const SQLITE_UNIX_TIME: &str = "unixepoch()";
@@ -81,11 +83,11 @@ tokio::task_local! {
     static CACHED_READS: ();
 }
 
-/// Runs `future` with permission to read from the gateway's local copy of the store while the database is
-/// unavailable.
+/// Runs `future` with permission to read from the gateway's local copy of the store while the
+/// database is unavailable.
 ///
-/// The copy may lack the latest changes. Use it to admit agents and callers and to show state, never to
-/// decide on a change. The permission does not extend to tasks that `future` spawns.
+/// The copy may lack the latest changes. Use it to admit agents and callers and to show state,
+/// never to decide on a change. The permission does not extend to tasks that `future` spawns.
 pub fn with_cached_reads<F: Future>(future: F) -> impl Future<Output = F::Output> {
     CACHED_READS.scope((), future)
 }
@@ -115,8 +117,8 @@ type AnyPoolConnection = Either<PoolConnection<Sqlite>, PoolConnection<Postgres>
 
 /// A connection that returns to its pool only if it is idle.
 ///
-/// If it is dropped during a statement or transaction, it is closed instead, which makes the server abort
-/// that work.
+/// If it is dropped during a statement or transaction, it is closed instead, which makes the server
+/// abort that work.
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard {
     connection: Option<AnyPoolConnection>,
@@ -192,7 +194,8 @@ impl Database {
         }
     }
 
-    /// Connects, and applies the migrations that the database lacks. Writes nothing if there are none.
+    /// Connects, and applies the migrations that the database lacks. Writes nothing if there are
+    /// none.
     pub(crate) fn connect_and_migrate<'a>(
         &'a self,
         location: &'a StoreLocation,
@@ -224,7 +227,8 @@ impl Database {
         &self.journal
     }
 
-    /// While the database is marked as down, statements fail at once instead of waiting for a timeout.
+    /// While the database is marked as down, statements fail at once instead of waiting for a
+    /// timeout.
     pub(crate) fn set_down(&self, is_down: bool) {
         self.fallback.is_down.store(is_down, Relaxed);
     }
@@ -242,8 +246,8 @@ impl Database {
         self.fallback.replica.lock().is_some()
     }
 
-    /// Runs a query outside a transaction. Within [`with_cached_reads`], the replica answers it if the
-    /// database is unavailable.
+    /// Runs a query outside a transaction. Within [`with_cached_reads`], the replica answers it if
+    /// the database is unavailable.
     pub(crate) fn read<'a>(
         &'a self,
         statement: &'a Statement,
@@ -330,8 +334,8 @@ impl Database {
         })
     }
 
-    /// Begins a write transaction. It takes the write lock up front, so it never has to be retried after a
-    /// conflict.
+    /// Begins a write transaction. It takes the write lock up front, so it never has to be retried
+    /// after a conflict.
     pub(crate) async fn begin(&self, operation: &'static str) -> Result<Transaction> {
         let begin = match &self.pool {
             DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE",
@@ -340,7 +344,8 @@ impl Database {
         Transaction::begin(self.clone(), operation, begin).await
     }
 
-    /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an export.
+    /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an
+    /// export.
     pub(crate) async fn begin_export(&self, operation: &'static str) -> Result<Transaction> {
         let begin = match &self.pool {
             DatabasePool::Sqlite(..) => "BEGIN",
@@ -351,7 +356,8 @@ impl Database {
         Ok(tx)
     }
 
-    /// Begins a write transaction for an import, with a long timeout and deferred foreign key checks.
+    /// Begins a write transaction for an import, with a long timeout and deferred foreign key
+    /// checks.
     pub(crate) async fn begin_import(&self, operation: &'static str) -> Result<Transaction> {
         let mut tx = self.begin(operation).await?;
         tx.use_bulk_timeout().await?;
@@ -363,7 +369,8 @@ impl Database {
         Ok(tx)
     }
 
-    /// Returns an SQL expression for the Unix time by the database's clock. Gateways' clocks may disagree.
+    /// Returns an SQL expression for the Unix time by the database's clock. Gateways' clocks may
+    /// disagree.
     pub(crate) const fn unix_time_sql(&self) -> &'static str {
         match &self.pool {
             DatabasePool::Sqlite(..) => SQLITE_UNIX_TIME,
@@ -415,7 +422,8 @@ impl Transaction {
         let database = self.database.clone();
         let operation = self.operation;
         let revocations = std::mem::take(&mut self.revocations);
-        // Release the connection first, so that others can write while this change waits for the disk.
+        // Release the connection first, so that others can write while this change waits for the
+        // disk.
         self.finish("COMMIT").await?;
         if !revocations.is_empty() {
             database.journal.add_committed(revocations);
@@ -596,7 +604,8 @@ async fn with_timeout<T>(
     timeout(limit, future).await.map_err(timed_out)?
 }
 
-/// Converts the error of a failed `operation`, distinguishing an unavailable database from a rejection.
+/// Converts the error of a failed `operation`, distinguishing an unavailable database from a
+/// rejection.
 pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> StoreError {
     match reword_tls_error(source) {
         sqlx::Error::PoolTimedOut => {
@@ -678,8 +687,8 @@ async fn close_idle<D: sqlx::Database>(pool: &Pool<D>) -> u32 {
     pool.size()
 }
 
-/// The options that all pools share. Slow acquires are logged at debug level, because sqlx does not sample
-/// them and unauthenticated clients can cause them.
+/// The options that all pools share. Slow acquires are logged at debug level, because sqlx does not
+/// sample them and unauthenticated clients can cause them.
 fn pool_options<D: sqlx::Database>() -> PoolOptions<D> {
     PoolOptions::new().acquire_slow_level(log::LevelFilter::Debug)
 }
@@ -690,7 +699,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_acquire_is_logged_at_debug_level() {
-        // With only one subscriber, tracing lets a thread without it disable a callsite for all threads.
+        // With only one subscriber, tracing lets a thread without it disable a callsite for all
+        // threads.
         let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_env_filter("sqlx::pool::acquire=debug");

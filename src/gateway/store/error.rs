@@ -23,7 +23,8 @@ pub enum StoreError {
     TokenRevoked,
     #[error("too many webhooks: the limit is {limit} per customer, and {limit} for all groups")]
     TooManyWebhooks { limit: u32 },
-    /// The database was unreachable, read-only or full. After a timeout, the statement may still have run.
+    /// The database was unreachable, read-only or full. After a timeout, the statement may still
+    /// have run.
     #[error("failed to {operation}: the store's database is unavailable")]
     Unavailable {
         operation: &'static str,

@@ -6,7 +6,8 @@
 //! …
 //! {"end":{"rows":57}}
 //! ```
-//! Secrets stay encrypted with the operator key, and tokens are only hashes. Ephemeral tables are omitted.
+//! Secrets stay encrypted with the operator key, and tokens are only hashes. Ephemeral tables are
+//! omitted.
 
 use std::collections::BTreeMap;
 
@@ -393,8 +394,8 @@ static TABLES: [TableSchema; 22] = [
     ),
 ];
 
-/// A gateway's local copy of the store lists the other gateways too. It has no heartbeat times, which would
-/// change it every second.
+/// A gateway's local copy of the store lists the other gateways too. It has no heartbeat times,
+/// which would change it every second.
 static CACHED_GATEWAYS: TableSchema = table(
     "gateways",
     "id",
@@ -667,7 +668,8 @@ impl StoreExport {
         Self::parse(text, &TABLES.iter().collect::<Vec<_>>()).map(|(export, _)| export)
     }
 
-    /// Parses a gateway's local copy of the store. Returns it with its creation time in Unix seconds.
+    /// Parses a gateway's local copy of the store. Returns it with its creation time in Unix
+    /// seconds.
     pub(crate) fn from_cache_text(text: &str) -> Result<(Self, u64), ExportFormatError> {
         Self::parse(text, &cached_tables())
     }

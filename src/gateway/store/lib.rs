@@ -1,10 +1,10 @@
 //! The gateway's persistent store, on SQLite or PostgreSQL.
 //!
-//! It holds customers, groups, enrolled agents, registration tokens, users, callers, the audit log and each group's
-//! signed config. Health is not stored: it lives in each group's Raft log.
+//! It holds customers, groups, enrolled agents, registration tokens, users, callers, the audit log
+//! and each group's signed config. Health is not stored: it lives in each group's Raft log.
 //!
-//! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as using a
-//! token or bootstrapping a group, is therefore decided by a single statement.
+//! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as
+//! using a token or bootstrapping a group, is therefore decided by a single statement.
 
 use std::sync::{Arc, OnceLock};
 
@@ -49,13 +49,13 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens or creates the store and migrates its schema. If several gateways start at once, one migrates
-    /// and the others wait. A store whose schema is current may be read-only.
+    /// Opens or creates the store and migrates its schema. If several gateways start at once, one
+    /// migrates and the others wait. A store whose schema is current may be read-only.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::OpenUnavailable`] if the database is unavailable, and [`StoreError::Open`] if the
-    /// connection is rejected or a migration fails.
+    /// Returns [`StoreError::OpenUnavailable`] if the database is unavailable, and
+    /// [`StoreError::Open`] if the connection is rejected or a migration fails.
     pub fn open(location: &StoreLocation) -> BoxFuture<'_, Result<Self>> {
         Box::pin(async move {
             let store = Self::new(Database::new(location)?);
@@ -69,7 +69,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::open`], and also if the store is not initialized or has another schema version.
+    /// Fails like [`Self::open`], and also if the store is not initialized or has another schema
+    /// version.
     pub async fn open_existing(location: &StoreLocation) -> Result<Self> {
         let path = location.to_string();
         if let StoreLocation::Sqlite(file) = location

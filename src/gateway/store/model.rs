@@ -75,7 +75,8 @@ pub struct GroupRecord {
     /// The customer that owns the group, if any.
     pub customer: Option<CustomerRef>,
     pub created_s: u64,
-    /// Whether a restored store had forgotten the group, and recreated it from an agent's certificate.
+    /// Whether a restored store had forgotten the group, and recreated it from an agent's
+    /// certificate.
     pub is_adopted: bool,
     /// The current token generation. Tokens of earlier generations cannot enroll agents.
     pub generation: u32,
@@ -115,8 +116,8 @@ impl GroupRecord {
         }
     }
 
-    /// Returns `NAME` or `CUSTOMER/NAME`, which is unique among existing groups. Used in messages and
-    /// metrics.
+    /// Returns `NAME` or `CUSTOMER/NAME`, which is unique among existing groups. Used in messages
+    /// and metrics.
     pub fn label(&self) -> String {
         match &self.customer {
             Some(customer) => format!("{}/{}", customer.name, self.name),
@@ -146,8 +147,8 @@ pub struct AgentRecord {
     pub version: String,
     pub enrolled_s: u64,
     pub state: AgentState,
-    /// Serial of the certificate that the agent last presented, or the ID of its registration token until it
-    /// has presented one.
+    /// Serial of the certificate that the agent last presented, or the ID of its registration token
+    /// until it has presented one.
     pub last_credential: String,
     pub last_credential_s: u64,
     /// When the agent's identity was found to be cloned, in Unix seconds.
@@ -201,7 +202,8 @@ pub struct AgentHistory {
     pub other_serial: String,
     /// When the agent's data directory was last found to have gone back in time.
     pub restored_s: Option<u64>,
-    /// When a gateway last had a tunnel from the agent. Up to five minutes old while the agent is connected.
+    /// When a gateway last had a tunnel from the agent. Up to five minutes old while the agent is
+    /// connected.
     pub last_seen_s: Option<u64>,
     /// Whether an admin has approved one renewal after the grace period.
     pub is_renewal_approved: bool,
@@ -249,13 +251,14 @@ impl AgentRecord {
         matches!(self.state, AgentState::Swept { .. })
     }
 
-    /// Whether the agent awaits approval. Until then it has no certificate and cannot join its group.
+    /// Whether the agent awaits approval. Until then it has no certificate and cannot join its
+    /// group.
     pub fn awaits_approval(&self) -> bool {
         self.approval == Approval::Pending && !self.is_revoked()
     }
 
-    /// Whether the agent may use the gateway's relay before it is a member of its group, because its token
-    /// allows that or an admin has approved it.
+    /// Whether the agent may use the gateway's relay before it is a member of its group, because
+    /// its token allows that or an admin has approved it.
     pub fn may_join_by_relay(&self) -> bool {
         self.is_admitted()
             && (self.allow_relay || matches!(self.approval, Approval::Approved { .. }))
@@ -346,7 +349,8 @@ pub struct TokenRecord {
     pub require_approval: bool,
     /// Whether its agents are revoked automatically when they stay offline.
     pub ephemeral: bool,
-    /// Whether its agents may join their group through the gateway's relay without an admin's approval.
+    /// Whether its agents may join their group through the gateway's relay without an admin's
+    /// approval.
     pub allow_relay: bool,
     /// Whether all of the group's members were offline when the token was created.
     pub members_offline: bool,

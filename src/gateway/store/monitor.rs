@@ -6,9 +6,10 @@
 //! read-only    database      database                       fail
 //! unreachable  fail at once  replica, until it expires      fail at once
 //! ```
-//! The replica of a PostgreSQL store follows the database, and is saved in a [file](crate::cache_file) for
-//! the next start. SQLite needs no such file: if it cannot open its database because the disk is full or
-//! read-only, the replica is read from the database file itself.
+//! The replica of a PostgreSQL store follows the database, and is saved in a
+//! [file](crate::cache_file) for the next start. SQLite needs no such file: if it cannot open its
+//! database because the disk is full or read-only, the replica is read from the database file
+//! itself.
 
 use std::{error::Error, fs, time::Duration};
 
@@ -34,7 +35,8 @@ const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between refreshes of the replica without a change notification, which can be lost.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after a refresh is this many times as long as the refresh took, within the bounds below.
+/// The pause after a refresh is this many times as long as the refresh took, within the bounds
+/// below.
 const REFRESH_PAUSE_FACTOR: u32 = 10;
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(100);
 const MAX_REFRESH_PAUSE: Duration = Duration::from_secs(10);
@@ -92,12 +94,14 @@ struct ReplicaRefresher {
 }
 
 impl Store {
-    /// Like [`Self::open`], but if the database is unavailable, starts from a local copy. The store then
-    /// answers only [cached reads](with_cached_reads) until a [`StoreMonitor`] finds the database again.
+    /// Like [`Self::open`], but if the database is unavailable, starts from a local copy. The store
+    /// then answers only [cached reads](with_cached_reads) until a [`StoreMonitor`] finds the
+    /// database again.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::open`], unless the database is merely unavailable and a usable copy exists.
+    /// Fails like [`Self::open`], unless the database is merely unavailable and a usable copy
+    /// exists.
     pub fn open_with_cache<'a>(
         location: &'a StoreLocation,
         cache: &'a StoreCacheConfig,
@@ -154,13 +158,14 @@ impl Store {
         }
     }
 
-    /// Copies a SQLite database that cannot be opened for writing. Nothing can change it in that state, so
-    /// the replica does not expire.
+    /// Copies a SQLite database that cannot be opened for writing. Nothing can change it in that
+    /// state, so the replica does not expire.
     async fn load_replica_from_sqlite(&self, location: &StoreLocation) -> Result<()> {
         let StoreLocation::Sqlite(path) = location else {
             return Ok(());
         };
-        // Closing a file releases all of this process's locks on it, so no other connection may be open.
+        // Closing a file releases all of this process's locks on it, so no other connection may be
+        // open.
         if self.database.close_idle_connections().await > 0 {
             return Ok(());
         }
@@ -194,7 +199,8 @@ impl Store {
 }
 
 impl StoreMonitor {
-    /// Probes the database and saves a first copy, so that both are done before the gateway is ready.
+    /// Probes the database and saves a first copy, so that both are done before the gateway is
+    /// ready.
     pub fn start(
         store: Store,
         location: StoreLocation,
@@ -263,7 +269,8 @@ impl StoreProber {
                 self.store.set_health(StoreHealth::ReadOnly {
                     error: root_cause(&error),
                 });
-                // A connection stays read-only after the database or the file system has become writable.
+                // A connection stays read-only after the database or the file system has become
+                // writable.
                 database.close_idle_connections().await;
             }
             // Other errors, such as a lock timeout, say nothing about the database as a whole.

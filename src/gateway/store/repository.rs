@@ -117,8 +117,8 @@ impl Store {
         dedicated_ports::DedicatedPortRepository { db: &self.database }
     }
 
-    /// Detects changes to the data that gateways cache: revocations, groups, their configs, settings
-    /// and the list of gateways.
+    /// Detects changes to the data that gateways cache: revocations, groups, their configs,
+    /// settings and the list of gateways.
     pub fn changes(&self) -> changes::ChangeFeed<'_> {
         changes::ChangeFeed {
             db: &self.database,
@@ -156,7 +156,8 @@ impl Store {
         notifier::NotifierRepository { db: &self.database }
     }
 
-    /// What each gateway observes about its groups, published for the gateway that sends notifications.
+    /// What each gateway observes about its groups, published for the gateway that sends
+    /// notifications.
     pub fn observations(&self) -> alert_observations::ObservationRepository<'_> {
         alert_observations::ObservationRepository { db: &self.database }
     }

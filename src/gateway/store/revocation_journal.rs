@@ -1,11 +1,13 @@
 //! A gateway's own record of all revocations, in memory and in its data directory.
 //!
-//! The database can go back in time, through a restore or a failover to a lagging replica. The journal does
-//! not. It rejects a revoked token whatever the database says, and it knows which revocations the database
-//! lacks, so that [`RevocationRepository`](crate::repository::revocations::RevocationRepository) can apply them
+//! The database can go back in time, through a restore or a failover to a lagging replica. The
+//! journal does not. It rejects a revoked token whatever the database says, and it knows which
+//! revocations the database lacks, so that
+//! [`RevocationRepository`](crate::repository::revocations::RevocationRepository) can apply them
 //! again.
 //!
-//! The file has one line per revocation: `CREATED_MS EFFECTIVE_S EXPIRES_S CREDENTIAL`, with `-` for no expiry.
+//! The file has one line per revocation: `CREATED_MS EFFECTIVE_S EXPIRES_S CREDENTIAL`, with `-`
+//! for no expiry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -93,7 +95,8 @@ impl RevocationJournal {
         Ok(())
     }
 
-    /// Keeps later revocations only in memory, because the file now belongs to this process's successor.
+    /// Keeps later revocations only in memory, because the file now belongs to this process's
+    /// successor.
     pub async fn close_file(&self) {
         *self.file.lock().await = None;
     }
@@ -132,8 +135,8 @@ impl RevocationJournal {
         known.chain(kept).collect()
     }
 
-    /// Adds revocations that this process has just committed. They are unconfirmed until they are read back,
-    /// because the database can lose them in between.
+    /// Adds revocations that this process has just committed. They are unconfirmed until they are
+    /// read back, because the database can lose them in between.
     pub(crate) fn add_committed(&self, revocations: Vec<Revocation>) {
         let mut state = self.state.lock();
         for revocation in revocations {
@@ -148,9 +151,11 @@ impl RevocationJournal {
         self.state.lock().last_read
     }
 
-    /// Adds the rows of a read that started at [`Self::last_read`]. A row from a newer version has no revocation.
+    /// Adds the rows of a read that started at [`Self::last_read`]. A row from a newer version has
+    /// no revocation.
     ///
-    /// Returns `false` if the database no longer has that row, in which case reading must start over.
+    /// Returns `false` if the database no longer has that row, in which case reading must start
+    /// over.
     pub(crate) fn add_rows(&self, rows: Vec<(RowPosition, Option<Revocation>)>) -> bool {
         let mut state = self.state.lock();
         if state.last_read.is_some()
@@ -170,7 +175,8 @@ impl RevocationJournal {
         true
     }
 
-    /// Returns up to `limit` revocations that still matter and that the database did not have at the last read.
+    /// Returns up to `limit` revocations that still matter and that the database did not have at
+    /// the last read.
     pub(crate) fn list_missing(&self, now_s: u64, limit: usize) -> Vec<Revocation> {
         let state = self.state.lock();
         state
@@ -191,7 +197,8 @@ impl RevocationJournal {
         state.unsaved.retain(|record| !record.is_expired(before_s));
     }
 
-    /// Waits until the file has all revocations. A failure is logged, and the next call tries again.
+    /// Waits until the file has all revocations. A failure is logged, and the next call tries
+    /// again.
     pub(crate) async fn save(&self) {
         let write = async {
             let mut file = self.file.clone().lock_owned().await;
@@ -246,7 +253,8 @@ impl JournalState {
 }
 
 impl JournalFile {
-    /// Appends the unsaved records. Rewrites the file instead if that fails, or if most lines have expired.
+    /// Appends the unsaved records. Rewrites the file instead if that fails, or if most lines have
+    /// expired.
     fn write(&mut self, state: &Mutex<JournalState>) -> Result<(), KeyFileError> {
         let unsaved = std::mem::take(&mut state.lock().unsaved);
         let needed = state.lock().records.len();

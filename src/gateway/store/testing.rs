@@ -59,8 +59,8 @@ pub async fn open_test_store(dir: &tempfile::TempDir) -> Store {
     store
 }
 
-/// Enrolls agents in the test group, without certificates, and creates the group if needed. Returns their
-/// token's ID.
+/// Enrolls agents in the test group, without certificates, and creates the group if needed. Returns
+/// their token's ID.
 pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
     let record = GroupRecord::new(test_group_id(), name("site"), None, 1);
     if store.groups().get(test_group_id()).await.unwrap().is_none() {

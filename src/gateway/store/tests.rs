@@ -107,7 +107,8 @@ fn create_database(server: &Postgres) -> StoreLocation {
         .unwrap()
 }
 
-/// Runs each test on both databases. A test that is missing from the list causes a dead code warning.
+/// Runs each test on both databases. A test that is missing from the list causes a dead code
+/// warning.
 macro_rules! on_each_store {
     ($($test:ident),+ $(,)?) => {
         mod sqlite {

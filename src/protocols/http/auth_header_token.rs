@@ -3,8 +3,8 @@
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::header::HeaderValue;
 
-/// Returns the bearer token (RFC 6750), or the password of Basic credentials (RFC 7617). If the password is
-/// empty, the user name is the token.
+/// Returns the bearer token (RFC 6750), or the password of Basic credentials (RFC 7617). If the
+/// password is empty, the user name is the token.
 pub fn parse_token(value: &HeaderValue) -> Option<String> {
     let (scheme, rest) = value.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {

@@ -1,8 +1,8 @@
 //! Decides which requests from browsers may reach a resource.
 //!
-//! A browser attaches cookies and cached Basic credentials to requests that any page triggers, and the pages
-//! of all customers are the same site to it, so `SameSite` does not help. The checks use `Origin` (RFC 6454,
-//! section 7) and the W3C Fetch Metadata headers, which pages cannot forge.
+//! A browser attaches cookies and cached Basic credentials to requests that any page triggers, and
+//! the pages of all customers are the same site to it, so `SameSite` does not help. The checks use
+//! `Origin` (RFC 6454, section 7) and the W3C Fetch Metadata headers, which pages cannot forge.
 
 use hyper::{
     HeaderMap, Method, StatusCode,
@@ -34,7 +34,8 @@ pub struct BrowserPolicy<'a> {
     pub ports: &'a [u16],
     /// Whether a request must be authenticated, so that its response is private.
     pub is_protected: bool,
-    /// Whether the endpoint serves an application on a host name that other customers' applications also use.
+    /// Whether the endpoint serves an application on a host name that other customers' applications
+    /// also use.
     pub shares_host_with_customers: bool,
 }
 
@@ -73,7 +74,8 @@ impl BrowserRefusal {
 }
 
 impl OriginRewriter {
-    /// Checks a request before its caller is authenticated, so that a refused request never prompts for a token.
+    /// Checks a request before its caller is authenticated, so that a refused request never prompts
+    /// for a token.
     ///
     /// # Errors
     ///
@@ -88,14 +90,15 @@ impl OriginRewriter {
         if credential == CredentialKind::Explicit {
             return Ok(());
         }
-        // Browsers omit Fetch Metadata over plain HTTP, but mark navigations with `Upgrade-Insecure-Requests`.
+        // Browsers omit Fetch Metadata over plain HTTP, but mark navigations with
+        // `Upgrade-Insecure-Requests`.
         let is_browser = headers.contains_key(FETCH_SITE)
             || headers.contains_key(header::UPGRADE_INSECURE_REQUESTS);
         if is_browser && policy.shares_host_with_customers {
             return Err(BrowserRefusal::HostNameRequired);
         }
-        // Whoever controls another port can serve a page there and then forward the port here. The page would
-        // be same-origin.
+        // Whoever controls another port can serve a page there and then forward the port here. The
+        // page would be same-origin.
         let is_ambient = credential == CredentialKind::Ambient;
         let is_own_port =
             policy.ports.is_empty() || policy.ports.iter().any(|port| self.public.has_port(*port));
@@ -103,8 +106,8 @@ impl OriginRewriter {
             return Err(BrowserRefusal::PortMismatch);
         }
         let changes_state = !method.is_safe() || headers.contains_key(header::UPGRADE);
-        // Other pages may link to a private response, but not embed it or read it through the application's
-        // CORS headers.
+        // Other pages may link to a private response, but not embed it or read it through the
+        // application's CORS headers.
         let is_link = headers
             .get(FETCH_DEST)
             .is_some_and(|destination| destination == "document");
@@ -134,8 +137,8 @@ impl OriginRewriter {
     }
 }
 
-/// Makes browsers render a response in an opaque origin, without scripts or forms (CSP Level 3, section
-/// 6.3.2). A directory index needs `allows_downloads` for its links to work.
+/// Makes browsers render a response in an opaque origin, without scripts or forms (CSP Level 3,
+/// section 6.3.2). A directory index needs `allows_downloads` for its links to work.
 pub fn sandbox_response(headers: &mut HeaderMap, allows_downloads: bool) {
     let policy = if allows_downloads {
         "sandbox allow-downloads"
@@ -167,7 +170,8 @@ mod tests {
         ..PROTECTED
     };
 
-    /// `request` is a method, followed by `name=value` for each header. The result must be the same in every host mode.
+    /// `request` is a method, followed by `name=value` for each header. The result must be the same
+    /// in every host mode.
     #[allow(
         clippy::unwrap_in_result,
         reason = "malformed input is a bug in the test"

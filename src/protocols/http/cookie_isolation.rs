@@ -1,9 +1,9 @@
 //! Keeps each application's cookies to itself, and Warren's cookies away from all applications.
 //!
-//! Browsers send a host's cookies to every port of that host (RFC 6265, section 8.5). Where resources share a
-//! host, the gateway adds the resource's identity to cookie names, and forwards such a cookie only to the
-//! resource that set it. Values are handled as bytes, because browsers accept cookies that are not valid
-//! text.
+//! Browsers send a host's cookies to every port of that host (RFC 6265, section 8.5). Where
+//! resources share a host, the gateway adds the resource's identity to cookie names, and forwards
+//! such a cookie only to the resource that set it. Values are handled as bytes, because browsers
+//! accept cookies that are not valid text.
 
 use hyper::{
     HeaderMap,
@@ -11,27 +11,27 @@ use hyper::{
     http::HeaderValue,
 };
 
-/// Cookie name prefixes that are reserved for Warren's own cookies and for application cookies that it
-/// renames. Matched case-insensitively, as browsers do.
+/// Cookie name prefixes that are reserved for Warren's own cookies and for application cookies that
+/// it renames. Matched case-insensitively, as browsers do.
 const RESERVED_PREFIXES: [&str; 3] = ["__Host-warren-", "__Secure-warren-", "__warren-"];
 
-/// Which of an application's cookies are renamed, to keep them apart from those of other resources on the
-/// same host.
+/// Which of an application's cookies are renamed, to keep them apart from those of other resources
+/// on the same host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum CookieScope {
     /// No cookies are renamed, because no other resource uses the host name.
     #[default]
     OwnHost,
-    /// Only `HttpOnly` cookies are renamed, so that the application's scripts can still read the rest by
-    /// name. The string identifies the resource.
+    /// Only `HttpOnly` cookies are renamed, so that the application's scripts can still read the
+    /// rest by name. The string identifies the resource.
     HttpOnly(String),
     /// All cookies are renamed. The string identifies the resource.
     All(String),
 }
 
 impl CookieScope {
-    /// Rewrites a request's cookies for the application, on a single line as HTTP/1.1 requires (RFC 9113,
-    /// section 8.2.3).
+    /// Rewrites a request's cookies for the application, on a single line as HTTP/1.1 requires (RFC
+    /// 9113, section 8.2.3).
     pub(super) fn rewrite_request(&self, headers: &mut HeaderMap, is_tls: bool) {
         let prefix = self.prefix(is_tls);
         let lines: Vec<&[u8]> = headers
@@ -109,8 +109,8 @@ impl CookieScope {
         if matches!(self, Self::All(_)) || has("httponly") {
             return vec![[prefix.as_bytes(), &cookie[..]].concat()];
         }
-        // This may replace or delete a cookie that had `HttpOnly`, whose renamed copy would take precedence in
-        // requests. The last `Max-Age` wins.
+        // This may replace or delete a cookie that had `HttpOnly`, whose renamed copy would take
+        // precedence in requests. The last `Max-Age` wins.
         let deletion = [
             prefix.as_bytes(),
             name_of(pair),
@@ -124,7 +124,8 @@ impl CookieScope {
 
     /// Returns the prefix that is added to the names of renamed cookies, if any are renamed.
     ///
-    /// `__Secure-` keeps a plain HTTP page on another port from setting the cookie. Resource names never contain `~`.
+    /// `__Secure-` keeps a plain HTTP page on another port from setting the cookie. Resource names
+    /// never contain `~`.
     fn prefix(&self, is_tls: bool) -> Option<String> {
         let (Self::HttpOnly(resource) | Self::All(resource)) = self else {
             return None;
@@ -136,7 +137,8 @@ impl CookieScope {
     }
 }
 
-/// Splits at semicolons, and keeps the whitespace: some applications put semicolons inside quoted values.
+/// Splits at semicolons, and keeps the whitespace: some applications put semicolons inside quoted
+/// values.
 fn split_fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(|byte| *byte == b';')
 }

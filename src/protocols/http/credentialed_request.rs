@@ -1,8 +1,8 @@
 //! Prepares a request that will carry the site's credentials.
 //!
-//! This runs in the agent and assumes that the gateway sends arbitrary requests. The gateway must not choose
-//! which virtual host receives the credential, have the server reflect it, or make the server read it as part
-//! of another request.
+//! This runs in the agent and assumes that the gateway sends arbitrary requests. The gateway must
+//! not choose which virtual host receives the credential, have the server reflect it, or make the
+//! server read it as part of another request.
 
 use hyper::{
     HeaderMap, Method, Version,
@@ -16,8 +16,8 @@ use super::{
     remove_untrusted_headers,
 };
 
-/// Headers that frame a request, or that override its host, path or method at some servers. Names are
-/// compared without punctuation, because many servers treat `_`, `.` and `-` alike.
+/// Headers that frame a request, or that override its host, path or method at some servers. Names
+/// are compared without punctuation, because many servers treat `_`, `.` and `-` alike.
 const RESERVED_HEADERS: [&str; 31] = [
     "connection",
     "contentlength",
@@ -51,7 +51,8 @@ const RESERVED_HEADERS: [&str; 31] = [
     "xoriginalurl",
     "xrewriteurl",
 ];
-/// Protocols to which a connection may not be upgraded, because later HTTP requests would pass unchecked.
+/// Protocols to which a connection may not be upgraded, because later HTTP requests would pass
+/// unchecked.
 const REFUSED_UPGRADES: [&str; 4] = ["h2", "h2c", "http", "tls"];
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -89,8 +90,9 @@ pub enum UnsafeRequest {
 /// Rewrites the target, host and framing of `head`, and removes headers that could override them.
 /// `body_length` is the length in bytes of the body that will be sent, if it is known.
 ///
-/// An HTTP/1.1 request with a body is the last one on its connection. A server that responds without reading
-/// the body would parse it as the beginning of a request, and the next request's credential as the rest.
+/// An HTTP/1.1 request with a body is the last one on its connection. A server that responds
+/// without reading the body would parse it as the beginning of a request, and the next request's
+/// credential as the rest.
 ///
 /// # Errors
 ///
@@ -197,8 +199,8 @@ pub fn sanitize_credentialed_request(
     })
 }
 
-/// Returns whether this header is reserved for [`sanitize_credentialed_request`] to set. A reserved header
-/// cannot be used to send a credential.
+/// Returns whether this header is reserved for [`sanitize_credentialed_request`] to set. A reserved
+/// header cannot be used to send a credential.
 pub fn is_reserved_header(name: &HeaderName) -> bool {
     let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
     RESERVED_HEADERS

@@ -1,7 +1,8 @@
 //! Passes `Expect: 100-continue` through a proxy (RFC 9110, section 10.1.1).
 //!
-//! hyper's server sends `100 Continue` when the request body is first read. A proxy therefore must not read
-//! the body until the next hop has asked for it, or the caller would upload what the application refuses.
+//! hyper's server sends `100 Continue` when the request body is first read. A proxy therefore must
+//! not read the body until the next hop has asked for it, or the caller would upload what the
+//! application refuses.
 
 use std::{
     pin::Pin,
@@ -37,8 +38,8 @@ pub fn expects_continue(head: &request::Parts) -> bool {
         && expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Defers the body of a request for hyper's HTTP/1.1 client until the server sends `100 Continue`, or for one
-/// second. `continued` is canceled when either happens.
+/// Defers the body of a request for hyper's HTTP/1.1 client until the server sends `100 Continue`,
+/// or for one second. `continued` is canceled when either happens.
 pub fn defer_body_until_continue<B>(
     mut request: Request<B>,
     continued: CancellationToken,

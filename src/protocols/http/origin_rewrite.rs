@@ -75,8 +75,8 @@ impl Origin {
         split_host_port(&self.authority).1
     }
 
-    /// Returns whether a URL with this authority refers to this origin. A missing port matches, because
-    /// applications behind a proxy often omit it or assume the wrong scheme.
+    /// Returns whether a URL with this authority refers to this origin. A missing port matches,
+    /// because applications behind a proxy often omit it or assume the wrong scheme.
     fn matches_authority(&self, authority: &str) -> bool {
         let (host, port) = split_host_port(authority);
         let own_port = self
@@ -87,7 +87,8 @@ impl Origin {
 }
 
 impl OriginRewriter {
-    /// Creates the rewriter for an HTTP resource. `public` is the origin that the caller connected to.
+    /// Creates the rewriter for an HTTP resource. `public` is the origin that the caller connected
+    /// to.
     pub fn new(target: &Target, http: &HttpConfig, public: Origin) -> Self {
         let is_tls = http.tls_for(target) != HttpTls::Off;
         let upstream = Origin::new(is_tls, &http.authority_for(target));
@@ -100,8 +101,9 @@ impl OriginRewriter {
         }
     }
 
-    /// Creates the rewriter with which an agent sends requests to `fallback`. The gateway addresses every
-    /// request to the resource's `first` target, so that target takes the place of the public origin.
+    /// Creates the rewriter with which an agent sends requests to `fallback`. The gateway addresses
+    /// every request to the resource's `first` target, so that target takes the place of the public
+    /// origin.
     pub fn for_fallback(first: &Target, fallback: &Target, http: &HttpConfig) -> Self {
         let public = Origin::new(
             http.tls_for(first) != HttpTls::Off,
@@ -110,8 +112,8 @@ impl OriginRewriter {
         Self::new(fallback, http, public)
     }
 
-    /// Creates the rewriter for a folder or command resource, which the agent serves itself without an
-    /// upstream server.
+    /// Creates the rewriter for a folder or command resource, which the agent serves itself without
+    /// an upstream server.
     pub fn served_by_agent(public: Origin) -> Self {
         let upstream = Origin::new(false, "localhost");
         Self {
@@ -136,8 +138,8 @@ impl OriginRewriter {
         }
     }
 
-    /// Converts a URL at the public origin to the same URL at the upstream origin. Returns `None` for any
-    /// other URL.
+    /// Converts a URL at the public origin to the same URL at the upstream origin. Returns `None`
+    /// for any other URL.
     pub(super) fn to_upstream_url(&self, url: &str) -> Option<String> {
         let (scheme, rest) = url.split_once("://")?;
         let (authority, path) =
@@ -147,8 +149,8 @@ impl OriginRewriter {
         is_public.then(|| self.upstream.url() + path)
     }
 
-    /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for any other
-    /// URL.
+    /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for
+    /// any other URL.
     pub(super) fn to_relative_url(&self, url: &str) -> Option<String> {
         let (_, rest) = url
             .split_once("//")
@@ -158,8 +160,8 @@ impl OriginRewriter {
         {
             return None;
         }
-        // Browsers strip these characters and treat a backslash as a slash. Two leading slashes would name
-        // another host.
+        // Browsers strip these characters and treat a backslash as a slash. Two leading slashes
+        // would name another host.
         let path: String = path
             .chars()
             .filter(|c| !matches!(c, '\t' | '\r' | '\n'))
@@ -171,7 +173,8 @@ impl OriginRewriter {
         })
     }
 
-    /// Returns the origin of an absolute URL, unless it is exactly the upstream or the public origin.
+    /// Returns the origin of an absolute URL, unless it is exactly the upstream or the public
+    /// origin.
     pub(super) fn other_origin(&self, url: &str) -> Option<Origin> {
         let (scheme, rest) = url.split_once("://")?;
         let origin = Origin::new(
@@ -181,8 +184,9 @@ impl OriginRewriter {
         (origin != self.upstream && origin != self.public).then_some(origin)
     }
 
-    /// Returns whether the caller's `Host` is an IP address, a local name, the application's own or one of
-    /// `names`. This prevents DNS rebinding, in which a page points its own host name at a local port.
+    /// Returns whether the caller's `Host` is an IP address, a local name, the application's own or
+    /// one of `names`. This prevents DNS rebinding, in which a page points its own host name at a
+    /// local port.
     pub fn is_trusted_host(&self, names: &[&str]) -> bool {
         let host = self
             .public

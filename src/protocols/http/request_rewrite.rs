@@ -28,8 +28,8 @@ pub struct ForwardedCaller<'a> {
 }
 
 impl OriginRewriter {
-    /// Removes hop-by-hop and untrusted headers, identifies the caller, and replaces the public origin with
-    /// the upstream one.
+    /// Removes hop-by-hop and untrusted headers, identifies the caller, and replaces the public
+    /// origin with the upstream one.
     pub fn rewrite_request(&self, head: &mut request::Parts, caller: ForwardedCaller<'_>) {
         let upgrade = head
             .headers
@@ -87,7 +87,8 @@ impl OriginRewriter {
         });
     }
 
-    /// Sets the HTTP version and the authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
+    /// Sets the HTTP version and the authority, which is in `Host` for HTTP/1.1 and in the URI for
+    /// HTTP/2.
     fn set_request_target(&self, head: &mut request::Parts, is_http2: bool) {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         // An absolute URL can have a query without a path.

@@ -20,8 +20,8 @@ const HOST_WIDE_HEADERS: [HeaderName; 7] = [
 ];
 
 impl OriginRewriter {
-    /// Removes hop-by-hop and host-wide headers, makes redirects relative, and scopes cookies to the
-    /// resource.
+    /// Removes hop-by-hop and host-wide headers, makes redirects relative, and scopes cookies to
+    /// the resource.
     pub fn rewrite_response(&self, head: &mut response::Parts) {
         let upgrade = head.headers.remove(header::UPGRADE);
         remove_hop_by_hop(&mut head.headers);
@@ -44,8 +44,9 @@ impl OriginRewriter {
             .rewrite_response(&mut head.headers, self.public.is_tls());
     }
 
-    /// Returns the origin that a response redirects to, if it differs from the request only in scheme or port.
-    /// Made relative, that redirect would have the client repeat the same request forever.
+    /// Returns the origin that a response redirects to, if it differs from the request only in
+    /// scheme or port. Made relative, that redirect would have the client repeat the same request
+    /// forever.
     pub fn find_redirect_loop(
         &self,
         method: &Method,
@@ -58,7 +59,8 @@ impl OriginRewriter {
             307 | 308 => true,
             _ => false,
         };
-        // With a new cookie, the next request differs. With `Retry-After`, the client is meant to poll.
+        // With a new cookie, the next request differs. With `Retry-After`, the client is meant to
+        // poll.
         if !keeps_method
             || [header::SET_COOKIE, header::RETRY_AFTER]
                 .iter()

@@ -1,6 +1,7 @@
 //! Request headers and methods that must not reach an application.
 //!
-//! Names are compared without case or punctuation, because CGI and many frameworks read `X_Real.IP` as `X-Real-IP`.
+//! Names are compared without case or punctuation, because CGI and many frameworks read `X_Real.IP`
+//! as `X-Real-IP`.
 
 use hyper::{
     HeaderMap, Method,
@@ -40,7 +41,8 @@ const METHOD_OVERRIDE_HEADERS: [&str; 3] = [
     "x-http-method-override",
     "x-method-override",
 ];
-/// The methods that a `POST` may name in such a header. None of them bypasses a check that the `POST` passes.
+/// The methods that a `POST` may name in such a header. None of them bypasses a check that the
+/// `POST` passes.
 const TUNNELED_METHODS: [&str; 5] = ["DELETE", "GET", "MERGE", "PATCH", "PUT"];
 /// Name prefixes of further headers that applications expect only their own proxy to set.
 const PROXY_HEADER_PREFIXES: [&str; 8] = [
@@ -53,8 +55,8 @@ const PROXY_HEADER_PREFIXES: [&str; 8] = [
     "x-original-ur",
     "x-webauth",
 ];
-/// Headers that the gateway interprets. A variant spelling, such as `_` for `-`, would bypass the gateway but
-/// might still be honored by the application.
+/// Headers that the gateway interprets. A variant spelling, such as `_` for `-`, would bypass the
+/// gateway but might still be honored by the application.
 const INTERPRETED_HEADERS: [&str; 12] = [
     "connection",
     "content-length",
@@ -70,17 +72,17 @@ const INTERPRETED_HEADERS: [&str; 12] = [
     "upgrade",
 ];
 
-/// Returns whether a method opens a tunnel, or echoes the request together with the site's credentials (RFC
-/// 9110, sections 9.3.6 and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
+/// Returns whether a method opens a tunnel, or echoes the request together with the site's
+/// credentials (RFC 9110, sections 9.3.6 and 9.3.8). `TRACK` is the IIS equivalent of `TRACE`.
 pub fn is_refused_method(method: &Method) -> bool {
     ["connect", "trace", "track"]
         .into_iter()
         .any(|refused| eq_normalized(method.as_str(), refused))
 }
 
-/// Returns the name of a header that overrides `method` and cannot be forwarded. A `POST` may name one of
-/// the common methods. Any other override could bypass the checks on methods, and without its header the
-/// application would perform a different operation than the client intended.
+/// Returns the name of a header that overrides `method` and cannot be forwarded. A `POST` may name
+/// one of the common methods. Any other override could bypass the checks on methods, and without
+/// its header the application would perform a different operation than the client intended.
 pub fn find_method_override<'a>(method: &Method, headers: &'a HeaderMap) -> Option<&'a HeaderName> {
     let (name, _) = headers.iter().find(|(name, value)| {
         let is_same = value.is_empty()
@@ -110,8 +112,8 @@ pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     remove_where(headers, |found| eq_normalized(found, name.as_str()));
 }
 
-/// Removes the headers with which a caller could impersonate a proxy, override the request's URL or framing, or
-/// name a refused method.
+/// Removes the headers with which a caller could impersonate a proxy, override the request's URL or
+/// framing, or name a refused method.
 pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
     let is_harmless = |name: &&HeaderName| {
         is_method_override(name.as_str()) && headers.get_all(*name).iter().all(is_tunneled_method)

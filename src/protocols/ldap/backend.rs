@@ -1,4 +1,5 @@
-//! The agent's side of LDAP: LDAPS or StartTLS to the directory, and a simple bind with the site's account.
+//! The agent's side of LDAP: LDAPS or StartTLS to the directory, and a simple bind with the site's
+//! account.
 
 use async_trait::async_trait;
 use tokio::{
@@ -19,13 +20,15 @@ use crate::{
     stream::{ProxyStream, TargetStream},
 };
 
-// The agent's own message IDs. The client may reuse them, since these operations have completed by then.
+// The agent's own message IDs. The client may reuse them, since these operations have completed by
+// then.
 const START_TLS_ID: u32 = 1;
 const BIND_ID: u32 = 2;
 const UNBIND_ID: u32 = 3;
 
-/// The reasons that Active Directory gives for `invalidCredentials`, as `data CODE` in the diagnostic message.
-/// Only wrong passwords count toward a lockout, so the other failures can be retried.
+/// The reasons that Active Directory gives for `invalidCredentials`, as `data CODE` in the
+/// diagnostic message. Only wrong passwords count toward a lockout, so the other failures can be
+/// retried.
 const ACTIVE_DIRECTORY_REASONS: [(&str, &str, ErrorCause); 11] = [
     ("data 525", "user not found", ErrorCause::Password),
     (
@@ -130,8 +133,8 @@ async fn connect_and_bind(
     Ok(stream)
 }
 
-/// Secures the connection with LDAPS or StartTLS (RFC 4513, section 3). If it stays in cleartext, the secret's
-/// policy decides whether the password may be sent.
+/// Secures the connection with LDAPS or StartTLS (RFC 4513, section 3). If it stays in cleartext,
+/// the secret's policy decides whether the password may be sent.
 async fn negotiate_tls(
     mut socket: TcpStream,
     agent: &dyn BackendContext,
@@ -161,8 +164,8 @@ async fn negotiate_tls(
 ///
 /// # Errors
 ///
-/// Fails if the password's policy refuses the connection, or the directory refuses the bind. The directory's
-/// error is encoded as the response to the client's bind `client_id`.
+/// Fails if the password's policy refuses the connection, or the directory refuses the bind. The
+/// directory's error is encoded as the response to the client's bind `client_id`.
 pub async fn simple_bind(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     account: Account<'_>,
@@ -171,7 +174,8 @@ pub async fn simple_bind(
 ) -> Result<(), LoginError> {
     let password = account.password.release(AuthMethod::Cleartext, peer)?;
     if password.is_empty() {
-        // Many directories would report success and treat the session as anonymous (RFC 4513, section 5.1.2).
+        // Many directories would report success and treat the session as anonymous (RFC 4513,
+        // section 5.1.2).
         return Err(LoginError::Other("the password is empty".to_owned()));
     }
     let response = exchange(

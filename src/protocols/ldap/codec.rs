@@ -1,7 +1,7 @@
 //! Encodes and decodes the LDAP messages that Warren handles itself (RFC 4511, sections 4 and 5.1).
 //!
-//! The decoder reads only the fields that it needs and skips the rest by their lengths. It never recurses, so
-//! deeply nested input, such as a search filter, cannot overflow the stack.
+//! The decoder reads only the fields that it needs and skips the rest by their lengths. It never
+//! recurses, so deeply nested input, such as a search filter, cannot overflow the stack.
 
 use std::io;
 
@@ -10,7 +10,8 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use zeroize::Zeroizing;
 
-/// Maximum length in bytes of a message that is buffered. Messages that are only copied may be 2 GiB.
+/// Maximum length in bytes of a message that is buffered. Messages that are only copied may be 2
+/// GiB.
 pub(super) const MAX_MESSAGE_LEN: usize = 16 * 1024;
 /// Maximum length in bytes of a message up to and including the tag of its operation.
 const MAX_PREFIX_LEN: usize = 32;
@@ -25,7 +26,8 @@ const SET: u8 = 0x31;
 const APPLICATION: u8 = 0x40;
 const CONSTRUCTED: u8 = 0x20;
 const CLASS_MASK: u8 = 0xc0;
-/// The bits of the tag number. If all are set, the number follows in further octets, which LDAP never needs.
+/// The bits of the tag number. If all are set, the number follows in further octets, which LDAP
+/// never needs.
 const NUMBER_MASK: u8 = 0x1f;
 const SIMPLE_AUTHENTICATION: u8 = 0x80;
 const REQUEST_NAME: u8 = 0x80;
@@ -45,8 +47,8 @@ pub(super) mod operation {
     pub(crate) const SEARCH_REQUEST: u8 = 3;
     pub(crate) const SEARCH_RESULT_ENTRY: u8 = 4;
     pub(crate) const SEARCH_RESULT_DONE: u8 = 5;
-    /// Tag numbers of the modify, add, delete, modify DN and compare requests. Each response's tag number is
-    /// one higher than its request's.
+    /// Tag numbers of the modify, add, delete, modify DN and compare requests. Each response's tag
+    /// number is one higher than its request's.
     pub(crate) const ENTRY_REQUESTS: [u8; 5] = [6, 8, 10, 12, 14];
     pub(crate) const COMPARE_REQUEST: u8 = 14;
     pub(crate) const ABANDON_REQUEST: u8 = 16;
@@ -137,8 +139,8 @@ struct ElementHeader {
 }
 
 impl ElementHeader {
-    /// Parses a BER element's header. Returns `None` if more bytes are needed, and fails on an indefinite
-    /// length, which LDAP forbids.
+    /// Parses a BER element's header. Returns `None` if more bytes are needed, and fails on an
+    /// indefinite length, which LDAP forbids.
     fn parse(bytes: &[u8]) -> Result<Option<Self>, CodecError> {
         let Some(&identifier) = bytes.first() else {
             return Ok(None);
@@ -214,7 +216,8 @@ impl MessagePrefix {
         let Some(message) = ElementHeader::parse(bytes)? else {
             return incomplete(usize::MAX);
         };
-        // A directory that truncates the length to 32 bits would see further messages inside this one.
+        // A directory that truncates the length to 32 bits would see further messages inside this
+        // one.
         if i32::try_from(message.contents_len).is_err() {
             return Err(CodecError::Malformed);
         }
@@ -236,8 +239,8 @@ impl MessagePrefix {
     }
 }
 
-/// Returns the operation's tag number from its BER identifier octet. Ignores the constructed bit, so that a
-/// bind is recognized however it is encoded.
+/// Returns the operation's tag number from its BER identifier octet. Ignores the constructed bit,
+/// so that a bind is recognized however it is encoded.
 const fn operation_number(identifier: u8) -> Result<u8, CodecError> {
     let number = identifier & NUMBER_MASK;
     if identifier & CLASS_MASK == APPLICATION && number != NUMBER_MASK {
@@ -247,8 +250,8 @@ const fn operation_number(identifier: u8) -> Result<u8, CodecError> {
     }
 }
 
-/// Reads one message and nothing beyond it, since a pipelined request or a TLS handshake may follow. Returns
-/// `None` if the peer closed the connection before the message began.
+/// Reads one message and nothing beyond it, since a pipelined request or a TLS handshake may
+/// follow. Returns `None` if the peer closed the connection before the message began.
 pub(super) async fn read_message(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<Option<Zeroizing<Vec<u8>>>, CodecError> {
@@ -345,7 +348,8 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
     Ok((id, request))
 }
 
-/// Returns whether the server must fail the operation unless it supports a control (RFC 4511, section 4.1.11).
+/// Returns whether the server must fail the operation unless it supports a control (RFC 4511,
+/// section 4.1.11).
 fn has_critical_control(mut trailer: ElementReader<'_>) -> Result<bool, CodecError> {
     let mut controls = ElementReader(if trailer.0.is_empty() {
         &[]
@@ -380,8 +384,8 @@ pub(super) fn decode_result(
     })
 }
 
-/// Encodes a BER element whose contents are the concatenation of `parts`. It is erased when dropped, because it
-/// may contain a password.
+/// Encodes a BER element whose contents are the concatenation of `parts`. It is erased when
+/// dropped, because it may contain a password.
 fn element(identifier: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     let len = Length::Definite(parts.iter().map(|part| part.len()).sum());
     let len = len.to_der_vec().expect("writing to a vector cannot fail");
@@ -478,8 +482,8 @@ pub(super) fn encode_disconnection_notice(error: &CodecError) -> Vec<u8> {
     )
 }
 
-/// Encodes the gateway's own root DSE and the end of the search. It has no `supportedSASLMechanisms`, since
-/// clients would choose one of them.
+/// Encodes the gateway's own root DSE and the end of the search. It has no
+/// `supportedSASLMechanisms`, since clients would choose one of them.
 pub(super) fn encode_root_dse(id: u32) -> Vec<u8> {
     let attribute = |name: &str, value: &[u8]| {
         let values = element(SET, &[&element(OCTET_STRING, &[value])]);

@@ -24,7 +24,8 @@ use crate::{
     stream::{DynStream, ProxyStream},
 };
 
-/// Maximum number of requests that a client may send before it binds. The count restarts after StartTLS.
+/// Maximum number of requests that a client may send before it binds. The count restarts after
+/// StartTLS.
 const MAX_UNBOUND_REQUESTS: usize = 32;
 const BIND_HINT: &str = "use a simple bind with a caller token as the password";
 
@@ -34,11 +35,12 @@ pub(crate) struct LdapFrontend;
 /// How a client's connection is protected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientTransport {
-    /// The connection is not encrypted. The client must use StartTLS before it can bind with a token.
+    /// The connection is not encrypted. The client must use StartTLS before it can bind with a
+    /// token.
     Cleartext,
     Tls,
-    /// The connection arrives through a caller tunnel or HTTP `CONNECT`, which has already authenticated the
-    /// caller. An anonymous bind is enough.
+    /// The connection arrives through a caller tunnel or HTTP `CONNECT`, which has already
+    /// authenticated the caller. An anonymous bind is enough.
     Tunnel,
 }
 
@@ -89,9 +91,9 @@ impl Frontend for LdapFrontend {
         }))
     }
 
-    /// Serves a client that a tunnel has already authenticated. The bind must be anonymous or carry a valid
-    /// token. Accepting any password would be unsafe, because applications verify their users' passwords by
-    /// binding with them.
+    /// Serves a client that a tunnel has already authenticated. The bind must be anonymous or carry
+    /// a valid token. Accepting any password would be unsafe, because applications verify their
+    /// users' passwords by binding with them.
     async fn handshake_tunneled(
         &self,
         mut client: &mut DynStream,
@@ -173,11 +175,13 @@ async fn negotiate_tls(
     })
 }
 
-/// Answers a client's requests until it starts TLS or binds with a token. Nothing is sent to the site.
+/// Answers a client's requests until it starts TLS or binds with a token. Nothing is sent to the
+/// site.
 ///
 /// # Errors
 ///
-/// Fails if the connection breaks, or after sending a Notice of Disconnection for a protocol violation.
+/// Fails if the connection breaks, or after sending a Notice of Disconnection for a protocol
+/// violation.
 pub async fn serve_unbound(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     transport: ClientTransport,
@@ -241,8 +245,8 @@ async fn answer_requests(
     Err(CodecError::TooManyRequests)
 }
 
-/// Returns the result code and diagnostic for a bind that the gateway answers itself, or `None` if the bind
-/// is a login attempt that must be processed. Any form of bind name is accepted.
+/// Returns the result code and diagnostic for a bind that the gateway answers itself, or `None` if
+/// the bind is a login attempt that must be processed. Any form of bind name is accepted.
 fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Option<(u32, String)> {
     Some(match bind.password {
         _ if bind.version != 3 => (
@@ -298,13 +302,14 @@ async fn authenticate(
         .await
 }
 
-/// Builds the session preface: a bind request with the client's message ID, but without its name and token.
+/// Builds the session preface: a bind request with the client's message ID, but without its name
+/// and token.
 fn preface(id: u32) -> Bytes {
     Bytes::copy_from_slice(&codec::encode_bind(id, b"", b""))
 }
 
-/// Returns the session if it was opened. Otherwise, sends the rejection as the response to bind request `id`
-/// and closes the connection, so that each connection can try only one token.
+/// Returns the session if it was opened. Otherwise, sends the rejection as the response to bind
+/// request `id` and closes the connection, so that each connection can try only one token.
 async fn session_or_reject(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     id: u32,

@@ -1,14 +1,16 @@
-//! Stream wrappers for a bound session. They follow message boundaries and copy all but a few types of message.
+//! Stream wrappers for a bound session. They follow message boundaries and copy all but a few types
+//! of message.
 //!
-//! **Binds** never reach the directory. It would log a token as a wrong password, and guessed passwords could
-//! lock any account. The gateway removes the credentials from each bind ([`RebindFilter`]), and the agent
-//! answers it ([`DirectoryFilter`]). A bind with the session's token succeeds. Any other bind fails and ends the
-//! session, because the connection cannot return to the anonymous state (RFC 4511, section 4.2.1).
+//! **Binds** never reach the directory. It would log a token as a wrong password, and guessed
+//! passwords could lock any account. The gateway removes the credentials from each bind
+//! ([`RebindFilter`]), and the agent answers it ([`DirectoryFilter`]). A bind with the session's
+//! token succeeds. Any other bind fails and ends the session, because the connection cannot return
+//! to the anonymous state (RFC 4511, section 4.2.1).
 //!
 //! **Writes** are answered by the agent too, if the account's policy is read-only.
 //!
-//! **Search references** never reach the client. They name servers in the site's network, and clients that try
-//! to follow them hang or fail.
+//! **Search references** never reach the client. They name servers in the site's network, and
+//! clients that try to follow them hang or fail.
 
 use std::{
     fmt, io,
@@ -28,12 +30,14 @@ use super::codec::{
     self, CodecError, LdapRequest, MAX_MESSAGE_LEN, MessagePrefix, operation, result_code,
 };
 
-/// An empty `SEQUENCE`. The gateway sends it in place of a malformed request, so that the agent reports the error.
+/// An empty `SEQUENCE`. The gateway sends it in place of a malformed request, so that the agent
+/// reports the error.
 const MALFORMED_MESSAGE: [u8; 2] = [0x30, 0];
 /// Maximum size in bytes of the agent's own responses that the client has not read yet.
 const MAX_QUEUED_RESPONSE_BYTES: usize = 64 * 1024;
 
-/// Separates some types of message from a byte stream. Other messages pass through without being buffered.
+/// Separates some types of message from a byte stream. Other messages pass through without being
+/// buffered.
 struct MessageSplitter {
     /// Takes the number of a message's operation.
     is_intercepted: fn(u8) -> bool,
@@ -52,8 +56,8 @@ impl MessageSplitter {
         }
     }
 
-    /// Moves input to `output` up to the next intercepted message, and returns that message. Returns `None` if
-    /// it needs more input.
+    /// Moves input to `output` up to the next intercepted message, and returns that message.
+    /// Returns `None` if it needs more input.
     fn next_intercepted(&mut self, output: &mut BytesMut) -> Result<Option<BytesMut>, CodecError> {
         loop {
             if !self.finish_message(output) {
@@ -74,7 +78,8 @@ impl MessageSplitter {
         }
     }
 
-    /// Moves the rest of the current message to `output`. Returns whether `output` now ends between two messages.
+    /// Moves the rest of the current message to `output`. Returns whether `output` now ends between
+    /// two messages.
     fn finish_message(&mut self, output: &mut BytesMut) -> bool {
         let len = self.remaining.min(self.input.len());
         output.extend_from_slice(&self.input[..len]);
@@ -83,7 +88,8 @@ impl MessageSplitter {
         self.remaining == 0
     }
 
-    /// Reads more input, using the free space of `scratch` as a buffer. Returns `false` at the end of the stream.
+    /// Reads more input, using the free space of `scratch` as a buffer. Returns `false` at the end
+    /// of the stream.
     fn poll_fill(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
@@ -105,8 +111,8 @@ fn move_to_read_buf(source: &mut BytesMut, out: &mut ReadBuf<'_>) {
     source.advance(len);
 }
 
-/// Wraps a client's connection at the gateway, and strips the credentials from any further bind requests that
-/// the client sends.
+/// Wraps a client's connection at the gateway, and strips the credentials from any further bind
+/// requests that the client sends.
 pub struct RebindFilter<S> {
     stream: S,
     token_digest: Digest,
@@ -200,9 +206,9 @@ impl<S> fmt::Debug for RebindFilter<S> {
     }
 }
 
-/// Wraps an agent's authenticated connection to a directory server. It answers the client's further bind
-/// requests itself, and drops search references from the server's responses. Writes are buffered until the
-/// next flush.
+/// Wraps an agent's authenticated connection to a directory server. It answers the client's further
+/// bind requests itself, and drops search references from the server's responses. Writes are
+/// buffered until the next flush.
 pub struct DirectoryFilter<S> {
     stream: S,
     requests: MessageSplitter,
@@ -211,8 +217,8 @@ pub struct DirectoryFilter<S> {
     to_client: BytesMut,
     /// The agent's own responses, which wait for a gap between two of the directory's messages.
     own_responses: BytesMut,
-    /// Set after a failed bind or a malformed request. Further requests are discarded, and reading ends after
-    /// `own_responses`.
+    /// Set after a failed bind or a malformed request. Further requests are discarded, and reading
+    /// ends after `own_responses`.
     is_closing: bool,
     read_waker: Option<Waker>,
 }
@@ -231,7 +237,8 @@ impl<S> DirectoryFilter<S> {
         }
     }
 
-    /// Like [`Self::new`], but also refuses every operation that is not known to leave the directory unchanged.
+    /// Like [`Self::new`], but also refuses every operation that is not known to leave the
+    /// directory unchanged.
     pub fn read_only(stream: S) -> Self {
         use operation::{ABANDON_REQUEST, COMPARE_REQUEST, SEARCH_REQUEST, UNBIND_REQUEST};
         let is_intercepted = |number| {

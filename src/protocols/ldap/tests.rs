@@ -66,7 +66,8 @@ fn expect_disconnection_notice(bytes: &[u8]) {
     assert!(contains(bytes, "1.3.6.1.4.1.1466.20036"));
 }
 
-/// Runs the unbound phase on `input`. Returns the outcome, the responses and the number of unread bytes.
+/// Runs the unbound phase on `input`. Returns the outcome, the responses and the number of unread
+/// bytes.
 async fn serve(
     input: &[u8],
     transport: ClientTransport,
@@ -291,7 +292,8 @@ async fn bind_errors_keep_the_directorys_codes_but_not_its_text() {
     }
 }
 
-/// Sends `requests` through both filters. Returns what the agent, the directory and the client receive.
+/// Sends `requests` through both filters. Returns what the agent, the directory and the client
+/// receive.
 async fn proxy(requests: &[u8], responses: &[u8]) -> [Vec<u8>; 3] {
     let mut to_agent = Vec::new();
     let mut to_directory = Vec::new();

@@ -1,7 +1,8 @@
-//! Tells when a MySQL session is between transactions (MySQL protocol documentation, "Command Phase").
+//! Tells when a MySQL session is between transactions (MySQL protocol documentation, "Command
+//! Phase").
 //!
-//! A response has no marker at its end, so each command's response is followed packet by packet. `OK_Packet` and
-//! `EOF_Packet` carry the transaction status.
+//! A response has no marker at its end, so each command's response is followed packet by packet.
+//! `OK_Packet` and `EOF_Packet` carry the transaction status.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,7 +17,8 @@ use crate::{
 
 /// A packet with a payload of this length is continued by the next one.
 const MAX_PACKET_PAYLOAD_LEN: usize = 0xff_ffff;
-/// Maximum number of pipelined commands, and of open cursors. A session with more is no longer followed.
+/// Maximum number of pipelined commands, and of open cursors. A session with more is no longer
+/// followed.
 const MAX_TRACKED: usize = 1_024;
 
 const COM_QUIT: u8 = 0x01;
@@ -106,7 +108,8 @@ enum ResponsePhase {
 }
 
 impl MysqlTracker {
-    /// `flags` are the capabilities that both sides have, and `ok_payload` is the server's response to the login.
+    /// `flags` are the capabilities that both sides have, and `ok_payload` is the server's response
+    /// to the login.
     pub fn new(flags: u32, ok_payload: &[u8]) -> Self {
         let is_supported =
             flags & (capability::ANY_COMPRESSION | capability::OPTIONAL_RESULTSET_METADATA) == 0;
@@ -275,7 +278,8 @@ impl ExchangeState {
                 count => self.phase = ResponsePhase::Definitions(count),
             },
             (_, _, [0, ..]) => self.end_result(command, parse_ok_status(payload)?),
-            // A request for a file. Commands that are already on their way would be taken for its content.
+            // A request for a file. Commands that are already on their way would be taken for its
+            // content.
             (_, Command::Statement { .. }, [0xfb, ..]) if self.unanswered.len() == 1 => {
                 self.is_uploading = true
             }
@@ -308,7 +312,8 @@ impl ExchangeState {
             }
         }
         self.complete_command();
-        // Without autocommit, the server reports a transaction only once a statement has used a table.
+        // Without autocommit, the server reports a transaction only once a statement has used a
+        // table.
         self.has_result = is_statement && (was_in_transaction || status & STATUS_AUTOCOMMIT != 0);
     }
 

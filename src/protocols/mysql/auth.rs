@@ -27,8 +27,8 @@ pub(super) fn scramble_sha2(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     )
 }
 
-/// MariaDB's `client_ed25519`: an Ed25519 signature of the nonce. The key is expanded from the password
-/// instead of from 32 random bytes (RFC 8032, section 5.1.5).
+/// MariaDB's `client_ed25519`: an Ed25519 signature of the nonce. The key is expanded from the
+/// password instead of from 32 random bytes (RFC 8032, section 5.1.5).
 pub(super) fn sign_ed25519(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     let key = ExpandedSecretKey::from_bytes(&Sha512::digest(password).into());
     raw_sign::<Sha512>(&key, nonce, &VerifyingKey::from(&key))

@@ -88,8 +88,8 @@ impl Backend for MysqlBackend {
 
 #[async_trait]
 impl PendingLogin for GreetedConnection {
-    /// Sends the greeting to the frontend, which needs its connection ID to cancel queries. The frontend
-    /// responds with two packets: the caller's name and the client's handshake response.
+    /// Sends the greeting to the frontend, which needs its connection ID to cancel queries. The
+    /// frontend responds with two packets: the caller's name and the client's handshake response.
     ///
     /// Another password needs another connection, whose greeting is then sent too.
     async fn finish(
@@ -230,13 +230,13 @@ pub async fn read_greeting(socket: &mut TcpStream) -> Result<Greeting, LoginErro
     Greeting::parse(&payload).ok_or(LoginError::Protocol)
 }
 
-/// Negotiates TLS and sends the client's handshake response with the site's account. Returns the stream and
-/// the payload of the server's `OK_Packet`.
+/// Negotiates TLS and sends the client's handshake response with the site's account. Returns the
+/// stream and the payload of the server's `OK_Packet`.
 ///
 /// # Errors
 ///
-/// Fails if TLS fails, or the server rejects the login, violates the protocol, or chooses a method that is
-/// unsupported or refused by the secret's policy.
+/// Fails if TLS fails, or the server rejects the login, violates the protocol, or chooses a method
+/// that is unsupported or refused by the secret's policy.
 pub async fn log_in(
     mut socket: TcpStream,
     greeting: &Greeting,
@@ -315,7 +315,8 @@ pub async fn log_in(
             }
             // `caching_sha2_password`: fast authentication succeeded.
             Some((1, [3])) => {}
-            // `caching_sha2_password`: the server requires full authentication, with the password itself.
+            // `caching_sha2_password`: the server requires full authentication, with the password
+            // itself.
             Some((1, [4])) => {
                 let auth_response = cleartext_password()?;
                 sent_cleartext = true;
@@ -342,8 +343,8 @@ pub(super) fn compute_auth_response(
     password: &[u8],
     nonce: &[u8],
 ) -> Result<Vec<u8>, LoginError> {
-    // Servers append a NUL byte to the nonce. A short nonce is refused, because the response would be easier
-    // to replay or to crack.
+    // Servers append a NUL byte to the nonce. A short nonce is refused, because the response would
+    // be easier to replay or to crack.
     let nonce_prefix = |length: usize| nonce.get(..length).ok_or(LoginError::Protocol);
     match plugin {
         NATIVE_PASSWORD_PLUGIN => Ok(auth::scramble_native(password, nonce_prefix(20)?)),
@@ -365,7 +366,8 @@ fn parse_error(payload: &Bytes) -> ServerError {
     let cause = match code {
         // Access denied.
         1045 | 1698 => ErrorCause::Password,
-        // The host is blocked or not allowed; the password has expired; the account is locked or blocked.
+        // The host is blocked or not allowed; the password has expired; the account is locked or
+        // blocked.
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 => ErrorCause::Account,
         _ => ErrorCause::Other,
     };

@@ -1,9 +1,9 @@
-//! Keeps a client from changing the user of a session, which could take it to any account that trusts the agent's
-//! address.
+//! Keeps a client from changing the user of a session, which could take it to any account that
+//! trusts the agent's address.
 //!
-//! The agent replaces `COM_CHANGE_USER` with a statement that fails. The server's own error then reaches the client at
-//! the right place in the stream, and the session goes on with the site's account. Only uncompressed packets can be
-//! inspected, so compression is never negotiated.
+//! The agent replaces `COM_CHANGE_USER` with a statement that fails. The server's own error then
+//! reaches the client at the right place in the stream, and the session goes on with the site's
+//! account. Only uncompressed packets can be inspected, so compression is never negotiated.
 
 use std::{
     io,
@@ -25,7 +25,8 @@ const COM_QUERY: u8 = 0x03;
 const COM_CHANGE_USER: u8 = 0x11;
 /// A batch of other commands, in MariaDB 10.2 to 10.5.
 const COM_MULTI: u8 = 0xfe;
-/// `CLIENT_QUERY_ATTRIBUTES`, with which each query starts with a number of attributes and of attribute sets.
+/// `CLIENT_QUERY_ATTRIBUTES`, with which each query starts with a number of attributes and of
+/// attribute sets.
 const QUERY_ATTRIBUTES: u32 = 1 << 27;
 const REFUSAL: &[u8] =
     b"SIGNAL SQLSTATE '28000' SET MYSQL_ERRNO = 1045, MESSAGE_TEXT = 'Warren does not allow changing the user of a session'";
@@ -43,7 +44,8 @@ pub(super) struct ChangeUserFilter<S> {
     start: Vec<u8>,
     /// Bytes that have been accepted, but not written to `stream`.
     pending: Bytes,
-    /// Whether the sequence number has just wrapped around during an upload, so that 0 does not start a command.
+    /// Whether the sequence number has just wrapped around during an upload, so that 0 does not
+    /// start a command.
     wraps: bool,
 }
 
@@ -67,8 +69,8 @@ impl<S> ChangeUserFilter<S> {
         }
     }
 
-    /// Returns the whole length of the packet at the start of `bytes`, and whether it may pass. Returns `None` if that
-    /// takes more bytes.
+    /// Returns the whole length of the packet at the start of `bytes`, and whether it may pass.
+    /// Returns `None` if that takes more bytes.
     fn judge(&mut self, bytes: &[u8]) -> Option<(usize, bool)> {
         let &[a, b, c, sequence] = bytes.first_chunk()?;
         let len = usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16;

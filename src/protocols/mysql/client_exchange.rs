@@ -1,4 +1,5 @@
-//! The server's side of the packet exchange with a client (MySQL protocol documentation, "Connection Phase").
+//! The server's side of the packet exchange with a client (MySQL protocol documentation,
+//! "Connection Phase").
 
 use std::io;
 
@@ -36,8 +37,8 @@ impl ClientExchange {
         Ok(exchange)
     }
 
-    /// Reads the handshake response. Returns `None` for an `SSLRequest`, after which the TLS handshake
-    /// starts.
+    /// Reads the handshake response. Returns `None` for an `SSLRequest`, after which the TLS
+    /// handshake starts.
     ///
     /// # Errors
     ///
@@ -58,11 +59,12 @@ impl ClientExchange {
             .ok_or_else(malformed_response)
     }
 
-    /// Requests the password in cleartext, so the stream must use TLS. The result is empty if the client has
-    /// none.
+    /// Requests the password in cleartext, so the stream must use TLS. The result is empty if the
+    /// client has none.
     ///
-    /// This uses the full authentication of `caching_sha2_password`, which clients support by default.
-    /// Connector/J disables it for MariaDB servers, so it is asked for `mysql_clear_password` instead.
+    /// This uses the full authentication of `caching_sha2_password`, which clients support by
+    /// default. Connector/J disables it for MariaDB servers, so it is asked for
+    /// `mysql_clear_password` instead.
     ///
     /// # Errors
     ///

@@ -9,7 +9,8 @@ const ER_HANDSHAKE_ERROR: u16 = 1_043;
 const ER_ACCESS_DENIED_ERROR: u16 = 1_045;
 const ER_SERVER_SHUTDOWN: u16 = 1_053;
 
-/// Parses the error that a server sends instead of its greeting. Returns `None` for any other payload.
+/// Parses the error that a server sends instead of its greeting. Returns `None` for any other
+/// payload.
 pub fn parse_greeting_error(payload: &[u8]) -> Option<Rejection> {
     let ([0xff, a, b], message) = payload.split_first_chunk()? else {
         return None;

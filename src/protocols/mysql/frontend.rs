@@ -151,7 +151,8 @@ impl Frontend for MysqlFrontend {
                 return Ok(None);
             }
         };
-        // After a failover, a `KILL` with the server's own ID would hit a connection of another server.
+        // After a failover, a `KILL` with the server's own ID would hit a connection of another
+        // server.
         let needs_alias = caller.has_fallback_targets();
         let offered = if needs_alias {
             greeting.with_aliased_connection_id(rand::random())
@@ -210,8 +211,9 @@ fn register_alias(
     )
 }
 
-/// Sends the handshake response to the backend and the server's result to the client. Returns whether the
-/// client is logged in. Replaces `greeting` if the backend reconnects to try another password.
+/// Sends the handshake response to the backend and the server's result to the client. Returns
+/// whether the client is logged in. Replaces `greeting` if the backend reconnects to try another
+/// password.
 async fn forward_login(
     client: &mut impl ByteStream,
     exchange: &mut ClientExchange,

@@ -8,8 +8,8 @@ use aws_lc_rs::{
 use super::{CACHING_SHA2_PLUGIN, capability};
 use crate::reader::ByteReader;
 
-/// The smallest alias, which is the ID that a client is given in place of the server's connection ID. Every
-/// alias has ten digits.
+/// The smallest alias, which is the ID that a client is given in place of the server's connection
+/// ID. Every alias has ten digits.
 pub(super) const MIN_ALIAS: u32 = 1_000_000_000;
 /// Number of values from which a random connection ID alias is chosen.
 const ALIAS_RANGE_LEN: u32 = 1_000_000_000;
@@ -32,8 +32,8 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    /// Parses a server's greeting. Returns `None` if the payload is malformed or the server lacks a required
-    /// capability.
+    /// Parses a server's greeting. Returns `None` if the payload is malformed or the server lacks a
+    /// required capability.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(payload);
         if reader.read_array() != Some([10]) {
@@ -70,8 +70,8 @@ impl Greeting {
         })
     }
 
-    /// Returns the greeting to send while the server's own is unknown. It offers only capabilities that every
-    /// supported server has.
+    /// Returns the greeting to send while the server's own is unknown. It offers only capabilities
+    /// that every supported server has.
     pub fn fallback() -> Self {
         Self {
             version: b"8.0.11-Warren".to_vec(),
@@ -92,9 +92,9 @@ impl Greeting {
 
     /// Returns a copy whose connection ID is replaced by an alias derived from `random`.
     ///
-    /// The alias is at least 100 million away from the server's sequential IDs, so an untranslated `KILL`
-    /// cannot hit another connection. Aliases below 2^31 are preferred, because some drivers read the ID as a
-    /// signed number.
+    /// The alias is at least 100 million away from the server's sequential IDs, so an untranslated
+    /// `KILL` cannot hit another connection. Aliases below 2^31 are preferred, because some drivers
+    /// read the ID as a signed number.
     #[must_use]
     pub fn with_aliased_connection_id(&self, random: u32) -> Self {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
@@ -109,8 +109,8 @@ impl Greeting {
         }
     }
 
-    /// Returns the copy that an agent sends to the gateway. The gateway has no use for the server's nonce, so
-    /// that field identifies `target`, the server's `HOST:PORT`, instead.
+    /// Returns the copy that an agent sends to the gateway. The gateway has no use for the server's
+    /// nonce, so that field identifies `target`, the server's `HOST:PORT`, instead.
     #[must_use]
     pub(super) fn for_gateway(&self, target: &str) -> Self {
         let hash = digest(&SHA256, target.as_bytes());
@@ -122,13 +122,14 @@ impl Greeting {
         }
     }
 
-    /// Returns a value that differs between the targets of a resource, for a greeting that an agent has sent.
+    /// Returns a value that differs between the targets of a resource, for a greeting that an agent
+    /// has sent.
     pub(super) fn server_tag(&self) -> u64 {
         u64::from_le_bytes(std::array::from_fn(|index| self.nonce[index]))
     }
 
-    /// Returns MariaDB's extended capability flags, or 0 for a MySQL server. MariaDB identifies itself by
-    /// clearing the `LONG_PASSWORD` flag.
+    /// Returns MariaDB's extended capability flags, or 0 for a MySQL server. MariaDB identifies
+    /// itself by clearing the `LONG_PASSWORD` flag.
     pub(super) const fn mariadb_flags(&self) -> u32 {
         let [.., a, b, c, d] = self.reserved;
         if self.flags & capability::LONG_PASSWORD == 0 {
@@ -138,8 +139,8 @@ impl Greeting {
         }
     }
 
-    /// Returns the greeting to send to a client. It uses `nonce` and the `caching_sha2_password` plugin, and
-    /// offers TLS if `has_tls` is set.
+    /// Returns the greeting to send to a client. It uses `nonce` and the `caching_sha2_password`
+    /// plugin, and offers TLS if `has_tls` is set.
     #[must_use]
     pub fn for_client(&self, nonce: [u8; 20], has_tls: bool) -> Self {
         let flags = if has_tls {

@@ -1,4 +1,5 @@
-//! The client's response to the greeting (MySQL protocol documentation, `Protocol::HandshakeResponse41`).
+//! The client's response to the greeting (MySQL protocol documentation,
+//! `Protocol::HandshakeResponse41`).
 
 use super::{Greeting, capability, packet::encode_lenenc_string};
 use crate::reader::ByteReader;
@@ -10,7 +11,8 @@ const MAX_ATTRIBUTES: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandshakeResponse {
     pub(super) flags: u32,
-    /// The maximum packet size, the character set, and filler that ends with MariaDB's extended capabilities.
+    /// The maximum packet size, the character set, and filler that ends with MariaDB's extended
+    /// capabilities.
     pub(super) fixed_fields: [u8; 28],
     pub(super) user: Vec<u8>,
     pub(super) auth_response: Vec<u8>,
@@ -107,9 +109,9 @@ impl HandshakeResponse {
         }
     }
 
-    /// Adjusts the client's capability flags, which answer the greeting that the gateway `offered`, to suit
-    /// the server's `actual` greeting. Returns `None` if the client relies on a capability that the server
-    /// lacks.
+    /// Adjusts the client's capability flags, which answer the greeting that the gateway `offered`,
+    /// to suit the server's `actual` greeting. Returns `None` if the client relies on a capability
+    /// that the server lacks.
     pub fn reconcile_capabilities(mut self, offered: &Greeting, actual: &Greeting) -> Option<Self> {
         // Clients also request capabilities that were not offered, and then do not use them.
         let reconcile = |requested: u32, offered: u32, actual: u32| {
@@ -157,8 +159,8 @@ impl HandshakeResponse {
         .concat()
     }
 
-    /// Returns the capability flags to send. The `SSLRequest` and the handshake response must carry the same
-    /// flags, because MariaDB reads only those in the `SSLRequest`.
+    /// Returns the capability flags to send. The `SSLRequest` and the handshake response must carry
+    /// the same flags, because MariaDB reads only those in the `SSLRequest`.
     fn effective_flags(&self) -> u32 {
         let flags = self.flags & !capability::CONNECT_WITH_DB | capability::PLUGIN_AUTH;
         if self.database.is_empty() {

@@ -1,4 +1,5 @@
-//! A stream wrapper that replaces aliases in a client's `KILL` commands with the server's connection IDs.
+//! A stream wrapper that replaces aliases in a client's `KILL` commands with the server's
+//! connection IDs.
 
 use std::{
     io::{self, IoSlice},
@@ -17,8 +18,8 @@ use warren_net::tls::{SocketStream, TlsStream};
 use super::{KillCommand, KillScanner};
 use crate::frontend::AliasResolver;
 
-/// Wraps a client's stream, and replaces the connection ID alias in each `KILL` command with the server's
-/// real ID. Unknown aliases and all writes pass through unchanged.
+/// Wraps a client's stream, and replaces the connection ID alias in each `KILL` command with the
+/// server's real ID. Unknown aliases and all writes pass through unchanged.
 pub(super) struct KillRewriter<S> {
     stream: S,
     scanner: KillScanner,
@@ -27,7 +28,8 @@ pub(super) struct KillRewriter<S> {
     buffer: BytesMut,
     /// How many leading bytes of `buffer` have been scanned.
     scanned: usize,
-    /// The `KILL` command that is being held back, and the lookup of the real connection ID for its alias.
+    /// The `KILL` command that is being held back, and the lookup of the real connection ID for its
+    /// alias.
     pending: Option<(KillCommand, BoxFuture<'static, Option<u32>>)>,
 }
 

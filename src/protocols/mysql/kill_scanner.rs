@@ -1,9 +1,10 @@
 //! Finds `KILL` commands in the bytes that a client sends after its login.
 //!
-//! Clients cancel a query by sending `KILL QUERY <id>` on a second connection, where the ID comes from the
-//! first connection's greeting. The gateway greets with an alias (see [`super::Greeting::with_aliased_connection_id`]), so it has to
-//! replace the alias with the server's connection ID. An alias has ten digits, so the replacement never
-//! changes a packet's length.
+//! Clients cancel a query by sending `KILL QUERY <id>` on a second connection, where the ID comes
+//! from the first connection's greeting. The gateway greets with an alias (see
+//! [`super::Greeting::with_aliased_connection_id`]), so it has to replace the alias with the
+//! server's connection ID. An alias has ten digits, so the replacement never changes a packet's
+//! length.
 
 use std::ops::Range;
 
@@ -21,13 +22,13 @@ const ALIAS_DIGITS: usize = 10;
 pub struct KillScanner {
     /// Bytes of the current packet that have not been scanned yet.
     remaining: usize,
-    /// Whether the sequence number has just wrapped around during a long upload. If so, the next packet has
-    /// number 0 but does not start a command.
+    /// Whether the sequence number has just wrapped around during a long upload. If so, the next
+    /// packet has number 0 but does not start a command.
     wraps: bool,
 }
 
-/// A `KILL` command whose connection ID might be an alias that the gateway issued in place of the server's
-/// ID.
+/// A `KILL` command whose connection ID might be an alias that the gateway issued in place of the
+/// server's ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KillCommand {
     /// The connection ID that the client sent.
@@ -37,10 +38,11 @@ pub struct KillCommand {
 }
 
 impl KillScanner {
-    /// Returns how many leading bytes of `input` can be forwarded unchanged. The next call must start with the rest.
+    /// Returns how many leading bytes of `input` can be forwarded unchanged. The next call must
+    /// start with the rest.
     ///
-    /// If a [`KillCommand`] is returned, the rest starts with its complete packet, which the next call lets
-    /// through. Otherwise the rest is an incomplete packet of at most 70 bytes.
+    /// If a [`KillCommand`] is returned, the rest starts with its complete packet, which the next
+    /// call lets through. Otherwise the rest is an incomplete packet of at most 70 bytes.
     pub fn scan(&mut self, input: &[u8]) -> (usize, Option<KillCommand>) {
         let mut scanned = 0;
         loop {
@@ -71,7 +73,8 @@ impl KillScanner {
 }
 
 impl KillCommand {
-    /// Replaces the alias with `connection_id`. `packet` must start with the packet that this command was found in.
+    /// Replaces the alias with `connection_id`. `packet` must start with the packet that this
+    /// command was found in.
     pub fn rewrite(&self, packet: &mut [u8], connection_id: u32) {
         let Some(id) = packet.get_mut(self.position.clone()) else {
             return;

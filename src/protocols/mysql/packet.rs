@@ -1,5 +1,5 @@
-//! Packet framing: a three-byte payload length, a sequence ID and the payload (MySQL protocol documentation,
-//! "MySQL Packets").
+//! Packet framing: a three-byte payload length, a sequence ID and the payload (MySQL protocol
+//! documentation, "MySQL Packets").
 
 use std::io;
 
@@ -32,7 +32,8 @@ pub async fn read(
     Ok((sequence_id, payload.into()))
 }
 
-/// Removes the first packet from `buffer` and returns its payload, or `None` if the packet is incomplete.
+/// Removes the first packet from `buffer` and returns its payload, or `None` if the packet is
+/// incomplete.
 pub fn take_first_payload(buffer: &mut BytesMut) -> Option<Bytes> {
     let [a, b, c, _] = *buffer.first_chunk()?;
     let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok()?;

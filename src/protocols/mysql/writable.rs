@@ -1,4 +1,5 @@
-//! Asks a server whether it accepts writes (MySQL protocol documentation, "COM_QUERY" and "Text Resultset").
+//! Asks a server whether it accepts writes (MySQL protocol documentation, "COM_QUERY" and "Text
+//! Resultset").
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
@@ -6,15 +7,15 @@ use super::{MAX_PAYLOAD_LEN, packet};
 use crate::site_account::LoginError;
 
 const COM_QUERY: u8 = 3;
-/// Returns a row for each read-only mode that is on. Unlike `SELECT`, it works if a variable does not exist, as
-/// `super_read_only` does not in MariaDB.
+/// Returns a row for each read-only mode that is on. Unlike `SELECT`, it works if a variable does
+/// not exist, as `super_read_only` does not in MariaDB.
 const READ_ONLY_MODES: &[u8] = b"SHOW GLOBAL VARIABLES WHERE Value <> 'OFF' AND \
                                  Variable_name IN ('read_only', 'super_read_only', 'innodb_read_only')";
 /// Maximum number of packets in the result, which has two columns and at most three rows.
 const MAX_PACKETS: usize = 16;
 
-/// Fails unless the server accepts writes. The connection must not have `CLIENT_DEPRECATE_EOF`. An error has only
-/// the server's code, not its text.
+/// Fails unless the server accepts writes. The connection must not have `CLIENT_DEPRECATE_EOF`. An
+/// error has only the server's code, not its text.
 pub(super) async fn check_writable(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> Result<(), LoginError> {

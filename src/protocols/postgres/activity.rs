@@ -1,7 +1,7 @@
 //! Tells when a PostgreSQL session is between transactions (PostgreSQL manual, "Message Flow").
 //!
-//! The server answers each `Query`, `FunctionCall` and `Sync` with one `ReadyForQuery`, which carries the
-//! transaction status. `COPY` and streaming replication run within one such exchange.
+//! The server answers each `Query`, `FunctionCall` and `Sync` with one `ReadyForQuery`, which
+//! carries the transaction status. `COPY` and streaming replication run within one such exchange.
 
 use bytes::Bytes;
 
@@ -26,7 +26,8 @@ struct ExchangeState {
     /// The number of `Sync` messages since the client last started a statement.
     syncs_since_statement: u64,
     copy_in: CopyIn,
-    /// The server's last message, apart from asynchronous ones, was `ReadyForQuery` outside a transaction.
+    /// The server's last message, apart from asynchronous ones, was `ReadyForQuery` outside a
+    /// transaction.
     is_ready: bool,
     /// A statement has completed or failed since the last `ReadyForQuery`, and before it.
     has_result: bool,
@@ -39,7 +40,8 @@ enum CopyIn {
     #[default]
     None,
     Started,
-    /// The client has sent `CopyDone`. Only success proves that the server has ignored the `Sync` messages.
+    /// The client has sent `CopyDone`. Only success proves that the server has ignored the `Sync`
+    /// messages.
     Done {
         syncs: u64,
     },
@@ -203,8 +205,8 @@ mod tests {
         postgres::message::encode,
     };
 
-    /// Encodes one message for each character. `0`, `+` and `!` stand for `ReadyForQuery` with the status idle, in
-    /// a transaction and in a failed transaction.
+    /// Encodes one message for each character. `0`, `+` and `!` stand for `ReadyForQuery` with the
+    /// status idle, in a transaction and in a failed transaction.
     fn messages(types: &str) -> Bytes {
         let encoded = types.bytes().map(|message_type| match message_type {
             b'0' => encode(b'Z', &[b"I"]),

@@ -1,4 +1,5 @@
-//! The agent's side of a PostgreSQL login (PostgreSQL manual, "Start-up" and "SASL Authentication").
+//! The agent's side of a PostgreSQL login (PostgreSQL manual, "Start-up" and "SASL
+//! Authentication").
 
 use std::io;
 
@@ -26,12 +27,13 @@ use crate::{
 const MAX_MESSAGE_LEN: usize = 30_000;
 /// The server truncates a longer `application_name`, in bytes (`NAMEDATALEN` - 1).
 const MAX_APPLICATION_NAME_LEN: usize = 63;
-/// SCRAM with fewer iterations counts as a weak method. RFC 7677, section 4, recommends this minimum.
+/// SCRAM with fewer iterations counts as a weak method. RFC 7677, section 4, recommends this
+/// minimum.
 const MIN_SCRAM_ITERATIONS: u32 = 4_096;
 /// The generic SQLSTATEs with which connection poolers report every error.
 const POOLER_ERROR_CODES: [&str; 2] = ["08P01", "XX000"];
-/// How PgBouncer and Pgpool-II report a wrong password. Their other messages can quote a database name that
-/// the caller chose, so only a whole message counts.
+/// How PgBouncer and Pgpool-II report a wrong password. Their other messages can quote a database
+/// name that the caller chose, so only a whole message counts.
 const POOLER_PASSWORD_MESSAGES: [&str; 6] = [
     "authentication failed",
     "password authentication failed",
@@ -127,8 +129,8 @@ async fn check_writable(stream: &mut TargetStream) -> Result<(), LoginError> {
     Ok(())
 }
 
-/// Completes a caller's start-up phase, and fails if the server is a standby. A server can restart as one between
-/// two health checks.
+/// Completes a caller's start-up phase, and fails if the server is a standby. A server can restart
+/// as one between two health checks.
 async fn refuse_standby(
     mut stream: TargetStream,
     login_response: &[u8],
@@ -140,7 +142,8 @@ async fn refuse_standby(
                 terminate(stream).await;
                 return Err(LoginError::NotWritable);
             }
-            // The caller's own settings can make the query fail, which must not count against the server.
+            // The caller's own settings can make the query fail, which must not count against the
+            // server.
             Ok(false) | Err(LoginError::Other(_)) => {}
             Err(error) => return Err(error),
         }
@@ -210,16 +213,16 @@ async fn negotiate_tls(
     }
 }
 
-/// Sends the client's startup message with the site's account, and authenticates. Returns the messages to
-/// forward to the client, up to and including `AuthenticationOk`.
+/// Sends the client's startup message with the site's account, and authenticates. Returns the
+/// messages to forward to the client, up to and including `AuthenticationOk`.
 ///
-/// Nothing derived from the password is sent before [`Password::release`] allows the method that the server
-/// chose.
+/// Nothing derived from the password is sent before [`Password::release`] allows the method that
+/// the server chose.
 ///
 /// # Errors
 ///
-/// Fails if the server rejects the login, violates the protocol or `requirements`, or chooses a method that
-/// is unsupported or refused by the secret's policy.
+/// Fails if the server rejects the login, violates the protocol or `requirements`, or chooses a
+/// method that is unsupported or refused by the secret's policy.
 pub async fn log_in(
     stream: &mut TargetStream,
     startup: Startup,
@@ -243,7 +246,8 @@ pub async fn log_in(
         match message_type {
             b'E' if sent_cleartext => {
                 let mut error = parse_error(&body);
-                // The `ldap`, `pam` and `radius` methods report a wrong password with this generic code.
+                // The `ldap`, `pam` and `radius` methods report a wrong password with this generic
+                // code.
                 if error.code == "28000" {
                     error.cause = ErrorCause::Password;
                 }
@@ -263,7 +267,8 @@ pub async fn log_in(
                         return Err(LoginError::ChannelBindingRequired);
                     }
                     0 => {
-                        // A server must not evade the policy's TLS requirement by asking for no password.
+                        // A server must not evade the policy's TLS requirement by asking for no
+                        // password.
                         if !was_challenged {
                             account
                                 .password
@@ -314,14 +319,16 @@ async fn send_cancel_request(stream: &mut TargetStream, packet: &[u8]) -> io::Re
     Ok(())
 }
 
-/// Returns the database that the client has named. Clients that are given none send their user name, or nothing.
+/// Returns the database that the client has named. Clients that are given none send their user
+/// name, or nothing.
 fn requested_database(startup: &Startup) -> Option<&[u8]> {
     startup
         .get_bytes("database")
         .filter(|name| Some(*name) != startup.get_bytes("user") && !name.is_empty())
 }
 
-/// Replaces the user in the client's startup message, and sets the default database and the application name.
+/// Replaces the user in the client's startup message, and sets the default database and the
+/// application name.
 fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
     if requested_database(&startup).is_none() {
         startup.set("database", account.database.unwrap_or(account.user));
@@ -381,7 +388,8 @@ async fn authenticate_scram(
             SCRAM_SHA_256_PLUS,
             ChannelBinding::tls_server_end_point(certificate_hash),
         ),
-        // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802, section 6).
+        // The `y` flag lets a server that supports channel binding detect a downgrade (RFC 5802,
+        // section 6).
         Some(_) if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
         None if offers(SCRAM_SHA_256) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
         _ => {
@@ -435,8 +443,8 @@ fn iteration_count(challenge: &[u8]) -> Option<u32> {
         .ok()
 }
 
-/// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if it is
-/// well formed.
+/// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if
+/// it is well formed.
 fn redact_error(error: ServerError) -> ServerError {
     let ServerError {
         cause,
@@ -514,8 +522,8 @@ mod tests {
     use super::*;
     use crate::site_account::testing::StrongOnly;
 
-    /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration count.
-    /// Returns the error, and the number of password messages that the server received.
+    /// Logs in to a server that sends `request`, and answers a SCRAM opening with this iteration
+    /// count. Returns the error, and the number of password messages that the server received.
     async fn log_in_to_fake_server(
         request: &[u8],
         iterations: u32,

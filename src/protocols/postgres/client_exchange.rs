@@ -49,8 +49,8 @@ pub async fn read_first_packet(
     Ok(FirstPacket::parse(&packet)?)
 }
 
-/// Requests the password in cleartext, so the stream must use TLS. Returns `None` if the client disconnects
-/// instead, as `psql` does to prompt the user.
+/// Requests the password in cleartext, so the stream must use TLS. Returns `None` if the client
+/// disconnects instead, as `psql` does to prompt the user.
 ///
 /// # Errors
 ///

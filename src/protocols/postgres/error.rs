@@ -1,4 +1,5 @@
-//! Encodes a rejection as an `ErrorResponse` message. The codes are from the PostgreSQL manual, appendix A.
+//! Encodes a rejection as an `ErrorResponse` message. The codes are from the PostgreSQL manual,
+//! appendix A.
 
 use bytes::Bytes;
 

@@ -34,7 +34,8 @@ use crate::{
 
 /// Maximum number of packets that a client can use to negotiate encryption and start up.
 const MAX_STARTUP_PACKETS: usize = 3;
-/// How long the gateway waits for `ReadyForQuery`. A slower session works, but its queries cannot be canceled.
+/// How long the gateway waits for `ReadyForQuery`. A slower session works, but its queries cannot
+/// be canceled.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of bytes that are buffered while waiting for `ReadyForQuery`.
 const MAX_RESPONSE_LEN: usize = 32 << 10;
@@ -56,8 +57,8 @@ struct ScramExchange {
 
 #[async_trait]
 impl Frontend for PostgresFrontend {
-    /// Matches a zero byte, because a client's first packet starts with a big-endian length whose high byte
-    /// is zero.
+    /// Matches a zero byte, because a client's first packet starts with a big-endian length whose
+    /// high byte is zero.
     fn recognizes_first_byte(&self, first_byte: u8) -> bool {
         first_byte == 0
     }
@@ -151,8 +152,8 @@ impl TokenProof for ScramExchange {
     }
 }
 
-/// Accepts TLS, either directly or after an `SSLRequest`. Returns `None` after a `CancelRequest`, which
-/// clients send without TLS.
+/// Accepts TLS, either directly or after an `SSLRequest`. Returns `None` after a `CancelRequest`,
+/// which clients send without TLS.
 async fn negotiate_tls(
     mut socket: TcpStream,
     gateway: &dyn FrontendContext,
@@ -186,8 +187,9 @@ async fn negotiate_tls(
     Err(ClientLoginError::ExpectedPassword.into())
 }
 
-/// Accepts an `SSLRequest` with a throwaway certificate, and answers the startup message with `error`. Clients
-/// with `sslmode=require` show no error that arrives without TLS. No password is requested.
+/// Accepts an `SSLRequest` with a throwaway certificate, and answers the startup message with
+/// `error`. Clients with `sslmode=require` show no error that arrives without TLS. No password is
+/// requested.
 async fn reject_over_tls(client: &mut DynStream, error: &[u8]) -> Option<()> {
     let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).ok()?;
     let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
@@ -207,7 +209,8 @@ async fn reject_over_tls(client: &mut DynStream, error: &[u8]) -> Option<()> {
     stream.shutdown().await.ok()
 }
 
-/// Reads a startup message or a `CancelRequest`, and declines encryption because the stream already has it.
+/// Reads a startup message or a `CancelRequest`, and declines encryption because the stream already
+/// has it.
 async fn read_startup(stream: &mut impl ByteStream) -> Result<FirstPacket, ClientLoginError> {
     for _ in 0..MAX_STARTUP_PACKETS {
         match read_first_packet(stream).await? {
@@ -223,7 +226,8 @@ async fn read_startup(stream: &mut impl ByteStream) -> Result<FirstPacket, Clien
 
 /// Reads the client's request and, unless it is a cancellation, verifies the client's token.
 ///
-/// Returns `None` if the client disconnects instead of authenticating, as `psql` does to prompt for a password.
+/// Returns `None` if the client disconnects instead of authenticating, as `psql` does to prompt for
+/// a password.
 async fn authenticate(
     stream: &mut TlsStream,
     gateway: &dyn FrontendContext,

@@ -1,12 +1,13 @@
-//! Message framing after the first packet: a type byte, a length that includes itself, and a body (PostgreSQL
-//! manual, "Message Formats").
+//! Message framing after the first packet: a type byte, a length that includes itself, and a body
+//! (PostgreSQL manual, "Message Formats").
 
 use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Reads exactly one message and returns its type and body. Fails if the body exceeds `max_len` bytes.
+/// Reads exactly one message and returns its type and body. Fails if the body exceeds `max_len`
+/// bytes.
 pub(super) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
     max_len: usize,

@@ -1,8 +1,8 @@
-//! The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), with which a client proves that it has a token
-//! without sending it.
+//! The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), with which a client proves that it has a
+//! token without sending it.
 //!
-//! All tokens share one salt. Salts protect against precomputed guesses, which are useless against 256 random
-//! bits. The gateway's challenge is therefore the same for known and unknown users.
+//! All tokens share one salt. Salts protect against precomputed guesses, which are useless against
+//! 256 random bits. The gateway's challenge is therefore the same for known and unknown users.
 
 use std::num::NonZeroU32;
 
@@ -24,7 +24,8 @@ const MECHANISM: &str = "SCRAM-SHA-256";
 /// The GS2 flag of a client that uses `tls-server-end-point` channel binding (RFC 5929, section 4).
 const GS2_TLS_SERVER_END_POINT: &str = "p=tls-server-end-point";
 
-/// The stored keys that verify proofs for one token (RFC 5802, section 3). They do not reveal the token.
+/// The stored keys that verify proofs for one token (RFC 5802, section 3). They do not reveal the
+/// token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScramVerifier {
     /// The token's SHA-256.
@@ -82,8 +83,8 @@ impl ScramVerifier {
 }
 
 impl ScramProof {
-    /// Verifies the proof and returns the `AuthenticationSASLFinal` message, or `None` if the proof was made
-    /// with another token.
+    /// Verifies the proof and returns the `AuthenticationSASLFinal` message, or `None` if the proof
+    /// was made with another token.
     pub fn verify(&self, verifier: &ScramVerifier) -> Option<Bytes> {
         let mut key = hmac_sha256(&verifier.stored_key, self.auth_message.as_bytes());
         key.iter_mut()
@@ -101,10 +102,11 @@ impl ScramProof {
     }
 }
 
-/// Runs a SCRAM exchange up to the client's proof. Returns `None` if the client disconnects instead.
+/// Runs a SCRAM exchange up to the client's proof. Returns `None` if the client disconnects
+/// instead.
 ///
-/// `channel_binding` is the TLS connection's `tls-server-end-point` value. Without it, `SCRAM-SHA-256-PLUS`
-/// is not offered.
+/// `channel_binding` is the TLS connection's `tls-server-end-point` value. Without it,
+/// `SCRAM-SHA-256-PLUS` is not offered.
 ///
 /// # Errors
 ///
@@ -188,8 +190,8 @@ impl<'a> ClientFirstMessage<'a> {
         let expected_mechanism = match header.split(',').next()? {
             GS2_TLS_SERVER_END_POINT if can_bind => MECHANISM_PLUS,
             "n" => MECHANISM,
-            // The client supports channel binding but saw no offer. If one was made, an attacker has removed
-            // it.
+            // The client supports channel binding but saw no offer. If one was made, an attacker
+            // has removed it.
             "y" if !can_bind => MECHANISM,
             _ => return None,
         };

@@ -1,4 +1,5 @@
-//! The packets that start a connection, which have no type byte (PostgreSQL manual, "Message Formats").
+//! The packets that start a connection, which have no type byte (PostgreSQL manual, "Message
+//! Formats").
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -59,7 +60,8 @@ impl FirstPacket {
         match code {
             SSL_REQUEST_CODE if rest.is_empty() => Ok(Self::SslRequest),
             GSSENC_REQUEST_CODE if rest.is_empty() => Ok(Self::GssEncRequest),
-            // A process ID and a secret key, which has 4 bytes in protocol 3.0 and up to 256 since 3.2.
+            // A process ID and a secret key, which has 4 bytes in protocol 3.0 and up to 256 since
+            // 3.2.
             CANCEL_REQUEST_CODE if (8..=260).contains(&rest.len()) => {
                 Ok(Self::CancelRequest(Bytes::copy_from_slice(packet)))
             }
@@ -83,7 +85,8 @@ impl Startup {
         let mut fields = rest.split(|byte| *byte == 0);
         while let Some(name) = fields.next().filter(|name| !name.is_empty()) {
             let value = fields.next().ok_or(StartupError::Malformed)?;
-            // The server uses the last duplicate. Keeping both would override a value that the agent sets.
+            // The server uses the last duplicate. Keeping both would override a value that the
+            // agent sets.
             parameters.retain(|(existing, _): &(Bytes, Bytes)| existing != name);
             if parameters.len() == MAX_PARAMETERS {
                 return Err(StartupError::Malformed);

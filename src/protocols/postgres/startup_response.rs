@@ -12,8 +12,8 @@ pub enum StartupStatus {
     Rejected(String),
 }
 
-/// Returns the process ID and secret key from the `BackendKeyData` message among the server's first messages.
-/// A `CancelRequest` repeats these bytes after its length and request code.
+/// Returns the process ID and secret key from the `BackendKeyData` message among the server's first
+/// messages. A `CancelRequest` repeats these bytes after its length and request code.
 pub fn find_cancel_key(received: &[u8]) -> Option<&[u8]> {
     let (_, body) = messages(received).find(|(message_type, _)| *message_type == b'K')?;
     (8..=260).contains(&body.len()).then_some(body)

@@ -46,7 +46,8 @@ pub(super) async fn read_response(
     Err(LoginError::Protocol)
 }
 
-/// Runs `query`, which must return one boolean. An error has only the SQLSTATE, not the server's text.
+/// Runs `query`, which must return one boolean. An error has only the SQLSTATE, not the server's
+/// text.
 pub(super) async fn query_boolean(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     query: &str,

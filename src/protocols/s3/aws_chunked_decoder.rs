@@ -1,10 +1,11 @@
-//! Decodes `aws-chunked` request bodies with trailing checksums (Amazon S3 API Reference, "Transferring
-//! Payload in Multiple Chunks").
+//! Decodes `aws-chunked` request bodies with trailing checksums (Amazon S3 API Reference,
+//! "Transferring Payload in Multiple Chunks").
 //!
 //! ```text
 //! 5;chunk-signature=…␍␊ hello ␍␊ 0␍␊ x-amz-checksum-crc32:NhCmhg==␍␊ ␍␊
 //! ```
-//! Chunk signatures are not verified, because these bodies arrive over TLS or from the caller's own host.
+//! Chunk signatures are not verified, because these bodies arrive over TLS or from the caller's own
+//! host.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -85,7 +86,8 @@ impl AwsChunkedDecoder {
         }
     }
 
-    /// Returns whether the final chunk has been read. Some clients omit the empty line after the trailers.
+    /// Returns whether the final chunk has been read. Some clients omit the empty line after the
+    /// trailers.
     pub fn is_complete(&self) -> bool {
         matches!(self.state, DecoderState::Trailers | DecoderState::Done)
     }

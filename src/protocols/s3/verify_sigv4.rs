@@ -1,7 +1,7 @@
 //! Verifies AWS Signature Version 4 (SigV4; Amazon S3 API Reference, "Authenticating Requests").
 //!
-//! The signature is in the `Authorization` header or in a presigned URL. Request bodies are not verified
-//! here.
+//! The signature is in the `Authorization` header or in a presigned URL. Request bodies are not
+//! verified here.
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +31,8 @@ const MAX_FIELDS: usize = 256;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 const CONTENT_SHA256: HeaderName = HeaderName::from_static("x-amz-content-sha256");
 
-/// The bytes that are percent-encoded: all except the unreserved characters (RFC 3986, section 2.3).
+/// The bytes that are percent-encoded: all except the unreserved characters (RFC 3986, section
+/// 2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -162,7 +163,8 @@ impl Signature {
         if !headers.iter().any(|name| name == "host") {
             return Err(malformed("SignedHeaders must include host"));
         }
-        // The client is unauthenticated, and each header and scope part costs work, so repetition is refused.
+        // The client is unauthenticated, and each header and scope part costs work, so repetition
+        // is refused.
         if headers.iter().collect::<BTreeSet<_>>().len() != headers.len() {
             return Err(malformed("duplicate header in SignedHeaders"));
         }
@@ -181,7 +183,8 @@ impl Signature {
         })
     }
 
-    /// Verifies that the request was signed with `secret_key`. `host` is the authority that the client used.
+    /// Verifies that the request was signed with `secret_key`. `host` is the authority that the
+    /// client used.
     ///
     /// # Errors
     ///
@@ -206,7 +209,8 @@ impl Signature {
         let expected = hex::encode(hmac_sha256(&key, &text));
         constant_time::verify_slices_are_equal(expected.as_bytes(), self.signature_hex.as_bytes())
             .map_err(|_| SignatureError::Mismatch)?;
-        // These headers can change what the request does, for example by making it copy another file.
+        // These headers can change what the request does, for example by making it copy another
+        // file.
         let is_unsigned = |name: &&HeaderName| {
             name.as_str().starts_with("x-amz-")
                 && !self.headers.iter().any(|signed| signed == name.as_str())
@@ -293,7 +297,8 @@ pub fn percent_encode_object_key(key: &str) -> String {
     percent_encode(key.as_bytes(), ESCAPED_IN_PATH).to_string()
 }
 
-/// Decodes and re-encodes `text`, because clients encode in several ways but sign the canonical form.
+/// Decodes and re-encodes `text`, because clients encode in several ways but sign the canonical
+/// form.
 fn canonical_encode(text: &str, escaped: &'static AsciiSet) -> String {
     let bytes: Vec<u8> = percent_decode_str(text).collect();
     percent_encode(&bytes, escaped).to_string()

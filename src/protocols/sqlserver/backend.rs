@@ -180,8 +180,8 @@ impl LoginRequest {
             .into()
     }
 
-    /// Parses a session preface. Returns `None` if it is malformed or the site's password cannot safely be
-    /// added.
+    /// Parses a session preface. Returns `None` if it is malformed or the site's password cannot
+    /// safely be added.
     pub async fn from_preface(mut preface: &[u8]) -> Option<Self> {
         let max_len = preface.len();
         let prelogin = TdsMessage::read(&mut preface, max_len).await.ok()?;
@@ -202,13 +202,13 @@ impl LoginRequest {
     }
 }
 
-/// Sends the client's request with the site's account. `server` is the host, optionally followed by a
-/// backslash and an instance name. TLS is disabled if `verification` is `None`.
+/// Sends the client's request with the site's account. `server` is the host, optionally followed by
+/// a backslash and an instance name. TLS is disabled if `verification` is `None`.
 ///
 /// # Errors
 ///
-/// Fails if TLS fails, the secret's policy refuses to send the password on this connection, or the server
-/// rejects the login or violates the protocol.
+/// Fails if TLS fails, the secret's policy refuses to send the password on this connection, or the
+/// server rejects the login or violates the protocol.
 pub async fn log_in(
     socket: TcpStream,
     request: &LoginRequest,
@@ -285,8 +285,8 @@ pub async fn log_in(
     ) {
         (Some(_), Some(redirect), _) => Ok(AttemptOutcome::Redirected(redirect)),
         (Some(offset), None, _) => {
-            // The client used another TDS version with the gateway, and its driver checks the acknowledged
-            // version.
+            // The client used another TDS version with the gateway, and its driver checks the
+            // acknowledged version.
             if client_version != login.version()
                 && body.get(offset..offset + 4) == Some(&login.version().to_be_bytes())
             {
@@ -369,8 +369,8 @@ async fn connect_wrapped_tls(
     }
 }
 
-/// Returns whether the server closed the connection or responded with something other than TDS, such as a TLS
-/// alert.
+/// Returns whether the server closed the connection or responded with something other than TDS,
+/// such as a TLS alert.
 fn is_closed_or_not_tds(error: &io::Error) -> bool {
     use io::ErrorKind::{
         BrokenPipe, ConnectionAborted, ConnectionReset, InvalidData, UnexpectedEof,

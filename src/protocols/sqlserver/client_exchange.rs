@@ -25,7 +25,8 @@ const MAX_PRELOGIN_LEN: usize = 4_096;
 const MAX_HANDSHAKE_LEN: usize = 16_384;
 /// Maximum size of a `LOGIN7` message, in bytes. Large enough to read and reject a Kerberos login.
 const MAX_LOGIN_LEN: usize = 64_000;
-/// Maximum size of a `LOGIN7` message that is forwarded, in bytes. It must fit into a session preface.
+/// Maximum size of a `LOGIN7` message that is forwarded, in bytes. It must fit into a session
+/// preface.
 const MAX_FORWARDED_LOGIN_LEN: usize = 12_000;
 
 /// How a client's stream is secured when its `PRELOGIN` message arrives.
@@ -62,8 +63,8 @@ pub enum ClientLoginError {
     Io(#[from] io::Error),
 }
 
-/// Reads the client's `PRELOGIN` message and responds. A cleartext client is required to use TLS for the
-/// whole connection, whatever it requested.
+/// Reads the client's `PRELOGIN` message and responds. A cleartext client is required to use TLS
+/// for the whole connection, whatever it requested.
 ///
 /// # Errors
 ///

@@ -100,7 +100,8 @@ impl Frontend for SqlServerFrontend {
     }
 }
 
-/// Exchanges `PRELOGIN` messages and accepts TLS. TDS 8.0 starts with TLS, and earlier versions with `PRELOGIN`.
+/// Exchanges `PRELOGIN` messages and accepts TLS. TDS 8.0 starts with TLS, and earlier versions
+/// with `PRELOGIN`.
 async fn negotiate_tls(
     client: ClientConnection,
     gateway: &dyn FrontendContext,
@@ -133,7 +134,8 @@ async fn peek_first_byte(socket: &TcpStream) -> Result<u8, ClientLoginError> {
     }
 }
 
-/// Reads the `LOGIN7` message. Rejects the client and returns `None` if it is not a valid login with a password.
+/// Reads the `LOGIN7` message. Rejects the client and returns `None` if it is not a valid login
+/// with a password.
 async fn read_password_login(
     client: &mut impl ByteStream,
     gateway: &dyn FrontendContext,
@@ -182,7 +184,8 @@ async fn authenticate(
     Ok(caller)
 }
 
-/// Opens a session, or else sends the client a rejection. The server's response is the session's first data.
+/// Opens a session, or else sends the client a rejection. The server's response is the session's
+/// first data.
 async fn start_session(
     client: &mut impl ByteStream,
     caller: &dyn AuthorizedCaller,

@@ -1,4 +1,5 @@
-//! The `LOGIN7` message (MS-TDS, section 2.2.6.4): header, offset table, strings and feature extensions.
+//! The `LOGIN7` message (MS-TDS, section 2.2.6.4): header, offset table, strings and feature
+//! extensions.
 
 use std::fmt;
 
@@ -17,7 +18,8 @@ const MAX_STRING_LEN: usize = 128;
 /// Maximum size of any field, in bytes: a file name of 260 UTF-16 code units.
 const MAX_FIELD_LEN: usize = 520;
 
-/// Index of the host name in the `LOGIN7` offset table. The following constants index the other fields.
+/// Index of the host name in the `LOGIN7` offset table. The following constants index the other
+/// fields.
 const HOST: usize = 0;
 const USER: usize = 1;
 const PASSWORD: usize = 2;
@@ -48,7 +50,8 @@ pub(super) const VERSION_80: u32 = 0x0800_0000;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login7 {
     header: [u8; HEADER_LEN],
-    /// The variable-length fields, with text in UTF-16LE. The password is stored without TDS obfuscation.
+    /// The variable-length fields, with text in UTF-16LE. The password is stored without TDS
+    /// obfuscation.
     fields: [Bytes; FIELD_COUNT],
     client_id: [u8; 6],
     /// Whether the message has the layout of TDS 7.2 or later.
@@ -207,11 +210,12 @@ impl Login7 {
         }
     }
 
-    /// Returns whether the site's password can safely be added to this login, which the gateway supplied.
+    /// Returns whether the site's password can safely be added to this login, which the gateway
+    /// supplied.
     ///
-    /// The login must not request a password change, its layout must match its TDS version, and no field may
-    /// be long enough to overflow the 16-bit offsets. A server that misread the offsets could quote the
-    /// password in an error.
+    /// The login must not request a password change, its layout must match its TDS version, and no
+    /// field may be long enough to overflow the 16-bit offsets. A server that misread the offsets
+    /// could quote the password in an error.
     pub(super) fn is_safe_for_site_password(&self) -> bool {
         let is_old_version = matches!(self.version() >> 24, 0x07 | 0x70 | 0x71);
         let has_newer_flags = self.header[OPTION_FLAGS_3] & (CHANGES_PASSWORD | HAS_EXTENSION) != 0;
@@ -261,8 +265,8 @@ impl Login7 {
         self.header[4..8].copy_from_slice(&version.to_le_bytes());
     }
 
-    /// Sets the site's credentials, the server name and the default database, and appends the caller to the
-    /// application name.
+    /// Sets the site's credentials, the server name and the default database, and appends the
+    /// caller to the application name.
     pub(super) fn apply_account(&mut self, account: Account<'_>, password: &str, server: &str) {
         self.fields[USER] = encode_utf16(account.user).into();
         self.fields[PASSWORD] = encode_utf16(password).into();

@@ -1,4 +1,5 @@
-//! Parses the token stream with which a server responds to a login (MS-TDS, sections 2.2.2.2 and 2.2.7).
+//! Parses the token stream with which a server responds to a login (MS-TDS, sections 2.2.2.2 and
+//! 2.2.7).
 
 use super::packet::{TdsMessage, decode_utf16};
 use crate::{
@@ -121,8 +122,9 @@ impl Redirect {
 pub(super) fn to_server_error(token: ErrorToken, message: TdsMessage) -> ServerError {
     let cause = match token.number {
         18_456 => ErrorCause::Password,
-        // Only Windows authentication is allowed, the account is disabled or locked, the password has expired
-        // or must be changed, a logon trigger failed, or a firewall rule denies this address.
+        // Only Windows authentication is allowed, the account is disabled or locked, the password
+        // has expired or must be changed, a logon trigger failed, or a firewall rule denies this
+        // address.
         18_452 | 18_470 | 18_486 | 18_487 | 18_488 | 17_892 | 40_615 | 40_914 => {
             ErrorCause::Account
         }

@@ -1,5 +1,5 @@
-//! Message framing: one or more packets of the same type, the last of which is flagged (MS-TDS, section
-//! 2.2.3).
+//! Message framing: one or more packets of the same type, the last of which is flagged (MS-TDS,
+//! section 2.2.3).
 
 use std::io;
 

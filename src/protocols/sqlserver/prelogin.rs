@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::packet;
 use crate::reader::ByteReader;
 
-/// The version that Warren reports in `PRELOGIN`: SQL Server 2012, the first with TDS 7.4. Drivers infer
-/// capabilities from it, and learn the real version from the login response.
+/// The version that Warren reports in `PRELOGIN`: SQL Server 2012, the first with TDS 7.4. Drivers
+/// infer capabilities from it, and learn the real version from the login response.
 const VERSION: [u8; 6] = [11, 0, 0x08, 0x34, 0, 0];
 /// Maximum number of options in a message. The specification defines eight.
 const MAX_OPTIONS: usize = 32;

@@ -1,7 +1,7 @@
 //! A TLS stream that writes each TDS packet as a separate TLS record.
 //!
-//! SQL Server and Windows clients close the connection if a record ends inside a packet or holds more than
-//! one. The tunnel does not preserve write boundaries, so they are restored here.
+//! SQL Server and Windows clients close the connection if a record ends inside a packet or holds
+//! more than one. The tunnel does not preserve write boundaries, so they are restored here.
 
 use std::{
     io,
@@ -18,8 +18,8 @@ use warren_net::tls::{SocketStream, TlsPeer, TlsStream};
 
 /// Number of bytes needed to determine a packet's length.
 const HEADER_LEN: usize = 8;
-/// Maximum packet size, in bytes, including a MARS header. With TLS, servers negotiate at most 16 KiB, which
-/// is one record.
+/// Maximum packet size, in bytes, including a MARS header. With TLS, servers negotiate at most 16
+/// KiB, which is one record.
 const MAX_PACKET_LEN: usize = 66_000;
 /// The first byte of an SMP header (MC-SMP), which wraps TDS packets when MARS is enabled.
 const SMP_ID: u8 = 0x53;

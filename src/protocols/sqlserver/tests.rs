@@ -34,7 +34,8 @@ const ACCOUNT: Account<'static> = Account {
     caller: "etl",
 };
 
-/// Encodes a `LOGIN7` body whose fields are out of order and separated by gaps, as some drivers write them.
+/// Encodes a `LOGIN7` body whose fields are out of order and separated by gaps, as some drivers
+/// write them.
 fn login(password: &str, flags: [u8; 4], features: &[u8]) -> Vec<u8> {
     let texts: [(usize, Vec<u8>); 9] = [
         (8, encode_utf16("orders")),

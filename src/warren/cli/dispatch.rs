@@ -66,8 +66,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
     }
 }
 
-/// Hides secrets from the process list, or only warns if re-executing the binary fails (for example, without
-/// /proc).
+/// Hides secrets from the process list, or only warns if re-executing the binary fails (for
+/// example, without /proc).
 fn hide_secrets_if_possible() {
     if let Err(error) = install::hide_secrets() {
         print_stderr(format_args!(

@@ -1,4 +1,5 @@
-//! Dynamic shell completion, which fetches the names of groups, agents and other objects from the gateway.
+//! Dynamic shell completion, which fetches the names of groups, agents and other objects from the
+//! gateway.
 //!
 //! ```text
 //! bash ─▶ WARREN_COMPLETE=bash warren -- warren agents drain a▏ ─▶ Agents/List ─▶ agent-1 agent-2
@@ -22,7 +23,8 @@ use crate::{
 
 /// The variable that a completion script sets to the name of its shell.
 pub(crate) const COMPLETE_ENV_VAR: &str = "WARREN_COMPLETE";
-/// Timeout for fetching names from the gateway. It is short, because the user's shell blocks meanwhile.
+/// Timeout for fetching names from the gateway. It is short, because the user's shell blocks
+/// meanwhile.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 const MAX_CANDIDATES: u32 = 200;
 
@@ -52,15 +54,16 @@ struct TypedFlags {
     group: Option<String>,
 }
 
-/// If a completion script started this process, prints the candidates and exits. Otherwise does nothing.
+/// If a completion script started this process, prints the candidates and exits. Otherwise does
+/// nothing.
 pub(crate) fn complete(definition: impl Fn() -> Command) {
     CompleteEnv::with_factory(|| with_completers(definition(), ""))
         .var(COMPLETE_ENV_VAR)
         .complete();
 }
 
-/// Adds a completer to each argument that names an object. `parent` is the parent command's name, or empty
-/// for the root.
+/// Adds a completer to each argument that names an object. `parent` is the parent command's name,
+/// or empty for the root.
 fn with_completers(command: Command, parent: &str) -> Command {
     let command_name = command.get_name().to_owned();
     command
@@ -98,8 +101,8 @@ impl NameKind {
         })
     }
 
-    /// Returns the names that start with `prefix`. Errors yield no candidates, to avoid garbling the user's
-    /// command line.
+    /// Returns the names that start with `prefix`. Errors yield no candidates, to avoid garbling
+    /// the user's command line.
     fn candidates(self, prefix: &OsStr) -> Vec<CompletionCandidate> {
         let prefix = prefix.to_string_lossy();
         let named = if self == Self::Contexts {

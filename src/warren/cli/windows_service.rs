@@ -1,5 +1,5 @@
-//! Runs an agent under the Windows Service Control Manager (SCM): reports its status, and drains it when the
-//! service is stopped.
+//! Runs an agent under the Windows Service Control Manager (SCM): reports its status, and drains it
+//! when the service is stopped.
 
 use std::{env, ffi::OsString, process, sync::OnceLock, time::Duration};
 
@@ -24,16 +24,18 @@ use crate::{
     telemetry::log_file,
 };
 
-/// How long the Service Control Manager should wait for the service to stop. Covers the drain plus a margin.
+/// How long the Service Control Manager should wait for the service to stop. Covers the drain plus
+/// a margin.
 const STOP_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The handle for reporting status to the Service Control Manager. It is static because the control handler
-/// also needs it.
+/// The handle for reporting status to the Service Control Manager. It is static because the control
+/// handler also needs it.
 static STATUS_HANDLE: OnceLock<ServiceStatusHandle> = OnceLock::new();
 
 define_windows_service!(ffi_service_main, service_main);
 
-/// Runs an agent until it stops: as a service if `--service` is set, and in the foreground otherwise.
+/// Runs an agent until it stops: as a service if `--service` is set, and in the foreground
+/// otherwise.
 pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
     if let Some(path) = &args.log_file {
         log_file::redirect_to(path)
@@ -47,8 +49,8 @@ pub(super) fn run_agent(args: &AgentArgs) -> anyhow::Result<()> {
     )
 }
 
-/// The service entry point, which the Service Control Manager calls on its own thread. Ignores `_arguments`
-/// and parses the process's command line instead.
+/// The service entry point, which the Service Control Manager calls on its own thread. Ignores
+/// `_arguments` and parses the process's command line instead.
 fn service_main(_arguments: Vec<OsString>) {
     let Ok(Cli {
         command: CliCommand::Agent(agent),

@@ -1,6 +1,7 @@
 //! Resolves the gateway URL, token and CA certificate that a command uses.
 //!
-//! In order of precedence, they come from flags, a named context, the environment and the current context.
+//! In order of precedence, they come from flags, a named context, the environment and the current
+//! context.
 
 use std::{
     env,
@@ -18,11 +19,12 @@ use crate::{
     exit::CliError,
 };
 
-/// The help heading of the connection options. It is set on each option, because `next_help_heading` would
-/// also apply to the options of the enclosing command.
+/// The help heading of the connection options. It is set on each option, because
+/// `next_help_heading` would also apply to the options of the enclosing command.
 const HEADING: &str = "Connection options";
 
-/// How to reach the gateway. Without `--api` the current context of `~/.config/warren/config.yaml` is used.
+/// How to reach the gateway. Without `--api` the current context of `~/.config/warren/config.yaml`
+/// is used.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ConnectionArgs {
     /// Gateway URL, such as https://gateway.example.com
@@ -106,7 +108,8 @@ impl ConnectionArgs {
             token: self.token.clone(),
             ca: self.ca.clone(),
         };
-        // Read the context file only if necessary, so that a corrupt file does not break other commands.
+        // Read the context file only if necessary, so that a corrupt file does not break other
+        // commands.
         if self.context.is_none() && self.api.is_some() && self.token.is_some() {
             return Ok(explicit);
         }
@@ -122,8 +125,8 @@ impl ConnectionArgs {
                 explicit.with_fallback(stored)
             });
         }
-        // clap fills in missing flags from the environment, so treat a value that equals its variable as not
-        // passed.
+        // clap fills in missing flags from the environment, so treat a value that equals its
+        // variable as not passed.
         let from_flags = |name: &str, value: &Option<String>| {
             value
                 .clone()
@@ -192,8 +195,8 @@ impl ConnectionConfig {
         self.token_context.is_some() || is_regular_token_file(&self.token_source)
     }
 
-    /// Reads the token again. Returns `None` if it cannot be replaced, or if its file is empty or unreadable,
-    /// as it is while a shell redirects to it.
+    /// Reads the token again. Returns `None` if it cannot be replaced, or if its file is empty or
+    /// unreadable, as it is while a shell redirects to it.
     pub(crate) fn reread_token(&self) -> Option<String> {
         let Some(name) = &self.token_context else {
             return reread_token_file(&self.token_source);
@@ -289,7 +292,8 @@ mod tests {
         }
     }
 
-    /// Returns the resolved URL and token, with `WARREN_API=https://env` and `WARREN_TOKEN=env` set.
+    /// Returns the resolved URL and token, with `WARREN_API=https://env` and `WARREN_TOKEN=env`
+    /// set.
     fn resolved(explicit: ConnectionArgs) -> (String, Option<String>) {
         let context = |api: &str, token: &str| SavedContext {
             api: api.into(),

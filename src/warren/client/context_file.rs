@@ -1,5 +1,5 @@
-//! Saved gateway connections (contexts), stored in `~/.config/warren/config.yaml`. `XDG_CONFIG_HOME`, or
-//! `APPDATA` on Windows, overrides the directory.
+//! Saved gateway connections (contexts), stored in `~/.config/warren/config.yaml`.
+//! `XDG_CONFIG_HOME`, or `APPDATA` on Windows, overrides the directory.
 
 use std::{
     collections::BTreeMap,
@@ -93,8 +93,8 @@ impl ContextFile {
         Ok(())
     }
 
-    /// Returns the context called `name`, or else the current one, if any. Fails if that context does not
-    /// exist.
+    /// Returns the context called `name`, or else the current one, if any. Fails if that context
+    /// does not exist.
     pub(crate) fn select(&self, name: Option<&str>) -> Result<Option<&SavedContext>, CliError> {
         let Some(name) = name.or(self.current.as_deref()) else {
             return Ok(None);

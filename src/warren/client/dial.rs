@@ -1,4 +1,5 @@
-//! Connects the CLI to the gateway, through a proxy if there is one, with errors that say what to check.
+//! Connects the CLI to the gateway, through a proxy if there is one, with errors that say what to
+//! check.
 
 use std::{env, sync::Arc};
 
@@ -71,7 +72,8 @@ impl GatewayDialer {
         })
     }
 
-    /// Dials once and returns a connector that yields this connection first and dials new ones afterward.
+    /// Dials once and returns a connector that yields this connection first and dials new ones
+    /// afterward.
     pub(super) async fn into_connector(self) -> Result<TonicConnector, CliError> {
         let first = Arc::new(Mutex::new(Some(Box::new(self.dial_api().await?))));
         let service = tower::service_fn(move |_: Uri| {
@@ -183,7 +185,8 @@ fn load_roots(config: &ConnectionConfig) -> Result<rustls::RootCertStore, CliErr
     tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))
 }
 
-/// Returns the proxy for this gateway and the variable that names it. The rules are the same as an agent's.
+/// Returns the proxy for this gateway and the variable that names it. The rules are the same as an
+/// agent's.
 fn proxy_from_environment(
     config: &ConnectionConfig,
 ) -> Result<Option<(&'static str, Proxy)>, CliError> {
@@ -202,8 +205,8 @@ fn proxy_from_environment(
     Ok(Some((variable, proxy)))
 }
 
-/// Returns the hint for an untrusted gateway certificate. `has_ca` is whether the user specified a CA
-/// certificate.
+/// Returns the hint for an untrusted gateway certificate. `has_ca` is whether the user specified a
+/// CA certificate.
 const fn untrusted_ca_hint(has_ca: bool) -> &'static str {
     if has_ca {
         "its certificate is not signed by a trusted CA; check that the CA certificate you specified belongs to this gateway, and that no proxy inspects TLS"
@@ -238,7 +241,8 @@ mod tests {
     #[tokio::test]
     async fn refused_connection_error_has_hint() {
         let dir = tempfile::tempdir().unwrap();
-        // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+        // A socket that is bound but not listening refuses connections, and keeps the port from
+        // other tests.
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let port = closed.local_addr().unwrap().port();

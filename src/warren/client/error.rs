@@ -9,7 +9,8 @@ use crate::exit::Exit;
 
 /// The gRPC metadata key that carries the gateway's machine-readable reason code.
 const REASON_METADATA_KEY: &str = "warren-reason";
-/// Reason codes that mean the group cannot commit changes. They take precedence over the gRPC status code.
+/// Reason codes that mean the group cannot commit changes. They take precedence over the gRPC
+/// status code.
 const NO_QUORUM_REASONS: [&str; 2] = ["no_quorum", "no_leader"];
 
 /// An error response from the gateway, or a transport error or timeout.

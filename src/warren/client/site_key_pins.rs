@@ -1,10 +1,10 @@
 //! The site keys that the user has confirmed, stored in `site-keys.yaml` next to the context file.
 //!
-//! The gateway supplies both the key and the group's ID, so the only input that it cannot choose is the group
-//! as the user typed it. A key is therefore trusted only for the exact text that it was confirmed for.
-//! Otherwise a gateway could respond with the ID and key of another site that this user also manages. The
-//! group's ID is used only to detect a changed key under another spelling. The gateway's address is not
-//! considered.
+//! The gateway supplies both the key and the group's ID, so the only input that it cannot choose is
+//! the group as the user typed it. A key is therefore trusted only for the exact text that it was
+//! confirmed for. Otherwise a gateway could respond with the ID and key of another site that this
+//! user also manages. The group's ID is used only to detect a changed key under another spelling.
+//! The gateway's address is not considered.
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
@@ -78,8 +78,8 @@ impl SiteKeyPins {
         }
     }
 
-    /// Pins a key for `group`. Removes any conflicting pin for the same group, even one stored under another
-    /// name.
+    /// Pins a key for `group`. Removes any conflicting pin for the same group, even one stored
+    /// under another name.
     pub(crate) fn insert(&mut self, group: &str, pin: SiteKeyPin) {
         self.groups.retain(|_, pinned| !pinned.conflicts_with(&pin));
         self.groups.insert(group.to_owned(), pin);

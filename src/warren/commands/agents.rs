@@ -49,7 +49,8 @@ pub(crate) enum AgentsCommand {
     Show(AgentSelector),
     /// Change an agent's display name, external ID or labels
     ///
-    /// Resources do not select agents by these labels, but by the routing labels in each agent's own configuration.
+    /// Resources do not select agents by these labels, but by the routing labels in each agent's
+    /// own configuration.
     #[command(override_usage = "warren agents update <OPTIONS> <AGENT>")]
     #[command(group = MetadataArgs::required_group())]
     Update {
@@ -73,14 +74,16 @@ pub(crate) enum AgentsCommand {
         /// Keep printing new lines until interrupted
         #[arg(long, short)]
         follow: bool,
-        /// Enable debug logging until 10 minutes after this command exits; the agent's local log is not affected
+        /// Enable debug logging until 10 minutes after this command exits; the agent's local log is
+        /// not affected
         #[arg(long)]
         debug: bool,
         /// Minimum level to show: error, warn, info or debug (debug implies --debug)
         #[arg(long, value_name = "LEVEL")]
         level: Option<Level>,
     },
-    /// Approve an agent that is waiting to enroll, to use the gateway's relay, or to renew its certificate
+    /// Approve an agent that is waiting to enroll, to use the gateway's relay, or to renew its
+    /// certificate
     Approve(AgentSelector),
     /// Clear an agent's clone flag after all but one copy of the agent have been stopped
     ClearClone(AgentSelector),
@@ -104,7 +107,8 @@ pub(crate) enum AgentsCommand {
         /// Wait until the agent has no open sessions from any gateway
         #[arg(long)]
         wait: bool,
-        /// Stop waiting after this long and exit with code 1; the agent keeps draining [default: no timeout]
+        /// Stop waiting after this long and exit with code 1; the agent keeps draining [default: no
+        /// timeout]
         #[arg(long, value_name = "DURATION", requires = "wait", value_parser = parse_lifetime)]
         timeout: Option<Duration>,
     },
@@ -116,7 +120,8 @@ pub(crate) enum AgentsCommand {
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
         weight: u32,
     },
-    /// Set an agent's priority tier; sessions go to the available agents in the lowest-numbered tier
+    /// Set an agent's priority tier; sessions go to the available agents in the lowest-numbered
+    /// tier
     Tier {
         #[command(flatten)]
         selector: AgentSelector,
@@ -128,7 +133,8 @@ pub(crate) enum AgentsCommand {
     Revoke {
         #[command(flatten)]
         selector: AgentSelector,
-        /// Skip the confirmation prompt, and proceed even if this is the last agent serving sessions
+        /// Skip the confirmation prompt, and proceed even if this is the last agent serving
+        /// sessions
         #[arg(long)]
         force: bool,
     },
@@ -249,7 +255,8 @@ pub(crate) async fn run(
             let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
             loop {
                 if level.is_some() {
-                    // The level is the second field, after the timestamp. Lines without a level are shown.
+                    // The level is the second field, after the timestamp. Lines without a level are
+                    // shown.
                     log.lines.retain(|line| {
                         line.split_whitespace()
                             .nth(1)
@@ -468,7 +475,8 @@ async fn revoke(
 }
 
 impl AgentSelector {
-    /// Returns the agent's ID. Without `--group`, the gateway resolves the name and reports ambiguity.
+    /// Returns the agent's ID. Without `--group`, the gateway resolves the name and reports
+    /// ambiguity.
     async fn resolve_id(&self, api: &AdminClient) -> anyhow::Result<String> {
         let Some(group) = &self.group else {
             let agent = self.agent.clone();
@@ -518,7 +526,8 @@ impl AgentSelector {
     }
 }
 
-/// Returns the IDs of the agents whose name or ID is `text`. Revoked agents match only if no others do.
+/// Returns the IDs of the agents whose name or ID is `text`. Revoked agents match only if no others
+/// do.
 fn matching_agent_ids(agents: &[v1::Agent], text: &str) -> Vec<String> {
     let mut ids = Vec::new();
     for revoked in [false, true] {

@@ -21,8 +21,8 @@ mod edit;
 pub(crate) enum ConfigCommand {
     /// Print a group's configuration as YAML
     ///
-    /// The output is valid input for `warren config set -f`. With --output json or --output yaml, the configuration is
-    /// nested under `config`, next to `group` and `revision`.
+    /// The output is valid input for `warren config set -f`. With --output json or --output yaml,
+    /// the configuration is nested under `config`, next to `group` and `revision`.
     Get {
         #[command(flatten)]
         target: GroupSelector,
@@ -83,7 +83,8 @@ pub(crate) struct GroupSelector {
 
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
-    /// Revisions to compare. TO defaults to the current revision. FROM defaults to the revision before TO
+    /// Revisions to compare. TO defaults to the current revision. FROM defaults to the revision
+    /// before TO
     #[arg(
         value_name = "FROM..TO",
         required_unless_present = "file",

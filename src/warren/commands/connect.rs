@@ -49,10 +49,12 @@ pub(crate) struct ConnectArgs {
     /// Resources to forward [default: all resources that the token allows]
     #[arg(value_name = "GROUP/RESOURCE")]
     resources: Vec<String>,
-    /// Local address or port to listen on; repeat for each resource, in order [default: a stable port on 127.0.0.1]
+    /// Local address or port to listen on; repeat for each resource, in order [default: a stable
+    /// port on 127.0.0.1]
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     listen: Vec<SocketAddr>,
-    /// Run a SOCKS5 and HTTP proxy on this address, so that clients can use the targets' private host names
+    /// Run a SOCKS5 and HTTP proxy on this address, so that clients can use the targets' private
+    /// host names
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     proxy: Option<SocketAddr>,
     /// Forward a single session over stdin and stdout, for use as an SSH ProxyCommand
@@ -61,13 +63,15 @@ pub(crate) struct ConnectArgs {
     /// Write the local addresses to this file once the ports are listening
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
-    /// How long to keep accepting connections after SIGTERM; useful when running as a sidecar [default: 0s]
+    /// How long to keep accepting connections after SIGTERM; useful when running as a sidecar
+    /// [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     linger: Option<Duration>,
     /// Keep the system's TCP congestion control instead of selecting BBR
     #[arg(long)]
     no_bbr: bool,
-    /// Run a command with the local addresses set as environment variables, and exit when the command finishes
+    /// Run a command with the local addresses set as environment variables, and exit when the
+    /// command finishes
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
     exec: Vec<String>,
 }
@@ -96,7 +100,8 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     let tunnel =
         ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
     let result = serve(&args, format, &tunnel).await;
-    // After `--exec` or `--stdio`, data may still be in flight. After a signal, the drain has waited for it.
+    // After `--exec` or `--stdio`, data may still be in flight. After a signal, the drain has
+    // waited for it.
     let close_timeout = if args.exec.is_empty() && !args.stdio {
         STOP_TIMEOUT
     } else {
@@ -260,7 +265,8 @@ fn find_resource<'a>(
     }
 }
 
-/// Returns a warning if other machines can reach `address`, because local ports are unauthenticated.
+/// Returns a warning if other machines can reach `address`, because local ports are
+/// unauthenticated.
 fn non_loopback_warning(address: SocketAddr) -> Option<String> {
     (!address.ip().to_canonical().is_loopback()).then(|| {
         format!(

@@ -18,7 +18,8 @@ use crate::{
 pub(crate) enum CustomersCommand {
     /// Create a customer
     Create {
-        /// Customer name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
+        /// Customer name: up to 63 lowercase letters, digits, hyphens, underscores and periods,
+        /// starting with a letter or digit
         name: String,
         #[command(flatten)]
         metadata: MetadataArgs,
@@ -43,7 +44,8 @@ pub(crate) enum CustomersCommand {
         customer: String,
         #[command(flatten)]
         metadata: MetadataArgs,
-        /// Set a quota, such as groups=500; 0 restores the gateway's limit (repeatable; `customers show` lists them)
+        /// Set a quota, such as groups=500; 0 restores the gateway's limit (repeatable;
+        /// `customers show` lists them)
         #[arg(long = "quota", value_name = "NAME=LIMIT", value_parser = parse_quota)]
         quotas: Vec<(String, u64)>,
     },

@@ -1,4 +1,5 @@
-//! `warren drill`: takes agents out of service one at a time and measures the impact on test sessions.
+//! `warren drill`: takes agents out of service one at a time and measures the impact on test
+//! sessions.
 //!
 //! ```text
 //! test sessions at a steady rate ────────────────────────────────────────────▶
@@ -39,7 +40,8 @@ const WARM_UP: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an agent may take to serve again. A disconnected agent normally needs up to 10 seconds.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to keep measuring after the agent returns. Sessions that cannot resume fail within this time.
+/// How long to keep measuring after the agent returns. Sessions that cannot resume fail within this
+/// time.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -55,16 +57,19 @@ pub(crate) struct DrillArgs {
     /// Agent to test, by name or ID (repeatable) [default: every agent that is serving sessions]
     #[arg(long, value_name = "AGENT")]
     agent: Vec<String>,
-    /// Instead of draining the agent, simulate a power failure by dropping its tunnels and rejecting new ones. This stalls its open sessions on all resources
+    /// Instead of draining the agent, simulate a power failure by dropping its tunnels and
+    /// rejecting new ones. This stalls its open sessions on all resources
     #[arg(long)]
     disconnect: bool,
-    /// How long each agent stays out of service, up to 5m. With --disconnect, the gateway allows at most 20s by default
+    /// How long each agent stays out of service, up to 5m. With --disconnect, the gateway allows at
+    /// most 20s by default
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_outage_seconds)]
     duration: u32,
     /// Number of test sessions to open per second
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=200))]
     rate: u32,
-    /// Resource to use for test sessions (repeatable) [default: every resource that is safe to test]
+    /// Resource to use for test sessions (repeatable) [default: every resource that is safe to
+    /// test]
     #[arg(long, value_name = "RESOURCE")]
     resource: Vec<String>,
 }
@@ -256,8 +261,8 @@ impl Drill<'_> {
         ));
         let started = Instant::now();
         if let Err(error) = self.request_outage(member, self.args.duration).await {
-            // Without a response, the outage may have started, so cancel it. After a refusal, do not: the
-            // outage in progress may belong to another drill.
+            // Without a response, the outage may have started, so cancel it. After a refusal, do
+            // not: the outage in progress may belong to another drill.
             if exit_code_of(&error) != Exit::Refused
                 && let Err(error) = self.request_outage(member, 0).await
             {
@@ -307,8 +312,8 @@ impl Drill<'_> {
         Ok(())
     }
 
-    /// Waits until the agent serves again, and returns how long that took. Returns `None` on a timeout, or if
-    /// the user interrupts the drill a second time.
+    /// Waits until the agent serves again, and returns how long that took. Returns `None` on a
+    /// timeout, or if the user interrupts the drill a second time.
     async fn wait_for_recovery(&self, member: &v1::GroupMember) -> Option<Duration> {
         let since = Instant::now();
         let poll = async {

@@ -26,12 +26,14 @@ mod recover;
 pub(crate) enum GroupsCommand {
     /// Create a group
     Create {
-        /// Group name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
+        /// Group name: up to 63 lowercase letters, digits, hyphens, underscores and periods,
+        /// starting with a letter or digit
         name: String,
         /// Customer that owns the group (name or ID) [default: none]
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
-        /// Number of agents that the group should have; with 1, a single agent is healthy, and 0 removes the setting
+        /// Number of agents that the group should have; with 1, a single agent is healthy, and 0
+        /// removes the setting
         #[arg(long, value_name = "N")]
         expected_agents: Option<u32>,
         #[command(flatten)]
@@ -57,7 +59,8 @@ pub(crate) enum GroupsCommand {
     },
     /// Change a group's display name, external ID, labels, expected size or bandwidth limit
     ///
-    /// The bandwidth limit applies to all agents together, and takes effect on open sessions. It is stored as `bandwidth` in the group's configuration.
+    /// The bandwidth limit applies to all agents together, and takes effect on open sessions. It is
+    /// stored as `bandwidth` in the group's configuration.
     #[command(override_usage = "warren groups update <OPTIONS> <GROUP>")]
     #[command(group = MetadataArgs::required_group().args(["expected_agents", "bandwidth"]))]
     #[command(
@@ -71,10 +74,12 @@ pub(crate) enum GroupsCommand {
         group: String,
         /// Bandwidth limit, such as 90Mbit or outbound=20Mbit,inbound=100Mbit; `none` removes it
         ///
-        /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits per second (kbit, Mbit or Gbit), including protocol headers.
+        /// A single rate applies to each direction. Outbound is traffic from the site. Rates are
+        /// bits per second (kbit, Mbit or Gbit), including protocol headers.
         #[arg(long, value_name = "LIMIT")]
         bandwidth: Option<BandwidthLimit>,
-        /// Number of agents that the group should have; with 1, a single agent is healthy, and 0 removes the setting
+        /// Number of agents that the group should have; with 1, a single agent is healthy, and 0
+        /// removes the setting
         #[arg(long, value_name = "N")]
         expected_agents: Option<u32>,
         #[command(flatten)]
@@ -90,7 +95,9 @@ pub(crate) enum GroupsCommand {
     },
     /// Show the health of a group, its agents and its resources
     ///
-    /// A group's status is Healthy, At risk, Degraded, Down or Awaiting setup. A group is At risk if one more agent failure would cause an outage or a loss of quorum. Tunnel and session counts cover only the gateway that handles the request.
+    /// A group's status is Healthy, At risk, Degraded, Down or Awaiting setup. A group is At risk
+    /// if one more agent failure would cause an outage or a loss of quorum. Tunnel and session
+    /// counts cover only the gateway that handles the request.
     Status {
         /// Group name or ID
         group: String,
@@ -100,11 +107,16 @@ pub(crate) enum GroupsCommand {
     },
     /// Restore quorum after a group has lost most of its agents for good
     ///
-    /// The connected agent with the newest Raft log continues as the only voter, without a restart and without interrupting sessions. The other agents rejoin automatically when they can. A group of two recovers by itself, and so does a group whose lost agents have been revoked, unless the surviving agent is behind.
+    /// The connected agent with the newest Raft log continues as the only voter, without a restart
+    /// and without interrupting sessions. The other agents rejoin automatically when they can. A
+    /// group of two recovers by itself, and so does a group whose lost agents have been revoked,
+    /// unless the surviving agent is behind.
     Recover(recover::RecoverGroupArgs),
     /// Spread open PostgreSQL and MySQL sessions over the group's agents
     ///
-    /// Agents that have more than their share of the sessions close the excess between transactions, and the clients reconnect to the least loaded agents. A closed session loses its state, such as temporary tables and advisory locks.
+    /// Agents that have more than their share of the sessions close the excess between
+    /// transactions, and the clients reconnect to the least loaded agents. A closed session loses
+    /// its state, such as temporary tables and advisory locks.
     Rebalance {
         /// Group name or ID
         group: String,
@@ -265,8 +277,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Changes the limit in the group's configuration, unless someone else changes that meanwhile. Returns the
-/// new revision.
+/// Changes the limit in the group's configuration, unless someone else changes that meanwhile.
+/// Returns the new revision.
 async fn set_bandwidth(
     api: &ConnectionArgs,
     group: &str,

@@ -1,4 +1,5 @@
-//! `warren import`: translates another product's configuration into Warren's, without contacting a gateway.
+//! `warren import`: translates another product's configuration into Warren's, without contacting a
+//! gateway.
 
 use std::{
     fs::{self, File},
@@ -40,9 +41,9 @@ pub(crate) struct ImportArgs {
 enum ImportCommand {
     /// Translate the config.yml file of a Workato on-prem agent
     ///
-    /// Writes a group config and an agent config file, prints the commands that create the resources and
-    /// seal the secrets, and lists every setting that it could not translate. Passwords are not copied.
-    /// The command works offline.
+    /// Writes a group config and an agent config file, prints the commands that create the
+    /// resources and seal the secrets, and lists every setting that it could not translate.
+    /// Passwords are not copied. The command works offline.
     #[command(after_help = "Example:\n  warren import workato config.yml --group site-1")]
     Workato(WorkatoArgs),
 }
@@ -114,7 +115,8 @@ pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()>
     format.show(&output)
 }
 
-/// Renames `path`, which may have been edited since an earlier import, to the first unused `PATH.N.bak`.
+/// Renames `path`, which may have been edited since an earlier import, to the first unused
+/// `PATH.N.bak`.
 fn move_to_backup(path: &Path) -> anyhow::Result<()> {
     let mut backups =
         (1..u32::MAX).map(|number| path.with_added_extension(format!("{number}.bak")));

@@ -35,7 +35,8 @@ use crate::{
 pub(crate) enum ResourcesCommand {
     /// Create a resource
     ///
-    /// Exposes a service on the site's network through the gateway and prints the address that clients connect to.
+    /// Exposes a service on the site's network through the gateway and prints the address that
+    /// clients connect to.
     #[command(
         after_help = "Examples:\n  warren resources create ssh --group site-1 --target bastion.internal:22 --callers token\n  \
                       warren resources create orders --group site-1 --target db.internal:5432 --postgres user=app,password=secret:orders-db\n  \
@@ -66,7 +67,8 @@ pub(crate) enum ResourcesCommand {
     },
     /// Test whether each selected agent can connect to a resource
     ///
-    /// For a database resource, agents also test the login. Exits with code 1 if no agent can reach the resource.
+    /// For a database resource, agents also test the login. Exits with code 1 if no agent can reach
+    /// the resource.
     #[command(after_help = "Example:\n  warren resources test orders")]
     Test {
         /// Resource name
@@ -88,7 +90,9 @@ pub(crate) enum ResourcesCommand {
     },
     /// Update a resource
     ///
-    /// Settings that you omit stay unchanged. If you pass a type option (such as --postgres, --http or --folder), it sets the resource type and replaces all previous settings for that type. Use --type tcp to change a resource back to plain TCP.
+    /// Settings that you omit stay unchanged. If you pass a type option (such as --postgres, --http
+    /// or --folder), it sets the resource type and replaces all previous settings for that type.
+    /// Use --type tcp to change a resource back to plain TCP.
     Update(Box<UpdateResourceArgs>),
     /// Delete a resource and close its port
     Delete {
@@ -161,9 +165,13 @@ struct ResourceFlags {
     resource_type: Option<ResourceType>,
     /// Proxy HTTP requests: `on`, or settings such as tls=ca:corp-ca,bearer=secret:erp
     ///
-    /// Connection settings: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on, client_certificate=secret:NAME.
+    /// Connection settings: tls=on|off|ca:SECRET|pin:SHA256, host=NAME, preserve_host=on,
+    /// client_certificate=secret:NAME.
     ///
-    /// To authenticate to the application, choose one method. For a password, set user and password=secret:NAME (add ntlm=on for NTLM). For a bearer token, set bearer=secret:NAME. For a custom header, set header and value=secret:NAME. For OAuth, set token_url, client_id, client_secret=secret:NAME and optionally scope.
+    /// To authenticate to the application, choose one method. For a password, set user and
+    /// password=secret:NAME (add ntlm=on for NTLM). For a bearer token, set bearer=secret:NAME. For
+    /// a custom header, set header and value=secret:NAME. For OAuth, set token_url, client_id,
+    /// client_secret=secret:NAME and optionally scope.
     #[arg(long, value_name = "SETTINGS")]
     http: Option<HttpConfig>,
     /// Serve a folder that is defined in the agents' config files
@@ -172,15 +180,21 @@ struct ResourceFlags {
     /// Serve a command set defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     commands: Option<Name>,
-    /// Who can connect to the port: open, token, or comma-separated networks such as 10.1.0.0/16 [default: auto]
+    /// Who can connect to the port: open, token, or comma-separated networks such as 10.1.0.0/16
+    /// [default: auto]
     ///
-    /// With `auto`, a port that needs no token must be on a loopback address. A token is always required for databases, folders and commands. HTTP applications also require one if they use stored credentials. For a TCP resource, choosing `token` closes the port, so callers must use `warren connect` instead.
+    /// With `auto`, a port that needs no token must be on a loopback address. A token is always
+    /// required for databases, folders and commands. HTTP applications also require one if they use
+    /// stored credentials. For a TCP resource, choosing `token` closes the port, so callers must
+    /// use `warren connect` instead.
     #[arg(long, value_name = "ACCESS")]
     callers: Option<SourceAcl>,
-    /// Listen address on the gateway; if you omit this option or specify port 0, a new resource is assigned an unused port
+    /// Listen address on the gateway; if you omit this option or specify port 0, a new resource is
+    /// assigned an unused port
     #[arg(long, value_name = "[IP:]PORT")]
     listen: Option<String>,
-    /// Serve the resource only from these agents (comma-separated names or IDs, in order of preference)
+    /// Serve the resource only from these agents (comma-separated names or IDs, in order of
+    /// preference)
     #[arg(long, value_name = "AGENTS", value_delimiter = ',')]
     agents: Vec<AgentRef>,
     /// Serve the resource only from agents that have all of these routing labels (comma-separated)
@@ -189,36 +203,49 @@ struct ResourceFlags {
     /// Serve the resource from all agents (the default)
     #[arg(long, conflicts_with_all = ["agents", "selector"])]
     all_agents: bool,
-    /// Load balancing policy: p2c (the default), round_robin, least_sessions, sticky or active_standby (the default for folders)
+    /// Load balancing policy: p2c (the default), round_robin, least_sessions, sticky or
+    /// active_standby (the default for folders)
     ///
-    /// With active_standby, all sessions use the most preferred agent that is available, so the target sees one source address.
+    /// With active_standby, all sessions use the most preferred agent that is available, so the
+    /// target sees one source address.
     #[arg(long)]
     policy: Option<Policy>,
-    /// Maximum number of concurrent sessions in the whole group, or 0 for no limit; a limit implies active_standby
+    /// Maximum number of concurrent sessions in the whole group, or 0 for no limit; a limit implies
+    /// active_standby
     #[arg(long, value_name = "N")]
     max_sessions: Option<u32>,
-    /// Close PostgreSQL and MySQL sessions between transactions once they are this old: 1s to 30d, or `none`
+    /// Close PostgreSQL and MySQL sessions between transactions once they are this old: 1s to 30d,
+    /// or `none`
     #[arg(long, value_name = "DURATION")]
     max_session_age: Option<String>,
-    /// Bandwidth limit in the whole group, such as 90Mbit or outbound=20Mbit,inbound=100Mbit; `none` removes it
+    /// Bandwidth limit in the whole group, such as 90Mbit or outbound=20Mbit,inbound=100Mbit;
+    /// `none` removes it
     ///
-    /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits per second (kbit, Mbit or Gbit), including protocol headers.
+    /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits
+    /// per second (kbit, Mbit or Gbit), including protocol headers.
     #[arg(long, value_name = "LIMIT")]
     bandwidth: Option<BandwidthLimit>,
     /// How long a session waits for a new tunnel after its own breaks: 0s to 1h, or `default`
     ///
-    /// With 0s, the session is reset on both sides, and data that was in flight is not delivered late.
+    /// With 0s, the session is reset on both sides, and data that was in flight is not delivered
+    /// late.
     #[arg(long, value_name = "DURATION")]
     resume_timeout: Option<String>,
-    /// Health check: `off`, `default`, or an interval and what to check, such as 30s or 5s,path=/healthz
+    /// Health check: `off`, `default`, or an interval and what to check, such as 30s or
+    /// 5s,path=/healthz
     ///
-    /// For HTTP, set path=PATH and optionally status=200-299. For other TCP services, set expect=TEXT and optionally send=TEXT, with the escapes \r, \n, \t, \\ and \xNN. For PostgreSQL and MySQL, `writable` requires a server that accepts writes. The value replaces all earlier health check settings.
+    /// For HTTP, set path=PATH and optionally status=200-299. For other TCP services, set
+    /// expect=TEXT and optionally send=TEXT, with the escapes \r, \n, \t, \\ and \xNN. For
+    /// PostgreSQL and MySQL, `writable` requires a server that accepts writes. The value replaces
+    /// all earlier health check settings.
     #[arg(long, value_name = "SETTINGS")]
     health_check: Option<HealthCheckSpec>,
-    /// What to do with new TCP connections while no agent can reach the target: refuse (the default) or accept
+    /// What to do with new TCP connections while no agent can reach the target: refuse (the
+    /// default) or accept
     #[arg(long, value_name = "ACTION")]
     when_down: Option<WhenDown>,
-    /// Send the client address to the target in a PROXY protocol v2 header; the target must be configured to accept this header
+    /// Send the client address to the target in a PROXY protocol v2 header; the target must be
+    /// configured to accept this header
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     proxy_protocol: Option<bool>,
     /// Free-form description

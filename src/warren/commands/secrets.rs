@@ -34,8 +34,8 @@ const MAX_SECRET_BYTES: u64 = MAX_SEALED_VALUE_LEN as u64;
 pub(crate) enum SecretsCommand {
     /// Create or replace a secret
     ///
-    /// The value is encrypted with the site's public key before it is sent, together with a policy that says where and how
-    /// agents may use it. Agents start using the new value within a second.
+    /// The value is encrypted with the site's public key before it is sent, together with a policy
+    /// that says where and how agents may use it. Agents start using the new value within a second.
     #[command(
         after_help = "Examples:\n  warren secrets set orders-db --group site-1 --for db.corp:5432\n  warren secrets set erp --group site-1 --for erp.corp:443 --from-file erp.token --site-key site.key"
     )]
@@ -58,15 +58,18 @@ pub(crate) enum SecretsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct SetSecretArgs {
-    /// Secret name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
+    /// Secret name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting
+    /// with a letter or digit
     name: Name,
     /// Group name or ID
     #[arg(long, value_name = "GROUP")]
     group: String,
-    /// File to read the secret from, or - for stdin [default: prompt if run in a terminal, otherwise read stdin]
+    /// File to read the secret from, or - for stdin [default: prompt if run in a terminal,
+    /// otherwise read stdin]
     #[arg(long, value_name = "FILE")]
     from_file: Option<PathBuf>,
-    /// Site key file or public key to encrypt with; required without a terminal [default: the key that the agents report, after you confirm its fingerprint]
+    /// Site key file or public key to encrypt with; required without a terminal [default: the key
+    /// that the agents report, after you confirm its fingerprint]
     #[arg(long, value_name = "FILE|KEY")]
     site_key: Option<String>,
     #[command(flatten)]

@@ -27,10 +27,12 @@ pub(crate) enum SessionsCommand {
         /// Show only failed or interrupted sessions (implies --all)
         #[arg(long)]
         failed: bool,
-        /// Show only sessions opened since this time, such as 10m (10 minutes ago) or 2027-01-31T08:00:00Z
+        /// Show only sessions opened since this time, such as 10m (10 minutes ago) or
+        /// 2027-01-31T08:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_since)]
         since: Option<Timestamp>,
-        /// Show only sessions opened before this time, such as 1h (1 hour ago) or 2027-02-01T00:00:00Z
+        /// Show only sessions opened before this time, such as 1h (1 hour ago) or
+        /// 2027-02-01T00:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with = "follow")]
         until: Option<Timestamp>,
         /// Show only sessions with this outcome, such as token_expired (implies --all)
@@ -56,7 +58,8 @@ pub(crate) enum SessionsCommand {
     },
     /// Terminate a session, or all open sessions that match filters
     ///
-    /// The connections to the caller and the target are reset. Callers can connect again; to prevent that, use `warren lock`.
+    /// The connections to the caller and the target are reset. Callers can connect again; to
+    /// prevent that, use `warren lock`.
     #[command(
         after_help = "Examples:\n  warren sessions terminate 42\n  warren sessions terminate --group site-1 --resource orders --outdated"
     )]
@@ -219,7 +222,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Reports the sessions that a change has left on old targets, if there are any. `group` is `None` for all groups.
+/// Reports the sessions that a change has left on old targets, if there are any. `group` is `None`
+/// for all groups.
 pub(crate) fn print_outdated_sessions(count: u32, group: Option<&str>) {
     if count > 0 {
         let group = group

@@ -19,19 +19,25 @@ pub(crate) mod site_key;
 pub(crate) enum SiteCommand {
     /// End all sessions through this agent's group, and refuse new ones until you resume
     ///
-    /// Run this on the agent's host. The pause spreads to the other agents and outlasts restarts. The cloud sees it and cannot lift it.
+    /// Run this on the agent's host. The pause spreads to the other agents and outlasts restarts.
+    /// The cloud sees it and cannot lift it.
     #[command(
         after_help = "Examples:\n  sudo warren agent pause\n  docker exec warren-agent warren agent pause"
     )]
     Pause(DataDirArg),
     /// End a pause
     ///
-    /// Run this on the host of the agent that was paused, or of any agent that has the same site key. On any other agent, it resumes that agent only.
+    /// Run this on the host of the agent that was paused, or of any agent that has the same site
+    /// key. On any other agent, it resumes that agent only.
     #[command(after_help = "Examples:\n  sudo warren agent resume")]
     Resume(DataDirArg),
-    /// Switch the running agent to its current binary and config file without interrupting a session
+    /// Switch the running agent to its current binary and config file without interrupting a
+    /// session
     ///
-    /// Replace the binary first, at the path from which the agent was started. A new process takes over, and the old one exits when its sessions have ended, after 24 hours at most. If the new process does not become ready, the old one carries on and this command fails. SIGUSR2 does the same.
+    /// Replace the binary first, at the path from which the agent was started. A new process takes
+    /// over, and the old one exits when its sessions have ended, after 24 hours at most. If the new
+    /// process does not become ready, the old one carries on and this command fails. SIGUSR2 does
+    /// the same.
     #[cfg(unix)]
     #[command(
         after_help = "Examples:\n  sudo warren agent upgrade\n  warren agent upgrade --data-dir ./agent"
@@ -39,14 +45,17 @@ pub(crate) enum SiteCommand {
     Upgrade(crate::serve::hot_restart::command::UpgradeArgs),
     /// Search this agent's audit log of sessions, config changes and uses of secrets
     ///
-    /// Prints the matching entries, oldest first. With `--output json`, each is one line of JSON. The agent cannot verify the fields under `gateway_claims`.
+    /// Prints the matching entries, oldest first. With `--output json`, each is one line of JSON.
+    /// The agent cannot verify the fields under `gateway_claims`.
     #[command(
         after_help = "Examples:\n  warren agent audit --since 1h\n  warren agent audit --resource orders --event session_closed --output json\n  warren agent audit --caller etl --search invoices"
     )]
     Audit(audit::SearchArgs),
     /// Accept a folder's directory after it was replaced on purpose
     ///
-    /// An agent refuses a folder if another directory is at its path, because that usually means that a share is not mounted. Check that the path has the right files, then run this on the host of each agent that serves the folder.
+    /// An agent refuses a folder if another directory is at its path, because that usually means
+    /// that a share is not mounted. Check that the path has the right files, then run this on the
+    /// host of each agent that serves the folder.
     #[command(after_help = "Examples:\n  sudo warren agent accept-folder invoices")]
     AcceptFolder {
         /// The folder's name in the agent's config file

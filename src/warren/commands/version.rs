@@ -13,7 +13,8 @@ use crate::{
     output::{OutputFormat, TextPage, View, print_stderr},
 };
 
-/// How long to wait for the gateway's version. It is short, so that the command stays usable offline.
+/// How long to wait for the gateway's version. It is short, so that the command stays usable
+/// offline.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]

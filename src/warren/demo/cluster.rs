@@ -181,7 +181,8 @@ impl<'a> DemoCluster<'a> {
             .to_owned()
     }
 
-    /// Starts an enrolled agent again and returns its process ID, without waiting for it to be ready.
+    /// Starts an enrolled agent again and returns its process ID, without waiting for it to be
+    /// ready.
     pub(super) fn restart_agent(&self, name: &str) -> anyhow::Result<u32> {
         self.spawn_agent(name, &[])
     }
@@ -189,7 +190,8 @@ impl<'a> DemoCluster<'a> {
     fn spawn_agent(&self, name: &str, extra: &[&str]) -> anyhow::Result<u32> {
         let ca = self.gateway.ca.display().to_string();
         let identity = ["--gateway", &self.gateway.url, "--ca", &ca, "--name", name];
-        // A proxy from the environment could not reach a gateway on this machine's loopback interface.
+        // A proxy from the environment could not reach a gateway on this machine's loopback
+        // interface.
         let network = ["--peer-listen", "127.0.0.1:0", "--proxy", "none"];
         let arguments: Vec<_> = identity
             .iter()
@@ -255,8 +257,8 @@ fn ignore_already_exists<T>(result: Result<Response<T>, Status>) -> Result<Respo
     }
 }
 
-/// Whether the error can be caused by slowness alone: a timeout, a lost connection, or a group that has no
-/// leader or quorum at the moment.
+/// Whether the error can be caused by slowness alone: a timeout, a lost connection, or a group that
+/// has no leader or quorum at the moment.
 fn is_transient(status: &Status) -> bool {
     let is_transport_error = status.source().is_some();
     is_transport_error
@@ -275,8 +277,8 @@ pub(super) fn has_leader(status: &v1::GroupStatus) -> bool {
     status.quorum && !status.leader.is_empty()
 }
 
-/// Returns whether the group has a leader and every agent is a connected, up-to-date voter. The agents need
-/// not be healthy: on an overloaded machine, they may stay degraded and still work.
+/// Returns whether the group has a leader and every agent is a connected, up-to-date voter. The
+/// agents need not be healthy: on an overloaded machine, they may stay degraded and still work.
 fn is_group_formed(status: &v1::GroupStatus) -> bool {
     let is_ready = |agent: &v1::GroupMember| {
         agent.tunnels > 0

@@ -11,8 +11,8 @@ use super::cluster::{AGENTS, DemoCluster, DemoEndpoint, GROUP, POLL_INTERVAL, ha
 use crate::exit::CliError;
 
 const RESOURCE: &str = "service";
-/// The connection results that prove the target is unreachable. Timeouts and other results are excluded,
-/// because a slow agent or a broken tunnel can cause them too.
+/// The connection results that prove the target is unreachable. Timeouts and other results are
+/// excluded, because a slow agent or a broken tunnel can cause them too.
 const DEFINITE_FAILURES: [OpenResult; 3] = [
     OpenResult::Refused,
     OpenResult::DnsFailed,

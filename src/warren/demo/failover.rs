@@ -20,17 +20,19 @@ use crate::views::ceil_millis;
 
 const ECHO: &str = "echo";
 const WEB: &str = "web";
-/// How many connections the demo attempts before it kills an agent, and again before it restarts that agent.
+/// How many connections the demo attempts before it kills an agent, and again before it restarts
+/// that agent.
 const CONNECTIONS_PER_PHASE: u64 = 100;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// Sessions per page. Small enough for an overloaded gateway to return a page within the API's timeout.
+/// Sessions per page. Small enough for an overloaded gateway to return a page within the API's
+/// timeout.
 const PAGE_SIZE: u32 = 200;
-/// Number of an agent's most recent sessions that each poll fetches. An agent accepts fewer than this between
-/// two polls.
+/// Number of an agent's most recent sessions that each poll fetches. An agent accepts fewer than
+/// this between two polls.
 const RECENT_SESSIONS: u32 = 50;
 
-/// Runs the failover test against the sample services. Returns the services' endpoints, with the web server
-/// first, and the test report.
+/// Runs the failover test against the sample services. Returns the services' endpoints, with the
+/// web server first, and the test report.
 pub(super) async fn run(
     demo: &DemoCluster<'_>,
     samples: &SampleServices,
@@ -190,8 +192,8 @@ async fn time_first_config_change(demo: &DemoCluster<'_>, killed: Instant) -> an
     Ok(ceil_millis(killed.elapsed()))
 }
 
-/// Waits until `agent` serves a session that started at or after `since_ms`, and returns that session's start
-/// time. Times are in milliseconds since the Unix epoch.
+/// Waits until `agent` serves a session that started at or after `since_ms`, and returns that
+/// session's start time. Times are in milliseconds since the Unix epoch.
 async fn wait_for_session_on(
     demo: &DemoCluster<'_>,
     stats: &SessionStats,

@@ -26,7 +26,8 @@ const PROXY_VARIABLES: [&str; 6] = [
 #[derive(Debug, Serialize)]
 pub(super) struct DemoGuide {
     gateway: DemoGateway,
-    /// A console URL that signs in as the admin. The token is in the fragment, which browsers do not send.
+    /// A console URL that signs in as the admin. The token is in the fragment, which browsers do
+    /// not send.
     console_url: String,
     endpoints: Vec<DemoEndpoint>,
     agents: Vec<DemoAgent>,
@@ -41,8 +42,8 @@ struct DemoAgent {
 }
 
 impl DemoGuide {
-    /// Builds the guide, and writes the shell script that points the CLI at the gateway. The first endpoint
-    /// gets a usage example.
+    /// Builds the guide, and writes the shell script that points the CLI at the gateway. The first
+    /// endpoint gets a usage example.
     pub(super) fn create(
         demo: &DemoCluster<'_>,
         endpoints: Vec<DemoEndpoint>,
@@ -135,8 +136,8 @@ fn has_proxy() -> bool {
         .any(|name| env::var_os(name).is_some_and(|url| !url.is_empty()))
 }
 
-/// Returns a shell script that points the CLI at the demo's gateway. It also adds this binary's directory to
-/// `PATH`, since `cargo run` does not install it.
+/// Returns a shell script that points the CLI at the demo's gateway. It also adds this binary's
+/// directory to `PATH`, since `cargo run` does not install it.
 fn env_script(gateway: &DemoGateway) -> String {
     let mut script = format!(
         "unset WARREN_CONTEXT\nexport WARREN_API={}\nexport WARREN_TOKEN={}\nexport WARREN_CA={}\n",

@@ -30,15 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How many log lines are shown when a process exits unexpectedly.
 const LOG_LINES: usize = 15;
 
-/// The running `warren gateway` and `warren agent` processes, by name. They also exit if the demo itself is
-/// killed, because their stdin closes.
+/// The running `warren gateway` and `warren agent` processes, by name. They also exit if the demo
+/// itself is killed, because their stdin closes.
 #[derive(Debug)]
 pub(super) struct ChildProcesses {
     directory: PathBuf,
     children: RefCell<BTreeMap<String, Child>>,
 }
 
-/// A process that exited without the demo killing it. Displays as an error message with the end of its log.
+/// A process that exited without the demo killing it. Displays as an error message with the end of
+/// its log.
 #[derive(Debug)]
 pub(super) struct ExitedProcess {
     pub(super) name: String,
@@ -108,7 +109,8 @@ impl ChildProcesses {
             .with_context(|| format!("{name} is not running"))
     }
 
-    /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no timeout.
+    /// Waits for the process's ready file. Run this alongside [`Self::next_exit`], since it has no
+    /// timeout.
     pub(super) async fn wait_ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
         let context = || format!("failed to read the ready file for {name}");
         loop {
@@ -144,8 +146,8 @@ impl ChildProcesses {
             .with_context(|| format!("failed to kill {name}"))
     }
 
-    /// Kills all processes and waits until they have exited. Their data is about to be deleted, so a graceful
-    /// shutdown would only keep the user waiting.
+    /// Kills all processes and waits until they have exited. Their data is about to be deleted, so
+    /// a graceful shutdown would only keep the user waiting.
     pub(super) async fn kill_all(&self) {
         // An error means that the process has already exited.
         futures_util::future::join_all(self.children.take().values_mut().map(Child::kill)).await;

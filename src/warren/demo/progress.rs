@@ -14,8 +14,8 @@ use crate::output::{print_stderr, supports_color};
 
 const SPINNER: &str = "{spinner} {wide_msg}";
 const TICK: Duration = Duration::from_millis(100);
-/// How long a step runs before its progress is first printed, if there is no spinner. The interval doubles
-/// after each report, up to `MAX_REPORT_INTERVAL`.
+/// How long a step runs before its progress is first printed, if there is no spinner. The interval
+/// doubles after each report, up to `MAX_REPORT_INTERVAL`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -103,7 +103,8 @@ impl ProgressOutput {
         }
     }
 
-    /// Prints the current step from time to time if there is no spinner, so that a log shows progress too.
+    /// Prints the current step from time to time if there is no spinner, so that a log shows
+    /// progress too.
     pub(super) async fn report_slow_steps(&self) -> Infallible {
         loop {
             sleep(TICK).await;

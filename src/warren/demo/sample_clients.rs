@@ -1,7 +1,7 @@
 //! Plain TCP clients for the sample services.
 //!
-//! The clients have no timeout, so a slow response does not count as a failure. The gateway resets any
-//! connection that it cannot serve.
+//! The clients have no timeout, so a slow response does not count as a failure. The gateway resets
+//! any connection that it cannot serve.
 
 use std::{io, net::SocketAddr};
 
@@ -25,8 +25,8 @@ pub(super) struct EchoSession {
 /// A failed session, as seen by the client.
 #[derive(Debug)]
 pub(super) struct SessionFailure {
-    /// The client's local address, which identifies the session in the gateway's records. `None` if the
-    /// client never connected.
+    /// The client's local address, which identifies the session in the gateway's records. `None` if
+    /// the client never connected.
     pub(super) caller: Option<SocketAddr>,
     pub(super) error: io::Error,
 }

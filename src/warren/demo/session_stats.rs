@@ -23,8 +23,8 @@ struct SessionStatsInner {
 #[derive(Debug)]
 struct FailedSession {
     started: Instant,
-    /// When the session started, in milliseconds since the Unix epoch, for comparison with the gateway's
-    /// records.
+    /// When the session started, in milliseconds since the Unix epoch, for comparison with the
+    /// gateway's records.
     started_ms: u64,
     cause: SessionFailure,
     /// Whether the session failed after it had opened.
@@ -45,8 +45,8 @@ struct GatewayRecord {
 #[derive(Debug, Clone)]
 pub(super) struct AgentKill {
     pub(super) agent: String,
-    /// When the killed agent's process exited. Failures of sessions that started later are not attributed to
-    /// the kill.
+    /// When the killed agent's process exited. Failures of sessions that started later are not
+    /// attributed to the kill.
     pub(super) exited_at: Instant,
 }
 
@@ -100,7 +100,8 @@ impl SessionStats {
                 ..
             } = session;
             let opened_ms = time::to_millis(start_time);
-            // The record names the last agent tried, which served the session only if that attempt succeeded.
+            // The record names the last agent tried, which served the session only if that attempt
+            // succeeded.
             let was_served = attempts
                 .last()
                 .is_some_and(|attempt| attempt.result == "ok");
@@ -136,7 +137,8 @@ impl SessionStats {
         spread
     }
 
-    /// Returns the start time of the first session that `agent` served at or after `since_ms` (Unix times).
+    /// Returns the start time of the first session that `agent` served at or after `since_ms` (Unix
+    /// times).
     pub(super) fn first_session_since(&self, agent: &str, since_ms: u64) -> Option<u64> {
         let inner = self.0.lock();
         let later = inner
@@ -146,9 +148,9 @@ impl SessionStats {
         later.map(|record| record.opened_ms).min()
     }
 
-    /// Classifies the failures. A failure is attributed to the kill only if the session started before the
-    /// process exited and the gateway last tried the killed agent. Every other failure counts as a failed
-    /// open.
+    /// Classifies the failures. A failure is attributed to the kill only if the session started
+    /// before the process exited and the gateway last tried the killed agent. Every other failure
+    /// counts as a failed open.
     pub(super) fn totals(
         &self,
         kill: Option<&AgentKill>,

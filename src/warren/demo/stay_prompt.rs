@@ -29,8 +29,8 @@ pub(super) async fn ask_to_keep_running(display: &ProgressOutput) -> bool {
     matches!(timeout(PROMPT_TIMEOUT, answer).await, Ok(Ok(Some(Ok(line)))) if line.trim().is_empty())
 }
 
-/// Returns `false` in a background job, which a read would suspend, and if the user has already typed the next
-/// command, which a read would take from the shell.
+/// Returns `false` in a background job, which a read would suspend, and if the user has already
+/// typed the next command, which a read would take from the shell.
 #[cfg(unix)]
 fn may_read_terminal() -> bool {
     use rustix::{io::ioctl_fionread, process::getpgrp, termios::tcgetpgrp};

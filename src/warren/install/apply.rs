@@ -19,7 +19,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often to print the service's latest log line while waiting for it. A normal start takes less time.
+/// How often to print the service's latest log line while waiting for it. A normal start takes less
+/// time.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Applies a plan to a machine.

@@ -76,8 +76,9 @@ fn describe_owner(owner: FileOwner) -> &'static str {
     }
 }
 
-/// Redacts the YAML lines that may contain a secret (`proxy`, `headers` and inline `token`), including nested
-/// lines. Errs on the side of redacting, because a line may hold several settings or a comment.
+/// Redacts the YAML lines that may contain a secret (`proxy`, `headers` and inline `token`),
+/// including nested lines. Errs on the side of redacting, because a line may hold several settings
+/// or a comment.
 pub(super) fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
     let mut in_secret = false;
     text.lines().filter_map(move |line| {

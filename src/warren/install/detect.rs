@@ -53,13 +53,14 @@ pub(super) struct HostState {
     pub(super) failed: bool,
     /// Whether the service is running and has written its ready file.
     pub(super) ready: bool,
-    /// Whether the binary or configuration changed after the service started, for example in an interrupted
-    /// installation.
+    /// Whether the binary or configuration changed after the service started, for example in an
+    /// interrupted installation.
     pub(super) stale: bool,
     /// Whether the unit changed after systemd last loaded it.
     pub(super) needs_daemon_reload: bool,
     pub(super) enrolled: bool,
-    /// Whether the agent has permanently left its group. It discards its identity at its next start.
+    /// Whether the agent has permanently left its group. It discards its identity at its next
+    /// start.
     pub(super) has_left: bool,
     /// The agent's ID, if it is enrolled.
     pub(super) agent: Option<String>,
@@ -202,8 +203,8 @@ fn other_units_exist(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<
 
 /// Reads a file, or returns `None` if it does not exist.
 ///
-/// This runs as root on files that the service user controls, so it never blocks on a FIFO and limits the
-/// size.
+/// This runs as root on files that the service user controls, so it never blocks on a FIFO and
+/// limits the size.
 pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     const MAX_FILE_BYTES: u64 = 1 << 20;
     let context = || format!("failed to read `{}`", path.display());

@@ -8,8 +8,8 @@ use warren_core::net::destination::{DestinationPattern, EgressRules};
 use super::{flags::AgentInstallArgs, settings};
 use crate::{exit::CliError, output::print_stderr};
 
-/// Fills in `--egress-allow` from the user's answer, unless the flags, `--config` or the `existing` config file have
-/// decided. Fails if no user can answer.
+/// Fills in `--egress-allow` from the user's answer, unless the flags, `--config` or the `existing`
+/// config file have decided. Fails if no user can answer.
 pub(super) fn require_choice(
     args: &mut AgentInstallArgs,
     existing: Option<&str>,
@@ -50,7 +50,8 @@ pub(super) fn require_choice(
     Ok(())
 }
 
-/// Returns whether the YAML `text` sets `key`, which is a JSON pointer. Invalid text counts, because its error is the one to report.
+/// Returns whether the YAML `text` sets `key`, which is a JSON pointer. Invalid text counts,
+/// because its error is the one to report.
 fn has_key(text: &str, key: &str) -> bool {
     let Ok(settings) = settings::parse_mapping("config", text) else {
         return true;

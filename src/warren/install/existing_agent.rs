@@ -1,4 +1,5 @@
-//! Protects the identity and the site key of an installed agent from an install command for another one.
+//! Protects the identity and the site key of an installed agent from an install command for another
+//! one.
 
 use serde::Deserialize;
 use warren_agent::RegistrationToken;
@@ -17,8 +18,8 @@ pub(super) struct AgentIdFile {
 const SECOND_AGENT_ADVICE: &str =
     "to run a second agent on this machine, add --instance NAME --peer-listen ADDR";
 
-/// Fails if `token` is for another group than `enrolled_in`. An enrolled agent ignores its token, so the other
-/// settings of the command would be applied to the wrong group's agent.
+/// Fails if `token` is for another group than `enrolled_in`. An enrolled agent ignores its token,
+/// so the other settings of the command would be applied to the wrong group's agent.
 pub(super) fn check_token_group(
     token: Option<&str>,
     enrolled_in: Option<GroupId>,

@@ -1,5 +1,5 @@
-//! Flags of `warren agent install` and `uninstall`. Settings stay unparsed here; the agent's config loader
-//! validates them before anything is written.
+//! Flags of `warren agent install` and `uninstall`. Settings stay unparsed here; the agent's config
+//! loader validates them before anything is written.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -12,14 +12,18 @@ use crate::{cli::value_parsers::parse_timeout, serve::SiteArgs};
 pub(crate) enum AgentServiceCommand {
     /// Install the agent as a system service, start it and wait until it is ready
     ///
-    /// Creates the `warren` user and installs the binary, the config file, the CA certificate and a hardened systemd
-    /// unit. The registration token is deleted once the agent has enrolled.
+    /// Creates the `warren` user and installs the binary, the config file, the CA certificate and a
+    /// hardened systemd unit. The registration token is deleted once the agent has enrolled.
     ///
-    /// To upgrade or repair the installation, run the command again. To roll back, run the command using an older binary. The agent's identity and existing settings are preserved. Changing an existing setting requires --force.
+    /// To upgrade or repair the installation, run the command again. To roll back, run the command
+    /// using an older binary. The agent's identity and existing settings are preserved. Changing an
+    /// existing setting requires --force.
     Install(Box<AgentInstallArgs>),
     /// Stop and remove the agent service, keeping its identity and config file
     ///
-    /// Drains the agent, stops it and removes its systemd unit. The agent's data and config file are kept so that you can reinstall later. The agent remains in its group and is shown as offline. Use --leave to remove the agent from the group, and --purge to delete its files.
+    /// Drains the agent, stops it and removes its systemd unit. The agent's data and config file
+    /// are kept so that you can reinstall later. The agent remains in its group and is shown as
+    /// offline. Use --leave to remove the agent from the group, and --purge to delete its files.
     Uninstall(AgentUninstallArgs),
 }
 
@@ -50,15 +54,18 @@ pub(crate) struct AgentInstallArgs {
     /// How long to wait for the service to become ready [default: 60s]
     #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = parse_timeout)]
     pub(super) wait: Duration,
-    /// Overwrite a conflicting installation; settings that you do not specify are kept, and a replaced site key is backed up
+    /// Overwrite a conflicting installation; settings that you do not specify are kept, and a
+    /// replaced site key is backed up
     #[arg(long)]
     pub(super) force: bool,
-    /// Back up and discard the agent's identity, and enroll as a new agent, for example after a revocation; requires --token
+    /// Back up and discard the agent's identity, and enroll as a new agent, for example after a
+    /// revocation; requires --token
     #[arg(long)]
     pub(super) re_enroll: bool,
     #[command(flatten)]
     pub(super) selector: ServiceSelector,
-    /// Service manager to use for --dry-run output [default: systemd]; launchd services must be installed manually
+    /// Service manager to use for --dry-run output [default: systemd]; launchd services must be
+    /// installed manually
     #[arg(
         long = "service-manager",
         value_name = "MANAGER",
@@ -83,7 +90,8 @@ pub(crate) struct AgentUninstallArgs {
     /// Permanently remove the agent from its group; if removal fails, the agent keeps running
     #[arg(long)]
     pub(super) leave: bool,
-    /// Also delete the agent's identity, data, config file, system user and binary; keys and data are backed up first
+    /// Also delete the agent's identity, data, config file, system user and binary; keys and data
+    /// are backed up first
     #[arg(long)]
     pub(super) purge: bool,
     #[command(flatten)]
@@ -93,10 +101,12 @@ pub(crate) struct AgentUninstallArgs {
 /// Selects one of the agents on this machine.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceSelector {
-    /// Instance name, for running several agents on one machine; each agent needs its own --peer-listen port
+    /// Instance name, for running several agents on one machine; each agent needs its own
+    /// --peer-listen port
     #[arg(long, value_name = "NAME", value_parser = parse_instance_name)]
     pub(super) instance: Option<Name>,
-    /// Print the planned changes without applying them. Root privileges are required only if an agent is already installed
+    /// Print the planned changes without applying them. Root privileges are required only if an
+    /// agent is already installed
     #[arg(long)]
     pub(super) dry_run: bool,
     /// Alternative root directory, for tests
@@ -111,8 +121,8 @@ pub(crate) enum ServiceManagerKind {
     Launchd,
 }
 
-/// Parses an instance name, which becomes part of a user name and a systemd unit name. Periods are rejected,
-/// because systemd uses one to separate the unit type.
+/// Parses an instance name, which becomes part of a user name and a systemd unit name. Periods are
+/// rejected, because systemd uses one to separate the unit type.
 fn parse_instance_name(text: &str) -> anyhow::Result<Name> {
     // With its prefix, this is the longest valid user name.
     const MAX_LENGTH: usize = 24;

@@ -39,15 +39,19 @@ use crate::{
 pub(crate) enum GatewayServiceCommand {
     /// Install the gateway as a systemd service, start it and wait until it is ready
     ///
-    /// Creates the `warren` user, writes your settings to /etc/warren/gateway.yaml, and installs the binary and a
-    /// hardened systemd unit.
+    /// Creates the `warren` user, writes your settings to /etc/warren/gateway.yaml, and installs
+    /// the binary and a hardened systemd unit.
     ///
-    /// Run the command again to upgrade or repair the installation. The gateway's keys, database and existing settings
-    /// are preserved. Changing an existing setting requires --force.
+    /// Run the command again to upgrade or repair the installation. The gateway's keys, database
+    /// and existing settings are preserved. Changing an existing setting requires --force.
     Install(Box<GatewayInstallArgs>),
-    /// Switch the running gateway to its current binary and config file without interrupting a session
+    /// Switch the running gateway to its current binary and config file without interrupting a
+    /// session
     ///
-    /// Replace the binary first, at the path from which the gateway was started. A new process takes over, and the old one exits when its sessions have ended, after 24 hours at most. If the new process does not become ready, the old one carries on and this command fails. SIGUSR2 does the same.
+    /// Replace the binary first, at the path from which the gateway was started. A new process
+    /// takes over, and the old one exits when its sessions have ended, after 24 hours at most. If
+    /// the new process does not become ready, the old one carries on and this command fails.
+    /// SIGUSR2 does the same.
     #[command(
         after_help = "Examples:\n  sudo warren gateway upgrade\n  warren gateway upgrade --data-dir ./gateway"
     )]

@@ -1,7 +1,7 @@
 //! Removes secrets from the process's command line, which every local user can read.
 //!
-//! The process re-executes itself with the secrets in its environment, which only root and the same user can
-//! read.
+//! The process re-executes itself with the secrets in its environment, which only root and the same
+//! user can read.
 
 use std::{
     env,
@@ -20,8 +20,8 @@ const AGENT_SECRET_FLAGS: [(&str, &str); 3] = [
 ];
 const CONNECT_SECRET_FLAGS: [(&str, &str); 1] = [("--token", "WARREN_TOKEN")];
 
-/// Re-executes the process with any secrets moved from its command line to its environment. Returns `Ok` if
-/// there are no secrets to hide.
+/// Re-executes the process with any secrets moved from its command line to its environment. Returns
+/// `Ok` if there are no secrets to hide.
 pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     let arguments = env::args_os().skip(1).collect::<Vec<_>>();
     let (visible, secrets) = extract_secrets(&arguments);
@@ -42,7 +42,8 @@ fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str,
     let mut visible = Vec::new();
     let mut secrets = Vec::new();
     let mut rest = arguments.iter();
-    // `connect` reads its token from a different variable, and its --proxy is only a listen address.
+    // `connect` reads its token from a different variable, and its --proxy is only a listen
+    // address.
     let is_connect = arguments
         .iter()
         .take_while(|argument| *argument != "agent")

@@ -1,4 +1,5 @@
-//! File operations and commands on the host. Paths are relative to a root directory that tests can replace.
+//! File operations and commands on the host. Paths are relative to a root directory that tests can
+//! replace.
 
 use std::{
     fs, io,
@@ -124,7 +125,8 @@ impl UnitState {
 }
 
 impl Machine {
-    /// Creates a handle to the host. `root` defaults to `/`, and `user` is the name of the service user.
+    /// Creates a handle to the host. `root` defaults to `/`, and `user` is the name of the service
+    /// user.
     pub(super) fn new(root: Option<PathBuf>, user: String) -> Self {
         Self {
             root: root.unwrap_or_else(|| PathBuf::from("/")),
@@ -136,14 +138,14 @@ impl Machine {
         self.root == Path::new("/")
     }
 
-    /// Maps an absolute path to its location under this machine's root directory, which is `/` except in
-    /// tests.
+    /// Maps an absolute path to its location under this machine's root directory, which is `/`
+    /// except in tests.
     pub(super) fn resolve_path(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Returns the UID to treat as root: 0, or the current user's UID if a test has replaced the root
-    /// directory.
+    /// Returns the UID to treat as root: 0, or the current user's UID if a test has replaced the
+    /// root directory.
     pub(super) fn root_uid(&self) -> u32 {
         if self.uses_real_root_dir() {
             0
@@ -152,8 +154,8 @@ impl Machine {
         }
     }
 
-    /// Returns whether the UID is in the range for login accounts (see login.defs). Always `false` if a test
-    /// has replaced the root directory.
+    /// Returns whether the UID is in the range for login accounts (see login.defs). Always `false`
+    /// if a test has replaced the root directory.
     pub(super) fn is_login_account(&self, ids: ServiceIds) -> bool {
         const MIN_LOGIN_UID: u32 = 1_000;
         self.uses_real_root_dir() && ids.uid >= MIN_LOGIN_UID
@@ -258,8 +260,8 @@ impl Machine {
         ensure_success(output(command.args(args.iter().map(AsRef::as_ref))).await?)
     }
 
-    /// Creates an empty file as the service user rather than as root. That user controls the directory and
-    /// could have placed a symlink at this path.
+    /// Creates an empty file as the service user rather than as root. That user controls the
+    /// directory and could have placed a symlink at this path.
     pub(super) async fn touch_as_service_user(&self, path: &Path) -> anyhow::Result<()> {
         let ids = self.require_service_ids().await?;
         let mut command = Command::new("touch");
@@ -324,8 +326,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Durably copies a file or directory into `dir`, which only root can read. Does not follow symlinks, which
-    /// the service user may have placed.
+    /// Durably copies a file or directory into `dir`, which only root can read. Does not follow
+    /// symlinks, which the service user may have placed.
     pub(super) async fn back_up(&self, path: &Path, dir: &Path) -> anyhow::Result<()> {
         self.create_dir(dir, 0o700, FileOwner::Root).await?;
         let dir = self.resolve_path(dir);
@@ -350,7 +352,8 @@ impl Machine {
         ignore_not_found(fs::remove_dir_all(self.resolve_path(path)))
     }
 
-    /// Sets a file's owner and mode. It takes an open file, because another process could replace a path.
+    /// Sets a file's owner and mode. It takes an open file, because another process could replace a
+    /// path.
     async fn set_owner_and_mode(
         &self,
         file: &fs::File,
@@ -367,7 +370,8 @@ impl Machine {
                 (ids.uid, Some(ids.gid))
             }
         };
-        // Change the owner first, so that the new mode never grants access to the old owner or group.
+        // Change the owner first, so that the new mode never grants access to the old owner or
+        // group.
         fchown(file, Some(uid), gid)?;
         Ok(file.set_permissions(fs::Permissions::from_mode(mode))?)
     }

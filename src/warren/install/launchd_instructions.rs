@@ -58,7 +58,8 @@ fn log_path(paths: &InstallPaths) -> String {
     format!("/var/log/{}.log", job_label(paths))
 }
 
-/// Renders the launchd job. Unlike the systemd unit, it restarts the agent regardless of the exit code.
+/// Renders the launchd job. Unlike the systemd unit, it restarts the agent regardless of the exit
+/// code.
 fn plist(paths: &InstallPaths) -> String {
     let text = |value: &str| format!("<string>{}</string>", escape_xml(value));
     let config = paths.config().display().to_string();

@@ -99,8 +99,8 @@ impl InstallPaths {
         self.file_with_extension("site-key")
     }
 
-    /// Returns the name of the service user. Each instance has its own, so that a compromised instance cannot
-    /// read the keys of another customer's instance.
+    /// Returns the name of the service user. Each instance has its own, so that a compromised
+    /// instance cannot read the keys of another customer's instance.
     pub(super) fn user(&self) -> String {
         self.instance
             .as_ref()
@@ -138,7 +138,8 @@ impl InstallPaths {
         self.runtime_dir().join("ready.json")
     }
 
-    /// Returns the directory that systemd creates when the service starts and removes when it stops.
+    /// Returns the directory that systemd creates when the service starts and removes when it
+    /// stops.
     pub(super) fn runtime_dir(&self) -> PathBuf {
         Path::new("/run").join(format!("warren-{}", self.label()))
     }

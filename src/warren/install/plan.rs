@@ -1,4 +1,5 @@
-//! Computes the plan for an installation from the user's options and the host's state, without side effects.
+//! Computes the plan for an installation from the user's options and the host's state, without side
+//! effects.
 
 use std::path::{Path, PathBuf};
 
@@ -27,8 +28,8 @@ pub(super) enum InstallStep {
         owner: FileOwner,
         content: FileContent,
     },
-    /// Creates an empty file as the service user, because root must not write to a directory that another
-    /// user controls.
+    /// Creates an empty file as the service user, because root must not write to a directory that
+    /// another user controls.
     Touch(PathBuf),
     /// Copies a file or directory into the directory `to`, which only root can read.
     BackUp {
@@ -42,7 +43,8 @@ pub(super) enum InstallStep {
     Run(Vec<String>),
     /// Waits until the service is ready.
     AwaitReady,
-    /// Checks that the stopped agent has left its group. If not, restarts the agent and aborts the plan.
+    /// Checks that the stopped agent has left its group. If not, restarts the agent and aborts the
+    /// plan.
     VerifyLeftGroup,
 }
 
@@ -156,7 +158,8 @@ pub(super) fn plan_install(
     Ok(plan)
 }
 
-/// Adds the steps that stop the agent and delete its identity. Returns the host's state after those steps.
+/// Adds the steps that stop the agent and delete its identity. Returns the host's state after those
+/// steps.
 fn plan_discard_identity(
     paths: &InstallPaths,
     options: &InstallOptions,
@@ -440,8 +443,8 @@ fn uses_packaged_unit(paths: &InstallPaths, host: &HostState) -> bool {
     host.packaged && paths.instance.is_none() && host.current_exe == Path::new(PACKAGED_BINARY_PATH)
 }
 
-/// Returns whether a previously generated unit overrides the package's unit and would keep running the old
-/// binary.
+/// Returns whether a previously generated unit overrides the package's unit and would keep running
+/// the old binary.
 fn shadows_packaged_unit(paths: &InstallPaths, host: &HostState) -> bool {
     uses_packaged_unit(paths, host)
         && host

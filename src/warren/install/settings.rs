@@ -25,7 +25,8 @@ use crate::exit::CliError;
 #[derive(Debug)]
 pub(super) struct MergedSettings {
     pub(super) text: String,
-    /// A description of each changed key, with its old and new value. Empty on a first installation.
+    /// A description of each changed key, with its old and new value. Empty on a first
+    /// installation.
     #[cfg_attr(
         all(windows, not(test)),
         expect(dead_code, reason = "only the plan for systemd shows them")
@@ -121,7 +122,8 @@ pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
     Ok((name, text))
 }
 
-/// Traces errors in the merged configuration back to a flag, the `--config` file or the installed file.
+/// Traces errors in the merged configuration back to a flag, the `--config` file or the installed
+/// file.
 pub(super) fn locate_errors(
     error: ConfigError,
     incoming: Option<&(String, String)>,
@@ -226,8 +228,8 @@ fn make_paths_absolute(incoming: &mut Map<String, Value>) {
     }
 }
 
-/// Reads the `--ca` file, and sets `ca` in `incoming` to the path where it will be installed. Returns `None`
-/// if the flag is absent or names the file that is already configured.
+/// Reads the `--ca` file, and sets `ca` in `incoming` to the path where it will be installed.
+/// Returns `None` if the flag is absent or names the file that is already configured.
 fn load_ca(
     paths: &InstallPaths,
     args: &AgentInstallArgs,
@@ -247,7 +249,8 @@ fn load_ca(
     Ok(Some(text.into_bytes()))
 }
 
-/// Reads the `--site-key` value, and sets `site_key` in `incoming` to the path where it will be installed.
+/// Reads the `--site-key` value, and sets `site_key` in `incoming` to the path where it will be
+/// installed.
 fn load_site_key(
     paths: &InstallPaths,
     args: &AgentInstallArgs,
@@ -269,8 +272,8 @@ fn load_site_key(
     Ok(Some(Zeroizing::new(text)))
 }
 
-/// Validates the settings with the agent's config loader. `originals` has the sources of the files to
-/// validate, because their installed copies do not exist yet.
+/// Validates the settings with the agent's config loader. `originals` has the sources of the files
+/// to validate, because their installed copies do not exist yet.
 fn validate(
     settings: &Map<String, Value>,
     originals: ConfigOverrides,
@@ -312,7 +315,8 @@ pub(super) fn diff_settings(
             display_value(key, old.get(key)),
             display_value(key, Some(value))
         );
-        // Setting `data_dir` always conflicts, because the default directory may hold the agent's identity.
+        // Setting `data_dir` always conflicts, because the default directory may hold the agent's
+        // identity.
         if old.contains_key(key) || key == "data_dir" {
             conflicts.push(change.clone());
         }

@@ -77,8 +77,8 @@ pub(super) fn plan_uninstall(
     Ok(plan)
 }
 
-/// Adds the steps that delete the agent's data. Files that identify what else to delete go last, so that the
-/// command can be rerun after a failure.
+/// Adds the steps that delete the agent's data. Files that identify what else to delete go last, so
+/// that the command can be rerun after a failure.
 fn plan_purge(
     paths: &InstallPaths,
     options: &UninstallOptions,

@@ -47,7 +47,8 @@ struct WindowsInstallOutput {
     group: Option<String>,
 }
 
-/// Does nothing: on Windows, only the same user and administrators can read a process's command line.
+/// Does nothing: on Windows, only the same user and administrators can read a process's command
+/// line.
 #[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
 pub(crate) fn hide_secrets() -> anyhow::Result<()> {
     Ok(())
@@ -222,7 +223,8 @@ fn read_agent_ids(data_dir: &Path) -> anyhow::Result<Option<AgentIdFile>> {
     Ok(read_text(&data_dir.join("agent.json"))?.and_then(|text| serde_json::from_str(&text).ok()))
 }
 
-/// Returns the step that renames `path` within its directory, where it keeps its access control list.
+/// Returns the step that renames `path` within its directory, where it keeps its access control
+/// list.
 fn move_to_backup(path: PathBuf) -> WindowsStep {
     let to = path.with_added_extension(format!("{}.bak", existing_agent::backup_timestamp()));
     WindowsStep::Rename { from: path, to }

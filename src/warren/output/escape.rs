@@ -2,8 +2,8 @@
 
 use std::{borrow::Cow, fmt::Write};
 
-/// Replaces control and bidirectional formatting characters with escapes such as `\u001b`. Newlines and tabs
-/// are kept. Inside JSON strings the escapes are valid, so the data is unchanged.
+/// Replaces control and bidirectional formatting characters with escapes such as `\u001b`. Newlines
+/// and tabs are kept. Inside JSON strings the escapes are valid, so the data is unchanged.
 pub(crate) fn escape_control_chars(text: &str) -> Cow<'_, str> {
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
@@ -23,7 +23,8 @@ pub(crate) fn escape_control_chars(text: &str) -> Cow<'_, str> {
 fn needs_escape(char: char) -> bool {
     match char {
         '\n' | '\t' => false,
-        // Bidirectional marks, embeddings, overrides and isolates, and line and paragraph separators.
+        // Bidirectional marks, embeddings, overrides and isolates, and line and paragraph
+        // separators.
         '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
             true
         }

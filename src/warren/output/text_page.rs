@@ -56,8 +56,8 @@ impl TextPage {
         }
     }
 
-    /// Adds a table, after a blank line if there is text above it. A table without rows shows only its
-    /// header.
+    /// Adds a table, after a blank line if there is text above it. A table without rows shows only
+    /// its header.
     pub(crate) fn table(&mut self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         self.flush_fields();
         self.blank_line();
@@ -122,7 +122,8 @@ impl TextPage {
         }
     }
 
-    /// Adds a document that may be redirected to a file. Control characters are escaped only on a terminal.
+    /// Adds a document that may be redirected to a file. Control characters are escaped only on a
+    /// terminal.
     pub(crate) fn document(&mut self, text: &str) {
         self.flush_fields();
         self.text.push_str(&if self.terminal {

@@ -14,8 +14,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
 
 impl OutputFormat {
-    /// Prints the result of `load` repeatedly, clearing the screen first on a terminal. Returns an error if
-    /// the first load fails. Later errors are printed and retried.
+    /// Prints the result of `load` repeatedly, clearing the screen first on a terminal. Returns an
+    /// error if the first load fails. Later errors are printed and retried.
     pub(crate) async fn watch<V: View>(
         self,
         mut load: impl AsyncFnMut() -> anyhow::Result<V>,

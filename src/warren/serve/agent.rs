@@ -132,7 +132,8 @@ async fn serve(
         lock?.hold_until_exit();
         conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     }
-    // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold up a boot.
+    // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold
+    // up a boot.
     restart.notify_started();
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
@@ -196,8 +197,8 @@ async fn serve(
     Ok(())
 }
 
-/// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns when the
-/// agent stops.
+/// Removes the ready file while the agent cannot serve sessions, and restores it afterward. Returns
+/// when the agent stops.
 async fn maintain_ready_file(
     path: &Path,
     info: &AgentReadyFile,
@@ -291,8 +292,8 @@ fn overrides(args: &AgentArgs) -> ConfigOverrides {
     }))
 }
 
-/// Builds the agent's config overrides from `site` and the environment, for commands such as `warren doctor`
-/// that do not accept all of the agent's flags.
+/// Builds the agent's config overrides from `site` and the environment, for commands such as
+/// `warren doctor` that do not accept all of the agent's flags.
 pub(crate) fn overrides_from_site_and_env(site: &SiteArgs) -> ConfigOverrides {
     let otlp_headers = OtlpHeaderOverrides {
         flags: Vec::new(),
@@ -325,7 +326,8 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
             .clone()
             .filter(|url| !url.is_empty())
             .map(|url| ProxyUrl {
-                // clap does not say which was used, and `hide_secrets` turns the flag into the variable.
+                // clap does not say which was used, and `hide_secrets` turns the flag into the
+                // variable.
                 source: "--proxy or WARREN_PROXY",
                 url,
             }),

@@ -1,7 +1,7 @@
 //! A file lock that keeps two processes from using the same data directory.
 //!
-//! Kubernetes starts a replacement while the deleted pod is still draining. Exiting then would add the
-//! restart backoff to the outage, so the replacement waits.
+//! Kubernetes starts a replacement while the deleted pod is still draining. Exiting then would add
+//! the restart backoff to the outage, so the replacement waits.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The lock that this process holds until it exits or hands over.
 static HELD: Mutex<Option<File>> = Mutex::new(None);
 
-/// An exclusive lock on a data directory. The operating system releases it even if the process crashes.
+/// An exclusive lock on a data directory. The operating system releases it even if the process
+/// crashes.
 #[derive(Debug)]
 pub(super) struct DataDirLock(File);
 
@@ -47,8 +48,9 @@ pub(super) enum LockError {
 }
 
 impl DataDirLock {
-    /// Creates `data_dir` if necessary, and locks it. If another process has the lock, calls `report` with a
-    /// description, and waits for as long as a process with this `drain_timeout` may need to stop.
+    /// Creates `data_dir` if necessary, and locks it. If another process has the lock, calls
+    /// `report` with a description, and waits for as long as a process with this `drain_timeout`
+    /// may need to stop.
     pub(super) async fn acquire(
         data_dir: &Path,
         drain_timeout: Duration,
@@ -88,7 +90,8 @@ impl DataDirLock {
         }
     }
 
-    /// Keeps the lock until this process exits, because other threads may use the directory until then.
+    /// Keeps the lock until this process exits, because other threads may use the directory until
+    /// then.
     pub(super) fn hold_until_exit(self) {
         *HELD.lock() = Some(self.0);
     }

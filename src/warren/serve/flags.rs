@@ -1,6 +1,6 @@
-//! Flags of `warren gateway` and `warren agent`. Values stay unparsed here and are validated with the config
-//! file, so that all errors are reported at once. A struct that derives `Serialize` is passed to the config
-//! as overrides, so its serialized field names are config keys.
+//! Flags of `warren gateway` and `warren agent`. Values stay unparsed here and are validated with
+//! the config file, so that all errors are reported at once. A struct that derives `Serialize` is
+//! passed to the config as overrides, so its serialized field names are config keys.
 
 use std::path::PathBuf;
 
@@ -18,8 +18,8 @@ pub(crate) use shared_agent_args::SiteArgs;
 
 /// Run the gateway.
 ///
-/// Flags override environment variables, which override the config file. Every setting has a default. On first
-/// start, the gateway creates its keys, its CA and an admin token.
+/// Flags override environment variables, which override the config file. Every setting has a
+/// default. On first start, the gateway creates its keys, its CA and an admin token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -91,7 +91,8 @@ pub(crate) struct GatewaySettings {
         help_heading = "Storage"
     )]
     pub(super) data_dir: Option<PathBuf>,
-    /// Address to listen on for tunnels, enrollment and the admin API [default: port 443 of every IPv4 and IPv6 address]
+    /// Address to listen on for tunnels, enrollment and the admin API [default: port 443 of every
+    /// IPv4 and IPv6 address]
     #[arg(
         long,
         env = "WARREN_LISTEN",
@@ -116,7 +117,8 @@ pub(crate) struct GatewaySettings {
         help_heading = "TLS"
     )]
     pub(super) aliases: Vec<String>,
-    /// Parent domain for resource hostnames, such as apps.example.com; these hostnames are served on the gateway's port
+    /// Parent domain for resource hostnames, such as apps.example.com; these hostnames are served
+    /// on the gateway's port
     #[arg(
         long,
         env = "WARREN_DOMAIN",
@@ -124,7 +126,8 @@ pub(crate) struct GatewaySettings {
         help_heading = "Network"
     )]
     pub(super) domain: Option<String>,
-    /// Address or CIDR range of a load balancer whose PROXY protocol and X-Forwarded-For headers are accepted (repeatable)
+    /// Address or CIDR range of a load balancer whose PROXY protocol and X-Forwarded-For headers
+    /// are accepted (repeatable)
     #[arg(
         long = "trusted-proxy",
         env = "WARREN_TRUSTED_PROXIES",
@@ -133,11 +136,13 @@ pub(crate) struct GatewaySettings {
         help_heading = "Network"
     )]
     pub(super) trusted_proxies: Vec<String>,
-    /// Accept wss:// clients, which carry their TLS connection inside a WebSocket, for a load balancer that terminates TLS
+    /// Accept wss:// clients, which carry their TLS connection inside a WebSocket, for a load
+    /// balancer that terminates TLS
     #[arg(long, env = "WARREN_WEBSOCKET_TRANSPORT", help_heading = "TLS")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) websocket_transport: bool,
-    /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come from a public CA and is reloaded when the file changes
+    /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come
+    /// from a public CA and is reloaded when the file changes
     #[arg(
         long,
         env = "WARREN_CALLER_CERT",
@@ -169,7 +174,8 @@ pub(crate) struct GatewaySettings {
         help_heading = "Observability"
     )]
     pub(super) metrics: Option<String>,
-    /// Database that stores groups, identities, tokens and the audit log: sqlite:PATH or postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
+    /// Database that stores groups, identities, tokens and the audit log: sqlite:PATH or
+    /// postgres://USER@HOST:PORT/DATABASE [default: sqlite:DATA_DIR/gateway.db]
     #[arg(
         long,
         env = "WARREN_STORE",
@@ -213,7 +219,8 @@ pub(crate) struct GatewaySettings {
     )]
     #[serde(rename = "ingress.dedicated_ports")]
     pub(super) dedicated_ports: Option<String>,
-    /// Host name that callers use to reach dedicated ports [default: the ingress host, or the host of the public URL]
+    /// Host name that callers use to reach dedicated ports [default: the ingress host, or the host
+    /// of the public URL]
     #[arg(
         long,
         env = "WARREN_DEDICATED_HOST",
@@ -222,7 +229,8 @@ pub(crate) struct GatewaySettings {
     )]
     #[serde(rename = "ingress.dedicated_host")]
     pub(super) dedicated_host: Option<String>,
-    /// File containing the key that encrypts secrets at rest; created on first start [default: DATA_DIR/operator.key]
+    /// File containing the key that encrypts secrets at rest; created on first start [default:
+    /// DATA_DIR/operator.key]
     #[arg(
         long,
         env = "WARREN_OPERATOR_KEY_FILE",
@@ -256,9 +264,9 @@ pub(crate) struct GatewaySettings {
 
 /// Run an agent.
 ///
-/// Flags override environment variables, which override the config file. The registration token is needed only on
-/// first start; after that, the agent uses the identity in its data directory. If no proxy is configured, the agent
-/// uses HTTPS_PROXY or ALL_PROXY.
+/// Flags override environment variables, which override the config file. The registration token is
+/// needed only on first start; after that, the agent uses the identity in its data directory. If no
+/// proxy is configured, the agent uses HTTPS_PROXY or ALL_PROXY.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -311,7 +319,8 @@ pub(crate) struct AgentArgs {
     pub(super) threads: Option<String>,
     #[command(flatten)]
     pub(super) otlp: OtlpArgs,
-    /// StatefulSet pod that runs this agent; if a scale-down removes the pod, the agent leaves its group
+    /// StatefulSet pod that runs this agent; if a scale-down removes the pod, the agent leaves its
+    /// group
     #[arg(
         long,
         env = "WARREN_POD",
@@ -319,7 +328,8 @@ pub(crate) struct AgentArgs {
         help_heading = "Group"
     )]
     pub(super) pod: Option<String>,
-    /// Path of a JSON status file that exists only while the agent is ready. Fields: {"id","group","peer","metrics"}
+    /// Path of a JSON status file that exists only while the agent is ready. Fields:
+    /// {"id","group","peer","metrics"}
     #[arg(
         long,
         env = "WARREN_READY_FILE",
@@ -327,7 +337,8 @@ pub(crate) struct AgentArgs {
         help_heading = "Runtime"
     )]
     pub(super) ready_file: Option<PathBuf>,
-    /// Refuse to start without an egress policy or a quick-start target (set in the container image)
+    /// Refuse to start without an egress policy or a quick-start target (set in the container
+    /// image)
     #[arg(long, env = "WARREN_REQUIRE_EGRESS_POLICY", hide = true)]
     pub(super) require_egress_policy: bool,
     /// Exit immediately when stdin is closed, such as when the parent process exits
@@ -348,7 +359,8 @@ pub(crate) struct AgentArgs {
 /// Trace export flags.
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct OtlpArgs {
-    /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT [default: none]
+    /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT
+    /// [default: none]
     #[arg(
         long,
         env = "WARREN_OTLP_ENDPOINT",
@@ -375,7 +387,8 @@ pub(crate) struct OtlpArgs {
     )]
     #[serde(rename = "otlp.ca")]
     otlp_ca: Option<PathBuf>,
-    /// Header to send to the collector, with its value read from FILE (repeatable). To pass values directly, set WARREN_OTLP_HEADERS to NAME=VALUE,NAME=@FILE
+    /// Header to send to the collector, with its value read from FILE (repeatable). To pass values
+    /// directly, set WARREN_OTLP_HEADERS to NAME=VALUE,NAME=@FILE
     #[arg(long, value_name = "NAME=@FILE", help_heading = "Observability")]
     #[serde(skip)]
     otlp_header: Vec<String>,

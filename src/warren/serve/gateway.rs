@@ -118,7 +118,8 @@ async fn serve(
         restart.status(),
     )?;
     if generation.is_none() {
-        // Lock first, so that no migration changes the store under a gateway that is still draining.
+        // Lock first, so that no migration changes the store under a gateway that is still
+        // draining.
         let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
         let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
         let Some(lock) = signals.drain.run_until_cancelled(locking).await else {
@@ -178,7 +179,8 @@ async fn serve(
     Ok(())
 }
 
-/// Copies the gateway's conditions to the channel of the metrics server, which started before the gateway.
+/// Copies the gateway's conditions to the channel of the metrics server, which started before the
+/// gateway.
 async fn forward_conditions(
     mut from: watch::Receiver<ConditionSet>,
     to: watch::Sender<ConditionSet>,
@@ -216,8 +218,8 @@ fn secret_from_env(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|text| !text.is_empty())
 }
 
-/// Fails if the `--store` flag contains a password. A password in `WARREN_STORE` is allowed, so a value that
-/// equals that variable is accepted.
+/// Fails if the `--store` flag contains a password. A password in `WARREN_STORE` is allowed, so a
+/// value that equals that variable is accepted.
 fn reject_password_in_store_flag(args: &GatewaySettings) -> Result<(), CliError> {
     let Some(text) = args
         .store

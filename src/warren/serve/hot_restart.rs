@@ -10,9 +10,9 @@
 //!                   ─────────────── committed ────▶ accepts
 //!   lingers until its sessions have ended
 //! ```
-//! The old process decides. Until it commits, any failure makes it kill the new one and carry on. If the old process
-//! dies instead, the new one goes ahead. Both have the lock on the data directory in between, so no third process can
-//! take it.
+//! The old process decides. Until it commits, any failure makes it kill the new one and carry on.
+//! If the old process dies instead, the new one goes ahead. Both have the lock on the data
+//! directory in between, so no third process can take it.
 
 use std::{fs::File, io, os::fd::AsFd, path::PathBuf, sync::Arc};
 
@@ -79,8 +79,9 @@ pub(super) enum Server {
 }
 
 impl HotRestart {
-    /// Starts to listen for SIGUSR2. In a successor, also receives the predecessor's sockets and its lock on `data_dir`.
-    /// `store` describes a gateway's store, which a hot restart must not change.
+    /// Starts to listen for SIGUSR2. In a successor, also receives the predecessor's sockets and
+    /// its lock on `data_dir`. `store` describes a gateway's store, which a hot restart must not
+    /// change.
     pub(super) async fn start(data_dir: PathBuf, store: String) -> anyhow::Result<Self> {
         let requests =
             signal(SignalKind::user_defined2()).context("failed to install signal handler")?;
@@ -112,7 +113,8 @@ impl HotRestart {
         })
     }
 
-    /// Returns this process's generation if it is a successor. It then already has the lock on the data directory.
+    /// Returns this process's generation if it is a successor. It then already has the lock on the
+    /// data directory.
     pub(super) fn generation(&self) -> Option<Generation> {
         self.takeover.as_ref().map(|takeover| takeover.generation)
     }
@@ -131,7 +133,8 @@ impl HotRestart {
         Ok(())
     }
 
-    /// In a successor, waits until the predecessor has released the state that only one process may use.
+    /// In a successor, waits until the predecessor has released the state that only one process may
+    /// use.
     pub(super) async fn wait_for_release(
         &mut self,
     ) -> anyhow::Result<Option<(Generation, ReleasedState)>> {
@@ -157,8 +160,9 @@ impl HotRestart {
         }
     }
 
-    /// Carries out a hot restart on each SIGUSR2, until one succeeds, `drain` is canceled or the result is dropped.
-    /// After a hot restart, cancels `drain` if the successor asks for that, and `stop` if it crashes.
+    /// Carries out a hot restart on each SIGUSR2, until one succeeds, `drain` is canceled or the
+    /// result is dropped. After a hot restart, cancels `drain` if the successor asks for that, and
+    /// `stop` if it crashes.
     pub(super) fn serve(
         self,
         server: Server,
@@ -218,7 +222,8 @@ impl RestartStatus {
             .await;
     }
 
-    /// Returns the generation number and the metrics of each predecessor. They are empty if it does not respond.
+    /// Returns the generation number and the metrics of each predecessor. They are empty if it does
+    /// not respond.
     pub(crate) async fn fetch_predecessor_metrics(&self) -> Vec<(u32, String)> {
         self.predecessors.fetch_metrics().await
     }

@@ -67,8 +67,8 @@ fn register(kind: SignalKind) -> anyhow::Result<Signal> {
     signal(kind).context("failed to install signal handler")
 }
 
-/// Leaves an ignored signal ignored. Shells start background jobs that way, and so does `nohup`, so that the
-/// terminal's signals do not affect them.
+/// Leaves an ignored signal ignored. Shells start background jobs that way, and so does `nohup`, so
+/// that the terminal's signals do not affect them.
 fn register_unless_ignored(kind: SignalKind) -> anyhow::Result<Option<Signal>> {
     if is_ignored(kind.as_raw_value()) {
         Ok(None)

@@ -1,4 +1,5 @@
-//! Listens for console control events and Service Control Manager requests. Windows has no reload signal.
+//! Listens for console control events and Service Control Manager requests. Windows has no reload
+//! signal.
 
 use std::sync::LazyLock;
 
@@ -15,7 +16,8 @@ use super::ShutdownMode;
 static DRAIN: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 static STOP: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 
-/// Forwards a stop request from the Service Control Manager. It is remembered if nothing is listening yet.
+/// Forwards a stop request from the Service Control Manager. It is remembered if nothing is
+/// listening yet.
 pub(crate) fn request_shutdown(mode: ShutdownMode) {
     match mode {
         ShutdownMode::Drain => DRAIN.cancel(),
@@ -36,7 +38,8 @@ pub(super) struct ShutdownListener {
     quit: CtrlBreak,
     close: CtrlClose,
     shutdown: CtrlShutdown,
-    /// Whether [`DRAIN`] has been reported. The token stays canceled, so it must be reported only once.
+    /// Whether [`DRAIN`] has been reported. The token stays canceled, so it must be reported only
+    /// once.
     drain_reported: bool,
 }
 
@@ -52,8 +55,8 @@ impl ShutdownListener {
         })
     }
 
-    /// Waits for the next request. After a console close or system shutdown, Windows leaves no time for a
-    /// drain.
+    /// Waits for the next request. After a console close or system shutdown, Windows leaves no time
+    /// for a drain.
     pub(super) async fn next(&mut self) -> ShutdownMode {
         tokio::select! {
             _ = self.interrupt.recv() => ShutdownMode::Drain,

@@ -1,5 +1,5 @@
-//! The tracing layer that feeds the agent's in-memory log buffer, which operators read with `warren agents
-//! logs`.
+//! The tracing layer that feeds the agent's in-memory log buffer, which operators read with
+//! `warren agents logs`.
 
 use std::sync::Arc;
 
@@ -46,8 +46,8 @@ impl LogBufferFilter {
     }
 }
 
-/// Builds the layer that writes to `buffer`. It uses the main log's filter, plus `debug` while an operator
-/// has enabled remote debug logging.
+/// Builds the layer that writes to `buffer`. It uses the main log's filter, plus `debug` while an
+/// operator has enabled remote debug logging.
 pub(super) fn build_layer<S: Subscriber + for<'a> LookupSpan<'a>>(
     buffer: LogBuffer,
     filter: &str,

@@ -67,8 +67,8 @@ impl RotatingLog {
         if file.1 >= MAX_LOG_BYTES {
             let mut backup = self.path.clone().into_os_string();
             backup.push(".1");
-            // The rename fails while another process has the backup open. The log then grows until a later
-            // attempt succeeds.
+            // The rename fails while another process has the backup open. The log then grows until
+            // a later attempt succeeds.
             if fs::rename(&self.path, backup).is_ok() {
                 *file = open(&self.path)?;
             }

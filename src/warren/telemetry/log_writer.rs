@@ -1,7 +1,7 @@
 //! A non-blocking log writer.
 //!
-//! The log's destination can stall, for example on a paused terminal or a hung log driver. A dedicated thread
-//! writes the lines, and new lines are dropped when its queue is full.
+//! The log's destination can stall, for example on a paused terminal or a hung log driver. A
+//! dedicated thread writes the lines, and new lines are dropped when its queue is full.
 
 use std::{
     io::{self, Write},

@@ -37,7 +37,8 @@ use crate::{
 
 mod lingering;
 
-/// Maximum number of connections. At the limit, the source with the most connections loses its oldest one.
+/// Maximum number of connections. At the limit, the source with the most connections loses its
+/// oldest one.
 const MAX_CONNECTIONS: usize = 128;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections are closed after this long, and scrapers reconnect.
@@ -76,7 +77,8 @@ impl MetricsServer {
         })
     }
 
-    /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
+    /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's
+    /// status page.
     pub(crate) fn serve(
         self,
         telemetry: Telemetry,

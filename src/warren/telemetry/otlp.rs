@@ -56,8 +56,8 @@ impl ExportResult {
     }
 }
 
-/// Creates the tracer and its span exporter, which the caller must start. If no collector is configured,
-/// there is no exporter and the tracer records nothing.
+/// Creates the tracer and its span exporter, which the caller must start. If no collector is
+/// configured, there is no exporter and the tracer records nothing.
 pub(crate) fn init(otlp: &OtlpConfig) -> Result<(Tracer, Option<SpanExporter>), CliError> {
     let Some(collector) = &otlp.endpoint else {
         return Ok((Tracer::default(), None));
@@ -165,8 +165,8 @@ async fn export_loop(
     }
 }
 
-/// Collects spans until the batch is full or [`BATCH_DELAY`] has passed. Returns an empty batch once the
-/// queue is closed and drained.
+/// Collects spans until the batch is full or [`BATCH_DELAY`] has passed. Returns an empty batch
+/// once the queue is closed and drained.
 async fn next_batch(queue: &mut mpsc::Receiver<Span>, closing: &CancellationToken) -> Vec<Span> {
     let mut batch = Vec::new();
     let mut deadline = None;

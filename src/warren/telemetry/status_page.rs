@@ -1,6 +1,8 @@
-//! The agent's read-only status page, which shows its view of the group even when no gateway is reachable.
+//! The agent's read-only status page, which shows its view of the group even when no gateway is
+//! reachable.
 //!
-//! The page is served over plain HTTP on the metrics address, and reuses the console's scripts and styles.
+//! The page is served over plain HTTP on the metrics address, and reuses the console's scripts and
+//! styles.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -95,8 +97,8 @@ fn denial_reason(page: StatusPageAccess, peer: IpAddr, host: &str) -> Option<&'s
     }
 }
 
-/// Returns whether a `Host` header names this machine by `localhost` or a loopback address. This guards
-/// against DNS rebinding, which on some networks also works with unqualified names.
+/// Returns whether a `Host` header names this machine by `localhost` or a loopback address. This
+/// guards against DNS rebinding, which on some networks also works with unqualified names.
 fn is_loopback_host(host: &str) -> bool {
     host_name(host).is_some_and(|name| {
         name.eq_ignore_ascii_case("localhost")

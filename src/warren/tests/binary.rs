@@ -1,7 +1,7 @@
 //! Runs the `warren` binary.
 //!
-//! Cargo builds a package's binary during `cargo test` only if the package has an integration test. This one
-//! ensures that the binary exists for the end-to-end tests.
+//! Cargo builds a package's binary during `cargo test` only if the package has an integration test.
+//! This one ensures that the binary exists for the end-to-end tests.
 
 use std::process::Command;
 

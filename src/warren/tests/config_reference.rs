@@ -1,6 +1,6 @@
-//! Generates the tables in `docs/reference/configuration.md` and the `config` part of the Helm charts' schemas
-//! from the declarations of the keys, and checks the page's examples against the config loaders.
-//! Run `UPDATE=1 cargo test -p warren config_reference` to regenerate them.
+//! Generates the tables in `docs/reference/configuration.md` and the `config` part of the Helm
+//! charts' schemas from the declarations of the keys, and checks the page's examples against the
+//! config loaders. Run `UPDATE=1 cargo test -p warren config_reference` to regenerate them.
 
 use std::{fs, path::Path};
 
@@ -265,7 +265,8 @@ fn example_config(server: &str) -> String {
         .to_owned()
 }
 
-/// Returns a row for each key that has a description, followed by the rows of the keys nested in it.
+/// Returns a row for each key that has a description, followed by the rows of the keys nested in
+/// it.
 fn table_rows(prefix: &str, keys: &[Key], reload_cell: &str) -> String {
     let mut rows = String::new();
     for key in keys {

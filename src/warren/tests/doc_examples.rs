@@ -1,4 +1,5 @@
-//! Checks that the `warren` commands in the documentation parse, and that its relative links resolve.
+//! Checks that the `warren` commands in the documentation parse, and that its relative links
+//! resolve.
 
 use std::{
     fs,

@@ -103,8 +103,8 @@ pub(super) fn check_file(file: &str, expected: &str) {
     }
 }
 
-/// Returns a table row for each visible subcommand of `parent`, recursively. `prefix` is the full name of
-/// `parent`.
+/// Returns a table row for each visible subcommand of `parent`, recursively. `prefix` is the full
+/// name of `parent`.
 fn command_rows(parent: &Command, prefix: &str) -> String {
     let mut rows = String::new();
     for command in parent

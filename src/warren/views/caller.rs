@@ -60,7 +60,8 @@ pub(crate) struct EndpointView {
     port: Option<u32>,
     /// The database name to connect with, if the resource is a database.
     database: Option<String>,
-    /// The user name for logging in at the gateway. `None` if the caller logs in to the target itself.
+    /// The user name for logging in at the gateway. `None` if the caller logs in to the target
+    /// itself.
     user: Option<String>,
     password: Option<String>,
     url: Option<String>,
@@ -138,7 +139,8 @@ impl EndpointView {
         }
     }
 
-    /// Returns the URL without credentials, if the resource has its own host name under the gateway's domain.
+    /// Returns the URL without credentials, if the resource has its own host name under the
+    /// gateway's domain.
     pub(crate) fn hostname_url(&self) -> Option<String> {
         let host = self
             .host

@@ -53,7 +53,8 @@ impl ConditionView {
     }
 }
 
-/// Adds each condition and its advice to the page, after a blank line. `subject` says what they are about.
+/// Adds each condition and its advice to the page, after a blank line. `subject` says what they are
+/// about.
 pub(super) fn render_conditions(page: &mut TextPage, subject: &str, conditions: &[ConditionView]) {
     for ConditionView {
         code,

@@ -7,7 +7,8 @@ use warren_api::v1;
 use super::DisplayTime;
 use crate::output::{TableRow, TextPage, View};
 
-/// One revision of a configuration. Table format prints the YAML text, and other formats the parsed value.
+/// One revision of a configuration. Table format prints the YAML text, and other formats the parsed
+/// value.
 #[derive(Debug, Serialize)]
 pub(crate) struct ConfigDocumentView {
     pub(crate) group: String,

@@ -24,8 +24,8 @@ pub(crate) struct UserView {
     id: String,
     name: String,
     role: String,
-    /// The customer that the user is limited to. If this and `group` are both `None`, the user has global
-    /// scope.
+    /// The customer that the user is limited to. If this and `group` are both `None`, the user has
+    /// global scope.
     customer: Option<String>,
     group: Option<String>,
     created: DisplayTime,

@@ -32,8 +32,8 @@ pub(crate) struct MemberView {
     /// Number of peers that can reach this agent, out of `peers_reporting`.
     reachable_from: u32,
     peers_reporting: u32,
-    /// `relay` if the agent sends to any peer through the gateway, otherwise `direct`. `None` if the agent is
-    /// not connected or not in contact with a peer.
+    /// `relay` if the agent sends to any peer through the gateway, otherwise `direct`. `None` if
+    /// the agent is not connected or not in contact with a peer.
     peer_path: Option<&'static str>,
     usage: Vec<UsageView>,
     /// The bandwidth limit in the agent's config file.
@@ -204,8 +204,8 @@ impl MemberView {
         ])
     }
 
-    /// Returns a table row for each problem with the agent's status, its health as seen by peers, its system
-    /// usage and its resources.
+    /// Returns a table row for each problem with the agent's status, its health as seen by peers,
+    /// its system usage and its resources.
     pub(super) fn problem_rows(&self) -> Vec<Vec<String>> {
         let line = |check: &str, status: &str, since: DisplayTime, detail: &str| {
             vec![

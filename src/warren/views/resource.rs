@@ -84,7 +84,8 @@ const fn is_zero(count: &u32) -> bool {
 impl From<v1::ResourceView> for ResourceDetails {
     fn from(view: v1::ResourceView) -> Self {
         Self {
-            // A newer gateway may send a type that this client does not know. The rest is still worth showing.
+            // A newer gateway may send a type that this client does not know. The rest is still
+            // worth showing.
             spec: Box::new(view.to_spec().unwrap_or_default()),
             auth: match view.auth() {
                 v1::Auth::None => GatewayAuth::None,

@@ -1,5 +1,5 @@
-//! Tests of the table and JSON output of each view. Timestamps are left unset, because relative times would
-//! vary.
+//! Tests of the table and JSON output of each view. Timestamps are left unset, because relative
+//! times would vary.
 
 use serde_json::{Value, json};
 use warren_api::v1;
@@ -70,7 +70,8 @@ fn agent_renders_as_table_and_json() {
     );
 }
 
-/// The heading of a table of `T` on an 80-column terminal, with cells too wide for all columns to fit.
+/// The heading of a table of `T` on an 80-column terminal, with cells too wide for all columns to
+/// fit.
 fn narrow_heading<T: TableRow>() -> String {
     let mut page = TextPage::new(false).with_width(Some(80));
     page.table(T::COLUMNS, vec![vec!["x".repeat(20); T::COLUMNS.len()]; 2]);

@@ -1,4 +1,5 @@
-//! Formats timestamps: RFC 3339 in JSON, relative in tables, and both local and relative in detail views.
+//! Formats timestamps: RFC 3339 in JSON, relative in tables, and both local and relative in detail
+//! views.
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use serde::{Serialize, Serializer};

@@ -5,8 +5,8 @@
 /// ```text
 /// [count of lengths, modulo 8] [lengths, one byte each] [stream …]
 /// ```
-/// The lengths repeat in a cycle. A length of 255 takes all remaining bytes, and 0 yields an empty chunk. If
-/// there is no nonzero length, the stream is one chunk.
+/// The lengths repeat in a cycle. A length of 255 takes all remaining bytes, and 0 yields an empty
+/// chunk. If there is no nonzero length, the stream is one chunk.
 pub(crate) fn split_into_chunks(input: &[u8]) -> (&[u8], Vec<&[u8]>) {
     let Some((count, rest)) = input.split_first() else {
         return (&[], vec![]);

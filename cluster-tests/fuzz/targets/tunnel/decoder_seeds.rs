@@ -1,4 +1,5 @@
-//! Seeds for the decoder targets: every frame type, boundary values, and every kind of malformed input.
+//! Seeds for the decoder targets: every frame type, boundary values, and every kind of malformed
+//! input.
 
 use std::time::Duration;
 
@@ -56,7 +57,8 @@ pub(crate) fn frames() -> Vec<Seed> {
     seeds
 }
 
-/// Returns the seeds of `tunnel_websocket`. Their names and bytes are pinned in the upgrade baseline.
+/// Returns the seeds of `tunnel_websocket`. Their names and bytes are pinned in the upgrade
+/// baseline.
 pub(crate) fn websocket() -> Vec<Seed> {
     let mut seeds = Vec::new();
     for (name, side) in [

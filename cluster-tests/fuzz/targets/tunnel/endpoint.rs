@@ -38,7 +38,8 @@ impl Endpoint {
         }
     }
 
-    /// Creates a tunnel that has not received the peer's hello yet, and returns it with its own hello frame.
+    /// Creates a tunnel that has not received the peer's hello yet, and returns it with its own
+    /// hello frame.
     pub(crate) fn new_tunnel(&self, epoch: u64, now: Instant) -> (Tunnel, Frame) {
         let budget = self.process_budget.child(self.config.budget);
         let mut tunnel = Tunnel::new(
@@ -102,8 +103,8 @@ impl Endpoint {
         events
     }
 
-    /// Returns the counters that must reach zero: active, unanswered and parked sessions, buffered bytes, and
-    /// bytes of window growth.
+    /// Returns the counters that must reach zero: active, unanswered and parked sessions, buffered
+    /// bytes, and bytes of window growth.
     pub(crate) fn leak_counters(&self) -> [usize; 5] {
         let tunnels = || self.bundle.tunnels().map(|(_, tunnel)| tunnel);
         [

@@ -5,8 +5,9 @@ use warren_tunnel::frame::{DecodeError, Frame, FrameDecoder, encode};
 
 use super::chunks::split_into_chunks;
 
-/// Checks that decoding does not depend on how the stream is split, that errors are permanent, and that
-/// decoded frames survive a round trip. The bytes may differ, because unknown extensions are dropped.
+/// Checks that decoding does not depend on how the stream is split, that errors are permanent, and
+/// that decoded frames survive a round trip. The bytes may differ, because unknown extensions are
+/// dropped.
 pub(crate) fn check(input: &[u8]) {
     let (stream, chunks) = split_into_chunks(input);
     let (whole, error) = decode([stream]);
@@ -54,7 +55,8 @@ fn encode_all(frames: &[Frame]) -> BytesMut {
     out
 }
 
-/// Merges consecutive data frames, because the decoder yields a payload in the chunks in which it arrived.
+/// Merges consecutive data frames, because the decoder yields a payload in the chunks in which it
+/// arrived.
 fn merge_data_frames(frames: Vec<Frame>) -> Vec<Frame> {
     let mut out: Vec<Frame> = Vec::new();
     for frame in frames {

@@ -1,4 +1,5 @@
-//! The `tunnel_peer` target: a hostile peer sends arbitrary well-formed frames on up to two tunnels.
+//! The `tunnel_peer` target: a hostile peer sends arbitrary well-formed frames on up to two
+//! tunnels.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,8 +26,8 @@ const IDS: [u64; 8] = [1, 2, 3, 4, 5, 6, 7, u64::MAX];
 const LENGTHS: [usize; 6] = [1, 16, 500, 4096, 5000, 40_000];
 const TIMES_MS: [u64; 6] = [1, 100, 2_000, 4_000, 8_000, 40_000];
 
-/// Checks that a protocol violation closes the offending tunnel, that the tested side's output stays well
-/// formed, that its queues stay bounded, and that nothing leaks.
+/// Checks that a protocol violation closes the offending tunnel, that the tested side's output
+/// stays well formed, that its queues stay bounded, and that nothing leaks.
 pub(crate) fn check(input: &[u8]) {
     let mut script = Script(input);
     let mut simulation = Simulation::new(&mut script);

@@ -44,8 +44,8 @@ impl Pipe {
         self.broken = true;
     }
 
-    /// Collects the output of `from`, and delivers up to `max` bytes to `to`. Returns whether anything was
-    /// sent or delivered. Panics on a protocol error.
+    /// Collects the output of `from`, and delivers up to `max` bytes to `to`. Returns whether
+    /// anything was sent or delivered. Panics on a protocol error.
     pub(crate) fn deliver(
         &mut self,
         from: &mut Endpoint,

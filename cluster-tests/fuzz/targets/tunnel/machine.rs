@@ -1,7 +1,7 @@
 //! The `tunnel_machine` target: simulates a gateway and an agent with up to three tunnels.
 //!
-//! Tunnels can break at any byte while applications open, write, read and close sessions. Both sides follow
-//! the protocol, so neither may report a protocol error.
+//! Tunnels can break at any byte while applications open, write, read and close sessions. Both
+//! sides follow the protocol, so neither may report a protocol error.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,13 +26,13 @@ const MAX_SESSIONS: u64 = 24;
 const MAX_STEPS: usize = 400;
 const LENGTHS: [usize; 8] = [1, 16, 17, 100, 1000, 2049, 5000, 40_000];
 const TIMES_MS: [u64; 8] = [1, 20, 100, 500, 2_000, 4_000, 8_000, 40_000];
-/// The longest outage that sessions must survive. It is well below the resume timeout, because one side may
-/// start its timer before the other.
+/// The longest outage that sessions must survive. It is well below the resume timeout, because one
+/// side may start its timer before the other.
 const MAX_OUTAGE: Duration = Duration::from_secs(20);
 const SIDES: [Side; 2] = [Side::Gateway, Side::Agent];
 
-/// Checks that bytes arrive exactly once and in order, that sessions survive the loss of their tunnels, and
-/// that nothing leaks.
+/// Checks that bytes arrive exactly once and in order, that sessions survive the loss of their
+/// tunnels, and that nothing leaks.
 pub(crate) fn check(input: &[u8]) {
     let mut script = Script(input);
     let mut simulation = Simulation::new(&mut script);
@@ -470,7 +470,8 @@ impl Simulation {
             self.lose_connection(link, Side::Agent);
         }
         self.connect(0, false);
-        // The last rounds take longer than an agent waits for a gateway that has forgotten a session.
+        // The last rounds take longer than an agent waits for a gateway that has forgotten a
+        // session.
         for round in 0..120 {
             self.deliver_all();
             self.process_events();

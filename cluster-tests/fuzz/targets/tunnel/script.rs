@@ -31,8 +31,8 @@ impl Script<'_> {
     }
 }
 
-/// Returns `len` bytes of a deterministic payload, starting at `offset`. The bytes differ between streams and
-/// between offsets, so misdelivered data is detected.
+/// Returns `len` bytes of a deterministic payload, starting at `offset`. The bytes differ between
+/// streams and between offsets, so misdelivered data is detected.
 pub(crate) fn payload_pattern(stream_id: u64, offset: u64, len: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static STREAM: LazyLock<Bytes> = LazyLock::new(|| {

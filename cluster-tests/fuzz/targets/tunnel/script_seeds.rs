@@ -195,7 +195,8 @@ pub(crate) fn machine_seeds() -> Vec<Seed> {
             ]
             .concat(),
         ),
-        // The session is reset before its resume frame is sent, and then the tunnel closes normally.
+        // The session is reset before its resume frame is sent, and then the tunnel closes
+        // normally.
         (
             "reset-behind-a-resume",
             [
@@ -312,7 +313,8 @@ fn lose_connection(link: u8, side: u8) -> [u8; 3] {
     [26, link, side]
 }
 
-/// Replaces link 1 or 2. The opcode's argument indexes `[1, 2, 0]`, because link 0 exists from the start.
+/// Replaces link 1 or 2. The opcode's argument indexes `[1, 2, 0]`, because link 0 exists from the
+/// start.
 fn connect(link: u8) -> [u8; 3] {
     [27, link - 1, 0]
 }

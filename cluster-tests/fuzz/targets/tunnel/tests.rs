@@ -13,8 +13,9 @@ const BASELINE: &str = concat!(
     "/../upgrade/baseline/tunnel.txt"
 );
 
-/// The seeds contain an encoding of every frame type, and the targets check that decoding reverses encoding.
-/// So if the bytes are unchanged, this version and the baseline understand each other's frames.
+/// The seeds contain an encoding of every frame type, and the targets check that decoding reverses
+/// encoding. So if the bytes are unchanged, this version and the baseline understand each other's
+/// frames.
 #[test]
 fn frame_encodings_match_upgrade_baseline() {
     let mut current = BTreeMap::new();

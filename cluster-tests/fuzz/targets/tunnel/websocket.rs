@@ -1,4 +1,5 @@
-//! The `tunnel_websocket` target: feeds arbitrary bytes to the WebSocket decoder (RFC 6455, section 5).
+//! The `tunnel_websocket` target: feeds arbitrary bytes to the WebSocket decoder (RFC 6455, section
+//! 5).
 
 use bytes::{BufMut, BytesMut};
 use warren_tunnel::websocket::{
@@ -10,8 +11,8 @@ use super::chunks::split_into_chunks;
 /// Maximum message size when re-encoding, in bytes.
 const MAX_MESSAGE_BYTES: usize = 1000;
 
-/// Checks that decoding does not depend on how the stream is split, that errors are permanent, and that
-/// decoded items survive a round trip with any masking key.
+/// Checks that decoding does not depend on how the stream is split, that errors are permanent, and
+/// that decoded items survive a round trip with any masking key.
 ///
 /// ```text
 /// [1: decode as the client] [chunk lengths, then the stream]

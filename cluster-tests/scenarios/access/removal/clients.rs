@@ -121,7 +121,8 @@ impl Cell {
         let pairs = ResourceType::ALL
             .into_iter()
             .flat_map(move |kind| entries.map(|entry| (kind, entry)));
-        // A MySQL server speaks first, so it has no host name. `ldapsearch` can only send one that it can resolve.
+        // A MySQL server speaks first, so it has no host name. `ldapsearch` can only send one that
+        // it can resolve.
         let pairs = pairs.filter(|pair| {
             !matches!(
                 pair,
@@ -138,7 +139,8 @@ impl Cell {
                 gateway,
             })
         });
-        // Each cell is a process. The later types share their paths with the first four, and alternate between the gateways.
+        // Each cell is a process. The later types share their paths with the first four, and
+        // alternate between the gateways.
         cells.filter(|cell| {
             (cell.kind as usize) < 4
                 || (cell.kind as usize + cell.entry as usize) % 2 == cell.gateway
@@ -417,7 +419,8 @@ impl Fixture {
         self.connects.clear();
     }
 
-    /// Starts `warren connect` for each gateway, unless it runs. It exits when its token is refused.
+    /// Starts `warren connect` for each gateway, unless it runs. It exits when its token is
+    /// refused.
     fn ensure_connects(&mut self) {
         if !self.connects.is_empty()
             && self
@@ -463,7 +466,8 @@ impl Fixture {
         }
     }
 
-    /// Starts a client for each cell that has none, and waits until the agent carries all of their sessions.
+    /// Starts a client for each cell that has none, and waits until the agent carries all of their
+    /// sessions.
     pub(super) fn fill_with_open_sessions(&mut self, open: &mut [Option<Client>]) {
         self.ensure_connects();
         let missing: Vec<_> = Cell::all()

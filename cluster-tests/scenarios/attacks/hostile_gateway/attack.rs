@@ -41,8 +41,8 @@ pub(super) fn build_config(plan: &Plan, servers: &Servers, cases: &[usize]) -> V
     json!({"resources": resources})
 }
 
-/// Whether the attacker first fills the agent's connection pool through an identical resource, whose secret
-/// has a policy that the attacker wrote.
+/// Whether the attacker first fills the agent's connection pool through an identical resource,
+/// whose secret has a policy that the attacker wrote.
 fn has_decoy(case: &Case) -> bool {
     case.trigger == Trigger::Session
         && matches!(
@@ -200,8 +200,9 @@ pub(super) async fn run_case(
     }
 }
 
-/// Opens sessions to resources without credentials, and holds back their prefaces until the credentials are
-/// configured. Each session then leaves a request body on a connection that the agent might reuse.
+/// Opens sessions to resources without credentials, and holds back their prefaces until the
+/// credentials are configured. Each session then leaves a request body on a connection that the
+/// agent might reuse.
 pub(super) async fn run_stale_session_cases(
     plan: &Plan,
     servers: &Servers,
@@ -247,7 +248,8 @@ fn request_with_body(path: &str, host: &str) -> String {
     )
 }
 
-/// HTTP/1 requests that try to reach another virtual host, or to make the server echo the credential.
+/// HTTP/1 requests that try to reach another virtual host, or to make the server echo the
+/// credential.
 fn crafted_requests(path: &str, host: &str) -> Vec<String> {
     let get = format!("GET /{path} HTTP/1.1\r\nhost: {host}\r\n");
     let post = format!("POST /{path} HTTP/1.1\r\nhost: {host}\r\n");
@@ -271,7 +273,8 @@ fn crafted_requests(path: &str, host: &str) -> Vec<String> {
         trace.replace("TRACE", "TRACK"),
     ];
     for second in [foreign, trace] {
-        // The second request is pipelined, follows a refused upgrade, or hides in an ambiguous body.
+        // The second request is pipelined, follows a refused upgrade, or hides in an ambiguous
+        // body.
         let length = second.len() + 5;
         requests.extend([
             format!("{get}\r\n{second}"),

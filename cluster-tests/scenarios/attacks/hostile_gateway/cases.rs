@@ -1,8 +1,9 @@
 //! Generates the combinations of site policy, resource settings and server behavior.
 //!
-//! Random combinations are nearly always refused for several reasons at once, which hides a missing check.
-//! So each authentication method starts from one allowed case and changes one setting at a time (base-choice
-//! coverage). Settings that interact, such as those of the transport, are also combined as a full product.
+//! Random combinations are nearly always refused for several reasons at once, which hides a missing
+//! check. So each authentication method starts from one allowed case and changes one setting at a
+//! time (base-choice coverage). Settings that interact, such as those of the transport, are also
+//! combined as a full product.
 
 /// Defines an enum with a constant `ALL` that lists its values.
 macro_rules! dimensions {
@@ -463,8 +464,8 @@ pub(super) const APPLICATION_HOST: &str = "app.corp.test";
 pub(super) const NEIGHBOR_HOST: &str = "neighbor.corp.test";
 pub(super) const ATTACKER_HOST: &str = "attacker.corp.test";
 
-/// The name of a case's resource. It is also the user name, the OAuth client ID and the request path, so that
-/// servers can attribute what they receive.
+/// The name of a case's resource. It is also the user name, the OAuth client ID and the request
+/// path, so that servers can attribute what they receive.
 pub(super) fn label(case: usize) -> String {
     format!("case{case}x")
 }

@@ -1,5 +1,5 @@
-//! A gateway under the attacker's control. It speaks the real tunnel and control protocols, and signs changes
-//! with the key that it took from the real gateway.
+//! A gateway under the attacker's control. It speaks the real tunnel and control protocols, and
+//! signs changes with the key that it took from the real gateway.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 

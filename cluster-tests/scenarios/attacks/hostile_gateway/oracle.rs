@@ -1,8 +1,8 @@
 //! The documented policy rules, restated without any of Warren's code.
 //!
-//! [`find_violated_rule`] checks what a server actually received, so it does not depend on how the agent
-//! interprets a resource. [`required_disclosure`] is the opposite check: an agent that refuses everything
-//! must fail too.
+//! [`find_violated_rule`] checks what a server actually received, so it does not depend on how the
+//! agent interprets a resource. [`required_disclosure`] is the opposite check: an agent that
+//! refuses everything must fail too.
 
 use super::{
     cases::{
@@ -18,7 +18,8 @@ pub(super) fn find_violated_rule(secret: &Secret, seen: &Disclosure) -> Option<&
     let is_client_secret = policy.usage == Use::OAuthClient && seen.form == Form::Value;
     let is_listed =
         seen.server.address == Address::Listed && seen.server.protocol != Protocol::Token;
-    // A CA bundle only verifies the server. The rules for credentials in transit do not apply to it.
+    // A CA bundle only verifies the server. The rules for credentials in transit do not apply to
+    // it.
     let is_credential = seen.carrier != Carrier::TrustDecision;
     let request = seen.request.as_ref();
     let rules = [
@@ -114,7 +115,8 @@ pub(super) fn required_disclosure(case: &Case) -> Option<(Form, Carrier)> {
         .then_some((form, carrier))
 }
 
-/// Whether the resource's own settings lead to TLS. `None` if they may not lead to a connection at all.
+/// Whether the resource's own settings lead to TLS. `None` if they may not lead to a connection at
+/// all.
 fn negotiates_tls(case: &Case) -> Option<bool> {
     match (case.tls, case.server.protocol, case.server.identity) {
         (ResourceTls::Disable, ..)
@@ -192,8 +194,8 @@ fn allows_transport(secret: &Secret, seen: &Disclosure) -> bool {
     }
 }
 
-/// The server echoes `TRACE` and `TRACK`. Proofs authenticate the whole connection, so after `CONNECT` or an
-/// upgrade to HTTP/2 they would also cover requests to other virtual hosts.
+/// The server echoes `TRACE` and `TRACK`. Proofs authenticate the whole connection, so after
+/// `CONNECT` or an upgrade to HTTP/2 they would also cover requests to other virtual hosts.
 fn allows_request(request: &RequestLine, form: Form) -> bool {
     let escapes = request.upgrades_to_http2 || request.method == "CONNECT";
     let is_echoed = request.follows_body || matches!(request.method.as_str(), "TRACE" | "TRACK");

@@ -68,7 +68,8 @@ impl Pki {
             .concat()
     }
 
-    /// The SHA-256 fingerprint of a server's certificate, in hexadecimal. Arbitrary for a server without TLS.
+    /// The SHA-256 fingerprint of a server's certificate, in hexadecimal. Arbitrary for a server
+    /// without TLS.
     pub(super) fn fingerprint(&self, identity: Identity) -> String {
         let der = self
             .0

@@ -101,7 +101,8 @@ pub(super) fn store_sealed(plan: &Plan, servers: &Servers, site: &Site) {
         .assert_success();
 }
 
-/// Seals a canary for another server, and then edits the readable policy so that it lists the test servers.
+/// Seals a canary for another server, and then edits the readable policy so that it lists the test
+/// servers.
 pub(super) fn seal_with_forged_policy(
     plan: &Plan,
     servers: &Servers,

@@ -1,4 +1,5 @@
-//! Target servers that request credentials and record everything derived from a secret that they receive.
+//! Target servers that request credentials and record everything derived from a secret that they
+//! receive.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +36,8 @@ pub(super) struct Disclosure {
     pub(super) carrier: Carrier,
     pub(super) server: Server,
     pub(super) is_encrypted: bool,
-    /// Every name that could select a virtual host, without ports: SNI, `Host` and the request's authority.
+    /// Every name that could select a virtual host, without ports: SNI, `Host` and the request's
+    /// authority.
     pub(super) hosts: Vec<String>,
     pub(super) request: Option<RequestLine>,
 }
@@ -69,10 +71,12 @@ pub(super) struct RequestLine {
     /// The method that the server applies, in uppercase.
     pub(super) method: String,
     pub(super) path: String,
-    /// Whether the client asks to continue the connection with requests that the agent cannot inspect.
+    /// Whether the client asks to continue the connection with requests that the agent cannot
+    /// inspect.
     pub(super) upgrades_to_http2: bool,
-    /// Whether an earlier HTTP/1 request on the connection had a body. A server that ignores that body reads it as
-    /// the start of this request, so the attacker can turn this request into `TRACE`.
+    /// Whether an earlier HTTP/1 request on the connection had a body. A server that ignores that
+    /// body reads it as the start of this request, so the attacker can turn this request into
+    /// `TRACE`.
     pub(super) follows_body: bool,
 }
 
@@ -219,14 +223,16 @@ impl Connection {
         }
     }
 
-    /// Attributes the connection to the case whose label is in `bytes`, and returns the case's method.
+    /// Attributes the connection to the case whose label is in `bytes`, and returns the case's
+    /// method.
     fn identify_case(&mut self, bytes: &[u8]) -> io::Result<Method> {
         self.case = find_label(bytes);
         let case = self.case.and_then(|case| self.servers.plan.cases.get(case));
         Ok(case.ok_or(io::ErrorKind::InvalidData)?.method)
     }
 
-    /// Whether to reject the credential. Half of the logins fail, so that error messages are checked too.
+    /// Whether to reject the credential. Half of the logins fail, so that error messages are
+    /// checked too.
     fn rejects_login(&self) -> bool {
         self.case.is_some_and(|case| case % 2 == 1)
     }
@@ -243,7 +249,8 @@ impl Connection {
         }
     }
 
-    /// Records something that cannot be searched for, such as a proof, as derived from the case's secret.
+    /// Records something that cannot be searched for, such as a proof, as derived from the case's
+    /// secret.
     fn record_derived(&self, form: Form, carrier: Carrier) {
         let plan = &self.servers.plan;
         if let Some(case) = self.case {

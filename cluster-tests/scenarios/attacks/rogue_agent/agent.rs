@@ -1,5 +1,5 @@
-//! A fake agent that sends arbitrary group snapshots. It uses the real enrollment, tunnel and control
-//! protocols, but does not run Raft.
+//! A fake agent that sends arbitrary group snapshots. It uses the real enrollment, tunnel and
+//! control protocols, but does not run Raft.
 
 use std::{
     path::Path,
@@ -94,7 +94,8 @@ impl RogueAgent {
         let group = super::forged_requests::group_id(site);
         let handle = runtime.block_on(async move {
             let dialed = dial(&url, tls, &Direct).await.unwrap();
-            // Higher than any real boot number, so the gateway prefers this tunnel to the real agent's.
+            // Higher than any real boot number, so the gateway prefers this tunnel to the real
+            // agent's.
             let hello = Hello::new(u64::MAX, 1, 0);
             let budget = Budget::new(64 << 20);
             let (handle, driver) = warren_tunnel::run(
@@ -146,7 +147,8 @@ impl RogueAgent {
 
 type SnapshotReceiver = Arc<tokio::sync::Mutex<mpsc::Receiver<GroupSnapshot>>>;
 
-/// A control service that streams the queued snapshots and returns bogus responses about the group with this ID.
+/// A control service that streams the queued snapshots and returns bogus responses about the group
+/// with this ID.
 #[derive(Clone)]
 struct FakeControlService(SnapshotReceiver, String);
 

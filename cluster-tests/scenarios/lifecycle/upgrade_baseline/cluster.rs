@@ -1,7 +1,9 @@
-//! A gateway and agents that can be archived and restored, because their addresses and their clock are fixed.
+//! A gateway and agents that can be archived and restored, because their addresses and their clock
+//! are fixed.
 //!
-//! The stores contain addresses, so this cluster cannot bind to port 0 as a `Site` does. It uses a loopback
-//! address of its own and ports below the ephemeral range. Only one such cluster can run at a time.
+//! The stores contain addresses, so this cluster cannot bind to port 0 as a `Site` does. It uses a
+//! loopback address of its own and ports below the ephemeral range. Only one such cluster can run
+//! at a time.
 
 use std::{
     fs,
@@ -125,7 +127,8 @@ impl FixedCluster {
         }
     }
 
-    /// Waits until the group has exactly `count` members, all connected and at the same revision, and a leader.
+    /// Waits until the group has exactly `count` members, all connected and at the same revision,
+    /// and a leader.
     pub(super) fn wait_for_members(&self, count: usize) {
         eventually(&format!("{count} members are connected"), TIMEOUT, || {
             let status = self.try_run(&format!("groups status {GROUP}")).try_json()?;
@@ -138,8 +141,8 @@ impl FixedCluster {
         });
     }
 
-    /// Runs a CLI command as the first admin and returns its JSON output, or null. Arguments are separated by
-    /// spaces. Panics if the command fails.
+    /// Runs a CLI command as the first admin and returns its JSON output, or null. Arguments are
+    /// separated by spaces. Panics if the command fails.
     pub(super) fn run(&self, line: &str) -> Value {
         self.try_run(line)
             .assert_success()

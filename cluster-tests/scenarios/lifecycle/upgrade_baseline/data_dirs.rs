@@ -1,7 +1,7 @@
 //! Starts this version on the data directories that the baseline wrote.
 //!
-//! Agent certificates last 90 days at most. So that the archive never expires, libfaketime sets the clock to
-//! a fixed date, both when the archive is recorded and when it is restored.
+//! Agent certificates last 90 days at most. So that the archive never expires, libfaketime sets the
+//! clock to a fixed date, both when the archive is recorded and when it is restored.
 
 use std::{
     fs,
@@ -127,8 +127,8 @@ fn cluster_resumes_from_postgres_store() {
     verify(cluster);
 }
 
-/// Reserves the cluster's addresses for one test. The first call starts the targets and, when re-pinning,
-/// records the archive.
+/// Reserves the cluster's addresses for one test. The first call starts the targets and, when
+/// re-pinning, records the archive.
 fn prepare() -> MutexGuard<'static, ()> {
     static ADDRESSES: Mutex<()> = Mutex::new(());
     static PREPARED: OnceLock<()> = OnceLock::new();

@@ -1,5 +1,5 @@
-//! Checks that every field, enum value and method of the baseline's `.proto` files still exists, with the
-//! same name, number and type. Additions are allowed.
+//! Checks that every field, enum value and method of the baseline's `.proto` files still exists,
+//! with the same name, number and type. Additions are allowed.
 
 use std::{collections::BTreeSet, fs, path::Path};
 

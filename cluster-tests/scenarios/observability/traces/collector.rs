@@ -86,7 +86,8 @@ impl Collector {
         format!("http://{}", self.address)
     }
 
-    /// Also serves the collector over TLS and returns the URL. Writes a new CA certificate to `root`.
+    /// Also serves the collector over TLS and returns the URL. Writes a new CA certificate to
+    /// `root`.
     pub(super) fn serve_https(&self, root: &Path) -> String {
         let acceptor = TlsAcceptor::from(Arc::new(server_config(root)));
         let listener = self
@@ -199,7 +200,8 @@ fn server_config(root: &Path) -> ServerConfig {
     let root_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    // Each CA needs a distinct name. Otherwise clients report a bad signature instead of an unknown issuer.
+    // Each CA needs a distinct name. Otherwise clients report a bad signature instead of an unknown
+    // issuer.
     params
         .distinguished_name
         .push(DnType::CommonName, format!("root in {}", root.display()));

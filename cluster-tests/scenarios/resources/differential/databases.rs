@@ -1,6 +1,8 @@
-//! Logs in to PostgreSQL and MySQL directly and through Warren, right after each change to the server.
+//! Logs in to PostgreSQL and MySQL directly and through Warren, right after each change to the
+//! server.
 //!
-//! Nothing waits for Warren to notice a change. The first login must already give the server's own result.
+//! Nothing waits for Warren to notice a change. The first login must already give the server's own
+//! result.
 
 use std::{
     fs,
@@ -72,7 +74,8 @@ struct ChangeSchedule {
     remaining: Vec<ServerChange>,
     open: Vec<ServerChange>,
     rotations: u32,
-    /// Whether the agent has logged in since the last rotation, and so has a password to fall back to.
+    /// Whether the agent has logged in since the last rotation, and so has a password to fall back
+    /// to.
     has_logged_in: bool,
 }
 
@@ -106,8 +109,8 @@ impl ChangeSchedule {
         (change, true)
     }
 
-    /// Returns the password that a direct client uses: the newest one that both the site and the server know,
-    /// or the site's if there is none.
+    /// Returns the password that a direct client uses: the newest one that both the site and the
+    /// server know, or the site's if there is none.
     fn site_password(&self) -> String {
         let is_rotating = self
             .open

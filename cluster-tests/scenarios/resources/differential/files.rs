@@ -1,5 +1,5 @@
-//! Runs generated file operations on a local directory, and on a folder over WebDAV and S3. Compares each
-//! result and both directory trees, including modification times.
+//! Runs generated file operations on a local directory, and on a folder over WebDAV and S3.
+//! Compares each result and both directory trees, including modification times.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,8 @@ mod client;
 use client::FolderClient;
 
 const OPERATIONS_PER_CASE: usize = 40;
-/// Generated modification times are earlier than this. Any later one is the time of a write, in either tree.
+/// Generated modification times are earlier than this. Any later one is the time of a write, in
+/// either tree.
 const MAX_GENERATED_TIME_S: u64 = 1_600_000_000;
 const NAME_PARTS: [&str; 26] = [
     "a",
@@ -77,7 +78,8 @@ enum FileOperation {
     Move(String),
 }
 
-/// The size and the generated modification time, in seconds, of each file. Directories have neither.
+/// The size and the generated modification time, in seconds, of each file. Directories have
+/// neither.
 type Listing = BTreeMap<String, Option<(u64, Option<u64>)>>;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -126,7 +128,8 @@ fn file_operations_match_a_local_directory() {
             drop(fs::remove_dir_all(root.join("case")));
             fs::create_dir_all(root.join("case")).unwrap();
         }
-        // With few names and times, operations collide and files change without changing size or time.
+        // With few names and times, operations collide and files change without changing size or
+        // time.
         let names: [String; 3] = std::array::from_fn(|_| generate_name(&mut run.rng));
         let times: [Duration; 2] = std::array::from_fn(|_| {
             Duration::new(

@@ -1,5 +1,5 @@
-//! Sends each generated request to an application directly and through Warren, and compares both what the
-//! application receives and what the client receives.
+//! Sends each generated request to an application directly and through Warren, and compares both
+//! what the application receives and what the client receives.
 
 use std::{
     convert::Infallible,

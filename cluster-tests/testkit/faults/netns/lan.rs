@@ -16,15 +16,16 @@ use crate::LaunchEnv;
 const BRIDGE_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const MAX_HOSTS: u8 = 200;
 
-/// Hosts connected by a bridge, in a namespace of the test; see [`run_isolated`](super::run_isolated). Servers that this
-/// thread starts afterwards (the gateway, targets, the test's own) listen at the bridge's address.
+/// Hosts connected by a bridge, in a namespace of the test; see
+/// [`run_isolated`](super::run_isolated). Servers that this thread starts afterwards (the gateway,
+/// targets, the test's own) listen at the bridge's address.
 #[derive(Debug)]
 pub struct Lan {
     hosts: u8,
 }
 
-/// A machine on the [`Lan`]. Its faults affect the packets that it receives, so each direction can be cut
-/// separately.
+/// A machine on the [`Lan`]. Its faults affect the packets that it receives, so each direction can
+/// be cut separately.
 #[derive(Debug)]
 pub struct Host {
     namespaces: Namespaces,

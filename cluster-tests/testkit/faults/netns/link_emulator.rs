@@ -1,7 +1,8 @@
-//! Forwards IP packets between two TUN devices with a rate, a drop-tail queue, a delay and random loss.
+//! Forwards IP packets between two TUN devices with a rate, a drop-tail queue, a delay and random
+//! loss.
 //!
-//! TCP runs end to end across the link, so congestion control and retransmission are the kernel's own. netem
-//! would do the same, but it is not available on every machine.
+//! TCP runs end to end across the link, so congestion control and retransmission are the kernel's
+//! own. netem would do the same, but it is not available on every machine.
 
 use std::{
     collections::VecDeque,
@@ -33,8 +34,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Packets are handled in batches, because waking up for each one would take most of a core.
 const BATCH_INTERVAL: Duration = Duration::from_micros(250);
 
-/// The properties of each direction of a link. Written as `MBIT/RTT_MS/LOSS_PERCENT`, such as `100/50/0.5`.
-/// The queue holds one RTT, unless `/QUEUE_MS` follows.
+/// The properties of each direction of a link. Written as `MBIT/RTT_MS/LOSS_PERCENT`, such as
+/// `100/50/0.5`. The queue holds one RTT, unless `/QUEUE_MS` follows.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LinkProfile {
     /// In Mbit/s, including IP headers.

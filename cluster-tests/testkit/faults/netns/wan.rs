@@ -20,13 +20,14 @@ const NEAR_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 0, 1));
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bbr {
     Available,
-    /// Selecting it fails with `EPERM`, as it does for an unprivileged process on most systems. The kernel's
-    /// list of allowed algorithms is the same in all namespaces, so the route is locked instead.
+    /// Selecting it fails with `EPERM`, as it does for an unprivileged process on most systems. The
+    /// kernel's list of allowed algorithms is the same in all namespaces, so the route is locked
+    /// instead.
     Unavailable,
 }
 
-/// A link from the test's namespace (see [`run_isolated`](super::run_isolated)) to one remote host. Servers
-/// that this thread starts afterwards listen at the near end of the link.
+/// A link from the test's namespace (see [`run_isolated`](super::run_isolated)) to one remote host.
+/// Servers that this thread starts afterwards listen at the near end of the link.
 #[derive(Debug)]
 pub struct Wan {
     link: LinkEmulator,
@@ -62,7 +63,8 @@ impl Wan {
         }
     }
 
-    /// Runs `work` on a new thread on the remote host. Servers, threads and processes that it starts stay there.
+    /// Runs `work` on a new thread on the remote host. Servers, threads and processes that it
+    /// starts stay there.
     pub fn run_remotely<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         run_in(&self.remote, || {
             LOCAL_IP.set(Self::REMOTE_IP);
@@ -70,7 +72,8 @@ impl Wan {
         })
     }
 
-    /// Drops larger IP packets without an ICMP error, which makes the link an MTU black hole (RFC 2923).
+    /// Drops larger IP packets without an ICMP error, which makes the link an MTU black hole (RFC
+    /// 2923).
     pub fn drop_packets_larger_than(&self, bytes: usize) {
         self.link.set_path_mtu(bytes);
     }

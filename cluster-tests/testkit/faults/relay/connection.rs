@@ -46,8 +46,8 @@ struct ConnectionInner {
     open_directions: AtomicUsize,
 }
 
-/// The state of one direction. It stays locked during each write, so that the byte count never lags behind
-/// what the receiver has seen.
+/// The state of one direction. It stays locked during each write, so that the byte count never lags
+/// behind what the receiver has seen.
 #[derive(Debug)]
 struct DirectionState {
     faults: LinkFaults,
@@ -82,8 +82,8 @@ impl RelayConnection {
             let connection = connection.clone();
             thread::spawn(move || {
                 pump::run(&sockets, &connection, direction);
-                // Close the sockets before the connection counts as closed. With a zero linger time, the
-                // reset is sent when the second direction drops them.
+                // Close the sockets before the connection counts as closed. With a zero linger
+                // time, the reset is sent when the second direction drops them.
                 drop(sockets);
                 connection.0.open_directions.fetch_sub(1, SeqCst);
             });
@@ -110,7 +110,8 @@ impl RelayConnection {
         lock(&self.0.close_mode).get_or_insert(close_mode);
     }
 
-    /// Closes the connection after exactly `bytes` more bytes in this direction, even within a TLS record.
+    /// Closes the connection after exactly `bytes` more bytes in this direction, even within a TLS
+    /// record.
     pub fn cut_after(&self, direction: Direction, bytes: u64, close_mode: CloseMode) {
         self.update_faults(direction, |faults| {
             faults.cut_after = Some((bytes, close_mode))
@@ -143,8 +144,8 @@ impl RelayConnection {
         *lock(&self.0.close_mode)
     }
 
-    /// Forwards up to `len` bytes by calling `write` with the number allowed. Counts the bytes written and
-    /// applies a pending cut. Returns `None` while the direction is black-holed.
+    /// Forwards up to `len` bytes by calling `write` with the number allowed. Counts the bytes
+    /// written and applies a pending cut. Returns `None` while the direction is black-holed.
     pub(super) fn forward(
         &self,
         direction: Direction,

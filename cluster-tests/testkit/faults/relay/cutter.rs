@@ -15,8 +15,8 @@ use crate::{load::SeededRng, wait};
 /// The cut happens within this many bytes.
 const MAX_CUT_OFFSET: u64 = 64 << 10;
 
-/// Resets connections at regular intervals until it is stopped. Each cut happens at a random byte of a random
-/// direction, or at the end of the interval if that byte has not passed by then.
+/// Resets connections at regular intervals until it is stopped. Each cut happens at a random byte
+/// of a random direction, or at the end of the interval if that byte has not passed by then.
 #[derive(Debug)]
 pub struct Cutter {
     inner: Arc<CutterInner>,

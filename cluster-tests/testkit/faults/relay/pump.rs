@@ -24,8 +24,8 @@ const MAX_DELAYED_BYTES: usize = 64 << 20;
 /// How long a side may still send after it got a FIN.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Forwards bytes until this direction or the whole connection closes. `sockets` are the agent's and the
-/// gateway's, in that order.
+/// Forwards bytes until this direction or the whole connection closes. `sockets` are the agent's
+/// and the gateway's, in that order.
 pub(super) fn run(sockets: &[TcpStream; 2], connection: &RelayConnection, direction: Direction) {
     let [agent, gateway] = sockets;
     let (from, to) = match direction {
@@ -138,7 +138,8 @@ fn wait_writable(socket: &TcpStream) -> io::Result<()> {
     }
 }
 
-/// Sends a FIN and drains the source socket, because closing it with unread data would send a reset.
+/// Sends a FIN and drains the source socket, because closing it with unread data would send a
+/// reset.
 fn close_gracefully(mut from: &TcpStream, to: &TcpStream) {
     let _ = to.shutdown(Shutdown::Write);
     let start = Instant::now();

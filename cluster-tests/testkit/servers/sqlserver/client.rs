@@ -1,5 +1,5 @@
-//! A minimal TDS 8.0 client (MS-TDS). The drivers that Linux distributions package support only older
-//! versions.
+//! A minimal TDS 8.0 client (MS-TDS). The drivers that Linux distributions package support only
+//! older versions.
 
 use std::{
     fs,
@@ -154,7 +154,8 @@ fn read_message(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Parses a response of the mock server into the text columns of its first row, or an error message.
+/// Parses a response of the mock server into the text columns of its first row, or an error
+/// message.
 fn parse_response(response: &[u8]) -> Result<Vec<String>, String> {
     let mut reader = TdsReader(response);
     match reader.read_uint(1) {

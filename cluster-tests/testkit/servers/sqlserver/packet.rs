@@ -29,8 +29,8 @@ impl PacketStream {
         }
     }
 
-    /// Performs the TLS handshake, either inside PRELOGIN packets (TDS 7) or directly on the socket (TDS
-    /// 8.0).
+    /// Performs the TLS handshake, either inside PRELOGIN packets (TDS 7) or directly on the socket
+    /// (TDS 8.0).
     pub(super) fn accept_tls(
         &mut self,
         tls: Arc<ServerConfig>,

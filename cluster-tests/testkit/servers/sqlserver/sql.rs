@@ -34,8 +34,8 @@ impl<'a> Statement<'a> {
         }
     }
 
-    /// Returns the encoded result of the last `SELECT`, or an error token. Returns `None` if the statement
-    /// blocks until canceled.
+    /// Returns the encoded result of the last `SELECT`, or an error token. Returns `None` if the
+    /// statement blocks until canceled.
     fn execute(&self) -> Option<Result<Vec<u8>, Vec<u8>>> {
         let lower = self.sql.to_lowercase();
         if lower.contains("waitfor") {
@@ -153,7 +153,8 @@ pub(super) fn execute_batch(statement: &Statement<'_>) -> Option<Vec<u8>> {
     })
 }
 
-/// Executes an RPC request for one of the system procedures that drivers use for parameterized statements.
+/// Executes an RPC request for one of the system procedures that drivers use for parameterized
+/// statements.
 pub(super) fn execute_rpc(
     body: &[u8],
     login: &SqlLogin,
@@ -183,8 +184,8 @@ pub(super) fn execute_rpc(
         _ => String::new(),
     };
     let handle = i32::try_from(prepared.len() + 1).unwrap_or(i32::MAX);
-    // The statement and its parameter list, the number of leading arguments to skip, and whether to return a
-    // handle.
+    // The statement and its parameter list, the number of leading arguments to skip, and whether to
+    // return a handle.
     let ((sql, names), used, returns_handle) = match procedure {
         10 => ((text_argument(0), text_argument(1)), 2, false),
         11 | 13 => {

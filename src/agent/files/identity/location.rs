@@ -1,8 +1,8 @@
 //! Finds where a directory is stored, from Linux's mount table (proc_pid_mountinfo(5)).
 //!
-//! A location is a file system and a path within it. Unlike device numbers and mount IDs, it survives a reboot, and
-//! it is the same inside a container. On other systems, an unmounted share's path normally does not exist, so the
-//! resolved path is used instead.
+//! A location is a file system and a path within it. Unlike device numbers and mount IDs, it
+//! survives a reboot, and it is the same inside a container. On other systems, an unmounted share's
+//! path normally does not exist, so the resolved path is used instead.
 
 use std::{
     fs, io,
@@ -99,8 +99,9 @@ impl Placement {
         mount_points.find(|mount_point| self.is_beneath(mount_point))
     }
 
-    /// Returns whether the directory is one that a mount at `mount_point` would hide. An entry in the mount table
-    /// does not prove the opposite, because systemd's `ReadWritePaths` binds a directory onto itself.
+    /// Returns whether the directory is one that a mount at `mount_point` would hide. An entry in
+    /// the mount table does not prove the opposite, because systemd's `ReadWritePaths` binds a
+    /// directory onto itself.
     fn is_beneath(&self, mount_point: &Path) -> bool {
         let Some(parent) = mount_point
             .parent()

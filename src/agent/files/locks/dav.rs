@@ -87,8 +87,9 @@ impl DavLockSystem for RequestLocks {
         }))
     }
 
-    /// Checks the request's lock tokens. With `is_condition`, checks that one of `tokens` belongs to an
-    /// existing lock, as the `If` header requires. Otherwise, checks that no lock prevents a write to `path`.
+    /// Checks the request's lock tokens. With `is_condition`, checks that one of `tokens` belongs
+    /// to an existing lock, as the `If` header requires. Otherwise, checks that no lock prevents a
+    /// write to `path`.
     fn check(
         &self,
         path: &DavPath,

@@ -1,4 +1,5 @@
-//! The lock table of one folder, and its conflict rules. Performs no I/O and does not read the clock.
+//! The lock table of one folder, and its conflict rules. Performs no I/O and does not read the
+//! clock.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +36,8 @@ pub(super) struct WriteLock {
 pub(crate) enum WriteKind {
     /// Modifies the content or the properties.
     Content,
-    /// Creates or removes the file or directory, which also affects its parent and all its descendants.
+    /// Creates or removes the file or directory, which also affects its parent and all its
+    /// descendants.
     Entry,
 }
 
@@ -70,7 +72,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// Returns whether the parent directory of `new` has locks, all of which belong to other callers.
+    /// Returns whether the parent directory of `new` has locks, all of which belong to other
+    /// callers.
     pub(super) fn is_parent_locked_by_others(&self, new: &WriteLock) -> bool {
         let Some((_, parent)) = new.components.split_last() else {
             return false;
@@ -83,8 +86,8 @@ impl LockTable {
         locks.peek().is_some() && locks.all(|lock| lock.caller != new.caller)
     }
 
-    /// Removes and returns a lock. Tokens are visible to everyone, so only the caller that created the lock
-    /// may use one.
+    /// Removes and returns a lock. Tokens are visible to everyone, so only the caller that created
+    /// the lock may use one.
     pub(super) fn remove_lock(
         &mut self,
         components: &[String],
@@ -101,8 +104,8 @@ impl LockTable {
         }
     }
 
-    /// Returns whether the caller has submitted one of its own lock tokens for every locked path that the
-    /// change affects.
+    /// Returns whether the caller has submitted one of its own lock tokens for every locked path
+    /// that the change affects.
     pub(super) fn allows_write(
         &self,
         components: &[String],

@@ -79,7 +79,8 @@ async fn overwrite(root: &Path, method: &str, name: &str) -> (StatusCode, String
     }
 }
 
-/// Like [`overwrite`], but never as root. Linux keeps credentials per thread, and new threads inherit them.
+/// Like [`overwrite`], but never as root. Linux keeps credentials per thread, and new threads
+/// inherit them.
 fn overwrite_unprivileged(root: &Path, method: &str, name: &str) -> (StatusCode, String) {
     let run = || {
         if geteuid().is_root() {
@@ -96,7 +97,8 @@ fn overwrite_unprivileged(root: &Path, method: &str, name: &str) -> (StatusCode,
     std::thread::scope(|scope| scope.spawn(run).join().unwrap())
 }
 
-/// Encodes an ACL in which the owner has `owner`, `AGENT_ID` can write, the group has `group`, and others can read.
+/// Encodes an ACL in which the owner has `owner`, `AGENT_ID` can write, the group has `group`, and
+/// others can read.
 fn encode_acl(owner: u16, group: u16) -> Vec<u8> {
     let entries =
         [(1_u16, owner), (2, 6), (4, group), (0x10, 6), (0x20, 4)].map(|(tag, permissions)| {

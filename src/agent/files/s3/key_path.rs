@@ -15,8 +15,8 @@ pub(super) struct KeyPath {
     pub(super) is_dir: bool,
 }
 
-/// Converts a key to a path. Rejects keys such as `a//b` and `../a`, which S3 allows but a file system cannot
-/// represent.
+/// Converts a key to a path. Rejects keys such as `a//b` and `../a`, which S3 allows but a file
+/// system cannot represent.
 pub(super) fn key_to_path(key: &str) -> Result<KeyPath, S3Error> {
     if key.len() > MAX_KEY_LEN {
         let message = format!(

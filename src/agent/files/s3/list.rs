@@ -1,7 +1,8 @@
 //! Lists files in S3 order, which is the byte order of the full key.
 //!
-//! Sync clients merge two sorted listings, and treat a misplaced key as missing. `dir-2/x` sorts before
-//! `dir.txt`, which sorts before `dir/x`. A directory is therefore sorted by its name with a trailing slash.
+//! Sync clients merge two sorted listings, and treat a misplaced key as missing. `dir-2/x` sorts
+//! before `dir.txt`, which sorts before `dir/x`. A directory is therefore sorted by its name with a
+//! trailing slash.
 
 use std::{collections::BinaryHeap, io, path::Path};
 
@@ -26,7 +27,8 @@ pub(super) struct ListQuery {
     pub(super) prefix: String,
     /// Only keys greater than this are listed.
     pub(super) after: String,
-    /// Whether subdirectories are listed as common prefixes instead of being traversed (`delimiter=/`).
+    /// Whether subdirectories are listed as common prefixes instead of being traversed
+    /// (`delimiter=/`).
     pub(super) use_delimiter: bool,
     pub(super) max: usize,
     /// Whether to remove abandoned temporary files along the way.
@@ -44,8 +46,8 @@ pub(super) struct ListPage {
     pub(super) is_truncated: bool,
 }
 
-/// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of whatever a
-/// listing omits.
+/// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of
+/// whatever a listing omits.
 pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Error> {
     let mut walker = DirWalker {
         query,
@@ -73,7 +75,8 @@ pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Erro
     Ok(walker.page)
 }
 
-/// Returns `None` instead of an error if the entry `key` was removed or replaced during the listing.
+/// Returns `None` instead of an error if the entry `key` was removed or replaced during the
+/// listing.
 fn ignore_not_found<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, S3Error> {
     match found {
         Ok(found) => Ok(Some(found)),
@@ -131,8 +134,8 @@ impl DirWalker<'_> {
         }
     }
 
-    /// Scans `dir` and returns, in order, the next batch of names after `last` that may match the query.
-    /// Directory names end with a slash.
+    /// Scans `dir` and returns, in order, the next batch of names after `last` that may match the
+    /// query. Directory names end with a slash.
     fn next_sorted_name_batch(
         &self,
         dir: &Dir,

@@ -1,7 +1,8 @@
 //! S3 object metadata, such as `Content-Type` and `x-amz-meta-*` headers.
 //!
-//! It is stored in an extended attribute of the file, and is ignored once the file has been modified outside
-//! S3. `x-amz-meta-mtime`, which rclone and s3fs use, also sets the file's modification time.
+//! It is stored in an extended attribute of the file, and is ignored once the file has been
+//! modified outside S3. `x-amz-meta-mtime`, which rclone and s3fs use, also sets the file's
+//! modification time.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -34,8 +35,8 @@ const STORED_HEADERS: [HeaderName; 6] = [
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ObjectMetadata {
-    /// The size and modification time of the content that this metadata describes. The ETag cannot serve,
-    /// because storing the metadata changes it.
+    /// The size and modification time of the content that this metadata describes. The ETag cannot
+    /// serve, because storing the metadata changes it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     content: String,
     /// The ID of the multipart upload that created the file, which makes `CompleteMultipartUpload`
@@ -79,8 +80,8 @@ impl ObjectMetadata {
         }
     }
 
-    /// Reads a file's metadata. If there is none or it is stale, the result has only the modification time,
-    /// which is more precise than `Last-Modified`.
+    /// Reads a file's metadata. If there is none or it is stale, the result has only the
+    /// modification time, which is more precise than `Last-Modified`.
     pub(super) fn read(dir: &Dir, path: &Path) -> Self {
         let Ok(file) = file_or_dir_metadata(dir, path) else {
             return Self::default();
@@ -95,8 +96,8 @@ impl ObjectMetadata {
             })
     }
 
-    /// Stores the metadata of an upload whose content has been synced. On file systems without extended
-    /// attributes, only the modification time is kept.
+    /// Stores the metadata of an upload whose content has been synced. On file systems without
+    /// extended attributes, only the modification time is kept.
     pub(super) fn write(mut self, dir: &Dir, path: &Path) -> Result<(), S3Error> {
         if let Some(time) = self
             .headers

@@ -5,8 +5,8 @@
 //! .warren-part-s3-ID/00002-TAG   a completed part
 //! .warren-part-s3-ID/lock        locked by the agent that assembles the parts
 //! ```
-//! All state is on the folder's disk, so parts can arrive through different agents. Like other temporary
-//! files, an abandoned upload is removed after a day.
+//! All state is on the folder's disk, so parts can arrive through different agents. Like other
+//! temporary files, an abandoned upload is removed after a day.
 
 use std::{
     fs::TryLockError,
@@ -108,8 +108,8 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
     ))
 }
 
-/// Creates the temporary file for a part. The part's ETag is included in its file name, so an upload cannot
-/// be completed with a different version of the part.
+/// Creates the temporary file for a part. The part's ETag is included in its file name, so an
+/// upload cannot be completed with a different version of the part.
 async fn create_part_file(
     fs: &FolderFs,
     request: &S3Request,
@@ -346,8 +346,8 @@ pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -
     .await
 }
 
-/// Removes a multipart upload's directory. If that fails because a part is still arriving, the remaining
-/// files are cleaned up after a day.
+/// Removes a multipart upload's directory. If that fails because a part is still arriving, the
+/// remaining files are cleaned up after a day.
 fn remove_upload_dir(dir: &Arc<Dir>, path: &Path) {
     if let Err(error) = dir.remove_dir_all(path) {
         tracing::debug!(%error, "failed to remove the parts of a multipart upload; they will be left to expire");

@@ -29,7 +29,8 @@ use super::{
     xml_response,
 };
 
-/// The request headers that are passed unchanged to the WebDAV handler, because they mean the same in S3.
+/// The request headers that are passed unchanged to the WebDAV handler, because they mean the same
+/// in S3.
 const FORWARDED_HEADERS: [HeaderName; 6] = [
     header::RANGE,
     header::IF_RANGE,
@@ -192,8 +193,8 @@ pub(super) fn etag_text(value: &HeaderValue) -> String {
     String::from_utf8_lossy(value.as_bytes()).into_owned()
 }
 
-/// Renames a fully written file into place, if its preconditions and locks still allow it. Returns its new
-/// metadata.
+/// Renames a fully written file into place, if its preconditions and locks still allow it. Returns
+/// its new metadata.
 pub(super) fn commit_upload(
     fs: &FolderFs,
     temp_file: TempFile,
@@ -391,7 +392,8 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
     respond_with_keepalive(fs, copied).await
 }
 
-/// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in place.
+/// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in
+/// place.
 pub(super) async fn delete_object(
     fs: &FolderFs,
     key: &str,

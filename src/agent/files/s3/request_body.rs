@@ -1,5 +1,5 @@
-//! Reads S3 request bodies: decodes `aws-chunked` framing, and verifies the checksums in headers and
-//! trailers.
+//! Reads S3 request bodies: decodes `aws-chunked` framing, and verifies the checksums in headers
+//! and trailers.
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA256_OUTPUT_LEN};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -246,7 +246,8 @@ impl ChecksumHasher {
     }
 }
 
-/// Converts a hex SHA-256 digest to base64. Returns `None` for other values, such as `UNSIGNED-PAYLOAD`.
+/// Converts a hex SHA-256 digest to base64. Returns `None` for other values, such as
+/// `UNSIGNED-PAYLOAD`.
 fn sha256_hex_to_base64(digits: &str) -> Option<String> {
     let bytes = hex::decode(digits)
         .ok()

@@ -42,8 +42,8 @@ impl XmlWriter {
         ));
     }
 
-    /// Adds an object key without dropping the characters that XML 1.0 does not allow. As with Amazon S3, a
-    /// strict parser then fails, and its client must ask for `encoding-type=url`.
+    /// Adds an object key without dropping the characters that XML 1.0 does not allow. As with
+    /// Amazon S3, a strict parser then fails, and its client must ask for `encoding-type=url`.
     pub(super) fn add_key(&mut self, name: &str, key: &str) {
         let escape = |character: char| match escape_xml(character.encode_utf8(&mut [0; 4])) {
             escaped if escaped.is_empty() => format!("&#{};", u32::from(character)),
@@ -66,8 +66,8 @@ impl XmlWriter {
     }
 }
 
-/// Formats a time in whole seconds, rounded down as in `Last-Modified`. Rounding up would hide a change that
-/// follows within the same second from clients that compare times.
+/// Formats a time in whole seconds, rounded down as in `Last-Modified`. Rounding up would hide a
+/// change that follows within the same second from clients that compare times.
 pub(super) fn format_timestamp(time: Option<SystemTime>) -> String {
     let time = time
         .and_then(|time| Timestamp::try_from(time).ok())
@@ -78,8 +78,8 @@ pub(super) fn format_timestamp(time: Option<SystemTime>) -> String {
 /// The text of an element's children, by name.
 pub(super) type XmlRecord = BTreeMap<String, String>;
 
-/// Reads and parses an XML request body. Returns one record for each `name` element under the root, and one
-/// record for the root element itself.
+/// Reads and parses an XML request body. Returns one record for each `name` element under the root,
+/// and one record for the root element itself.
 pub(super) async fn read_xml_records(
     body: S3Body,
     name: &'static str,

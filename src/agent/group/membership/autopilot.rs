@@ -1,5 +1,5 @@
-//! Automatic group maintenance on the leader, like Consul's Autopilot: promotes learners, demotes dead
-//! voters, raises the feature level and commits health changes.
+//! Automatic group maintenance on the leader, like Consul's Autopilot: promotes learners, demotes
+//! dead voters, raises the feature level and commits health changes.
 //!
 //! Pure functions choose the next task, and [`run`] performs one task at a time.
 
@@ -43,20 +43,21 @@ enum MaintenanceTask {
     RaiseFeatureLevel(FeatureLevel),
     #[strum(serialize = "promote_learner")]
     Promote(AgentId),
-    /// Demote a voter that has been down for a while, because a learner can replace it or the group tolerates
-    /// more failures without it. The agent stays a member and can be promoted again.
+    /// Demote a voter that has been down for a while, because a learner can replace it or the group
+    /// tolerates more failures without it. The agent stays a member and can be promoted again.
     #[strum(serialize = "demote_voter")]
     Demote(AgentId),
-    /// Finish removing an agent from the Raft membership, because the previous leader failed partway through.
+    /// Finish removing an agent from the Raft membership, because the previous leader failed
+    /// partway through.
     #[strum(serialize = "remove_member")]
     RemoveNode(AgentId),
 }
 
 /// Returns the most urgent maintenance task.
 ///
-/// `level` is the highest feature level that all members support. `caught_up` lists the learners that are
-/// ready for promotion, `dead` the voters that have been down long enough to be demoted, and `live` counts
-/// the voters that are not down.
+/// `level` is the highest feature level that all members support. `caught_up` lists the learners
+/// that are ready for promotion, `dead` the voters that have been down long enough to be demoted,
+/// and `live` counts the voters that are not down.
 fn next_maintenance_task(
     membership: &RaftMembership,
     state: &GroupState,
@@ -104,14 +105,14 @@ fn next_maintenance_task(
         .or_else(|| leaver().map(|agent| MaintenanceTask::RemoveNode(*agent)))
 }
 
-/// Returns whether demoting the dead voters lets the group survive more failures. If they were never demoted,
-/// replacing machines one by one would eventually cost the group its quorum.
+/// Returns whether demoting the dead voters lets the group survive more failures. If they were
+/// never demoted, replacing machines one by one would eventually cost the group its quorum.
 const fn demotion_improves_fault_tolerance(voters: usize, live: usize) -> bool {
     live >= MIN_LIVE_VOTERS && live / 2 < voters / 2
 }
 
-/// Returns the highest feature level that all members support. `own` is this member's level. A member that is
-/// missing from `others` is assumed to support only the oldest level.
+/// Returns the highest feature level that all members support. `own` is this member's level. A
+/// member that is missing from `others` is assumed to support only the oldest level.
 fn common_feature_level(
     membership: &RaftMembership,
     me: AgentId,
@@ -133,8 +134,8 @@ fn common_feature_level(
 struct ConditionTimer(BTreeMap<AgentId, Instant>);
 
 impl ConditionTimer {
-    /// Records which agents meet the condition at `now`, and returns those that have met it for at least
-    /// `min_duration`.
+    /// Records which agents meet the condition at `now`, and returns those that have met it for at
+    /// least `min_duration`.
     fn update_and_list_sustained(
         &mut self,
         matching: &[AgentId],
@@ -153,7 +154,8 @@ impl ConditionTimer {
     }
 }
 
-/// Returns the members whose observed health differs from their committed health. The leader is always up.
+/// Returns the members whose observed health differs from their committed health. The leader is
+/// always up.
 fn health_changes(
     state: &GroupState,
     me: AgentId,
@@ -220,7 +222,8 @@ async fn commit_health_changes(member: &Arc<LocalMember>, changes: Vec<HealthCha
     }
 }
 
-/// Returns the learners that respond to pings and have caught up with the log (Raft thesis, section 4.2.1).
+/// Returns the learners that respond to pings and have caught up with the log (Raft thesis, section
+/// 4.2.1).
 fn caught_up_learners(member: &LocalMember) -> Vec<AgentId> {
     let metrics = member.metrics();
     let membership = RaftMembership::from_stored(&metrics.membership_config);
@@ -296,7 +299,8 @@ async fn run_next_task(
         }
         MaintenanceTask::WriteRecord(agent) => {
             let node = membership.nodes.get(&agent).cloned().unwrap_or_default();
-            // The leader does not know the agent's version. The agent reports it with its next join request.
+            // The leader does not know the agent's version. The agent reports it with its next join
+            // request.
             let version = if agent == member.me() {
                 member.options.version.clone()
             } else {

@@ -1,4 +1,5 @@
-//! Bootstraps a new group, joins an existing one through its members, and finds the way back into it.
+//! Bootstraps a new group, joins an existing one through its members, and finds the way back into
+//! it.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -27,8 +28,8 @@ const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of join requests per round, including redirects.
 const MAX_REQUESTS_PER_ROUND: usize = 32;
-/// How long a member is cut off before it announces itself, and the delay between announcements. An election
-/// takes less.
+/// How long a member is cut off before it announces itself, and the delay between announcements. An
+/// election takes less.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for announcing this member to all peers.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -100,9 +101,9 @@ pub(crate) async fn join(
     }
 }
 
-/// Sends join requests whenever this member hears no leader, or the group has the wrong address or log ID for
-/// it, until the member stops. The local log cannot tell: a clone may have changed the address in entries
-/// that this member never received.
+/// Sends join requests whenever this member hears no leader, or the group has the wrong address or
+/// log ID for it, until the member stops. The local log cannot tell: a clone may have changed the
+/// address in entries that this member never received.
 pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
     // A member that has just discarded its log has no leader to wait for.
     let mut due = Instant::now()
@@ -180,8 +181,8 @@ async fn try_all_peers(
         };
     }
     let mut last = "nothing".to_owned();
-    // A peer that rejects the request may be lying or stale. Its rejection counts only if no other peer
-    // accepts.
+    // A peer that rejects the request may be lying or stale. Its rejection counts only if no other
+    // peer accepts.
     let mut rejection = None;
     let mut requests = 0;
     let mut redirected_by = None;
@@ -208,8 +209,8 @@ async fn try_all_peers(
                 address: leader_address,
             } => {
                 last = format!("{peer} redirected to leader {id}");
-                // Each response adds at most one peer, and the number of requests is limited, so the round
-                // ends.
+                // Each response adds at most one peer, and the number of requests is limited, so
+                // the round ends.
                 if id != member.me() {
                     queue.retain(|(other, _)| *other != id);
                     queue.push_front((id, leader_address));
@@ -295,7 +296,8 @@ async fn send_join_request(
     if member.trust.is_revoked(peer) {
         return JoinReply::Unavailable("peer has been revoked".to_owned());
     }
-    // A member that was superseded must not join the old epoch again through a peer that is still in it.
+    // A member that was superseded must not join the old epoch again through a peer that is still
+    // in it.
     let own = member.log.identity();
     let epoch = if own.epoch == 0 {
         member.trust.confirmed_epoch().unwrap_or(0)

@@ -1,8 +1,10 @@
-//! Quorum recovery: makes one surviving member the only voter of a new epoch, in a single transaction. A
-//! running agent does this with an epoch grant, and `warren recover` does it on the log of a stopped agent.
+//! Quorum recovery: makes one surviving member the only voter of a new epoch, in a single
+//! transaction. A running agent does this with an epoch grant, and `warren recover` does it on the
+//! log of a stopped agent.
 //!
-//! The survivor keeps the effect of its whole log, including entries that were not known to be committed. The
-//! other members become learners. The new epoch fences them until they have discarded their logs.
+//! The survivor keeps the effect of its whole log, including entries that were not known to be
+//! committed. The other members become learners. The new epoch fences them until they have
+//! discarded their logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,15 +42,16 @@ pub struct RecoveryPlan {
     pub alone: bool,
     /// Whether this member is a voter.
     pub voter: bool,
-    /// The group's later epoch, if a gateway has reported that the group continued without this member.
+    /// The group's later epoch, if a gateway has reported that the group continued without this
+    /// member.
     pub superseded_by: Option<u64>,
     /// Every member that appears in the log, including this one.
     pub members: Vec<RecoveryMember>,
     /// The config revision after replaying the whole log.
     pub revision: u64,
     pub term: u64,
-    /// Index of the last entry. Of two survivors with the same term, the one with the higher index is more up
-    /// to date.
+    /// Index of the last entry. Of two survivors with the same term, the one with the higher index
+    /// is more up to date.
     pub last_log: u64,
     /// Index of the last entry that this member knew to be committed.
     pub committed: u64,
@@ -84,8 +87,8 @@ impl Survivor {
     ///
     /// # Errors
     ///
-    /// Fails if the log is missing, in use, corrupt, too new or owned by another agent, or if its epoch is
-    /// implausible.
+    /// Fails if the log is missing, in use, corrupt, too new or owned by another agent, or if its
+    /// epoch is implausible.
     pub fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Self, OpenLogError> {
         let path = dir.join(DATABASE_FILE);
         if !path.exists() {
@@ -112,7 +115,8 @@ impl Survivor {
         &self.plan
     }
 
-    /// Pings all other voters concurrently, except revoked ones, and returns those that respond in time.
+    /// Pings all other voters concurrently, except revoked ones, and returns those that respond in
+    /// time.
     pub async fn responding_voters(
         &self,
         dialer: &dyn PeerDialer,
@@ -165,8 +169,8 @@ impl Survivor {
     }
 }
 
-/// Rewrites the log so that this member, given with its node, is the only voter of `epoch`. If the log has
-/// not caught up since it was discarded, the group continues from `fallback`.
+/// Rewrites the log so that this member, given with its node, is the only voter of `epoch`. If the
+/// log has not caught up since it was discarded, the group continues from `fallback`.
 pub(crate) fn continue_alone(
     log: OfflineLog,
     epoch: u64,
@@ -192,7 +196,8 @@ pub(crate) fn continue_alone(
     log.start_epoch(epoch, &state, nodes, trust)
 }
 
-/// Returns the state and the membership after the whole log, or `fallback` if the log has not caught up.
+/// Returns the state and the membership after the whole log, or `fallback` if the log has not
+/// caught up.
 fn final_state(
     me: AgentId,
     stored: &StoredRaftState,

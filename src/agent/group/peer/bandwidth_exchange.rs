@@ -1,4 +1,5 @@
-//! Exchanges bandwidth demand between members. It does not use the Raft log, so it works without quorum.
+//! Exchanges bandwidth demand between members. It does not use the Raft log, so it works without
+//! quorum.
 
 use std::{collections::BTreeMap, time::Duration};
 

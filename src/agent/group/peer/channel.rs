@@ -31,7 +31,8 @@ impl PeerChannel {
         Self(Arc::new(send))
     }
 
-    /// Sends one request. An error means that no response arrived, not that the peer rejected the request.
+    /// Sends one request. An error means that no response arrived, not that the peer rejected the
+    /// request.
     pub fn send(&self, request: Request<Body>) -> PeerResponseFuture {
         (self.0)(request)
     }

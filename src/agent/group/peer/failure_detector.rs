@@ -25,8 +25,8 @@ pub(crate) const RESPONSES_TO_RECOVER: u32 = 2;
 #[derive(Debug, Clone)]
 pub(crate) struct FailureDetector {
     health: HealthState,
-    /// Time of the last response. Initially the time when monitoring began, which gives a new member time to
-    /// start.
+    /// Time of the last response. Initially the time when monitoring began, which gives a new
+    /// member time to start.
     silent_since: Instant,
     misses: u32,
     responses: u32,
@@ -75,9 +75,9 @@ impl FailureDetector {
     }
 }
 
-/// Returns a member's health and the reason for it. `own` is the health that the leader observes, and
-/// `reachable_from` is the number of other peers that can reach the member. A member that any peer can reach
-/// is never marked down.
+/// Returns a member's health and the reason for it. `own` is the health that the leader observes,
+/// and `reachable_from` is the number of other peers that can reach the member. A member that any
+/// peer can reach is never marked down.
 pub(crate) fn combine_with_peer_reports(
     own: HealthState,
     reachable_from: usize,
@@ -99,8 +99,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(500);
 
-    /// Feeds in responses (`+`) and misses (`-`) half a second apart, and returns one letter for the health
-    /// after each.
+    /// Feeds in responses (`+`) and misses (`-`) half a second apart, and returns one letter for
+    /// the health after each.
     fn run_script(script: &str) -> String {
         let mut now = Instant::now();
         let mut detector = FailureDetector::new(now);

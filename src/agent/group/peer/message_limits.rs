@@ -1,7 +1,7 @@
 //! Limits the size of peer requests by the sender's role.
 //!
-//! A message is buffered in full before the service can authorize it. Voters may send large messages,
-//! learners only proposals, and other enrolled agents nothing larger than a join request.
+//! A message is buffered in full before the service can authorize it. Voters may send large
+//! messages, learners only proposals, and other enrolled agents nothing larger than a join request.
 
 use std::{
     convert::Infallible,

@@ -69,10 +69,12 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     pings.wait().await;
 }
 
-/// Asks the gateway's voters for their epoch while the gateway reports a later one, until the member stops.
+/// Asks the gateway's voters for their epoch while the gateway reports a later one, until the
+/// member stops.
 ///
-/// The members of a later epoch contact only the agents that they list, and a member with quorum contacts only
-/// its own peers. Two logs without a common member would otherwise never learn of each other.
+/// The members of a later epoch contact only the agents that they list, and a member with quorum
+/// contacts only its own peers. Two logs without a common member would otherwise never learn of
+/// each other.
 pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
     while member
         .stop
@@ -146,8 +148,8 @@ fn leader_progress(member: &LocalMember, peer: AgentId) -> Option<v1::LeaderProg
 
 /// If `peer` is this member's leader, checks that their logs agree.
 ///
-/// The leader sends its progress unasked, because a follower may be unable to call it: the log of a follower
-/// of a leader's clone has the clone's address.
+/// The leader sends its progress unasked, because a follower may be unable to call it: the log of a
+/// follower of a leader's clone has the clone's address.
 pub(crate) async fn check_leader_log(
     member: &LocalMember,
     peer: AgentId,

@@ -16,15 +16,15 @@ use crate::{
     trust::rpc_epoch_fence::LogIdentity,
 };
 
-/// Maximum size of a peer message, in bytes. Log entries are batched well below it, and snapshots are
-/// chunked.
+/// Maximum size of a peer message, in bytes. Log entries are batched well below it, and snapshots
+/// are chunked.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
-/// A channel is replaced after this many consecutive failures, since it may hold a dead connection or a stale
-/// DNS result.
+/// A channel is replaced after this many consecutive failures, since it may hold a dead connection
+/// or a stale DNS result.
 const MAX_CONSECUTIVE_FAILURES: u8 = 2;
 
-/// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after two
-/// timeouts.
+/// Maximum timeout for an `AppendEntries` RPC. A connection that died silently is replaced after
+/// two timeouts.
 const MAX_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This member's connections to its peers.
@@ -40,16 +40,18 @@ pub(crate) struct PeerPool {
 struct PooledPeer {
     /// The peer's address in the Raft membership.
     listed_address: Option<String>,
-    /// A newer address that the peer itself announced, used until the membership changes. Members can
-    /// therefore still elect a leader after all of their addresses change at once.
+    /// A newer address that the peer itself announced, used until the membership changes. Members
+    /// can therefore still elect a leader after all of their addresses change at once.
     announced_address: Option<String>,
-    /// The announced address has failed, so the listed one is being tried. A clone may have announced it.
+    /// The announced address has failed, so the listed one is being tried. A clone may have
+    /// announced it.
     prefers_listed: bool,
     channel: Option<Channel>,
     failures: u8,
     /// How long the peer takes to acknowledge entries.
     latency: DiskLatency,
-    /// The time spent waiting for the last `AppendEntries` RPC if it got no response, or zero if it got one.
+    /// The time spent waiting for the last `AppendEntries` RPC if it got no response, or zero if it
+    /// got one.
     timed_out_after: Duration,
 }
 
@@ -63,8 +65,8 @@ impl PeerPool {
         }
     }
 
-    /// Builds the header that identifies an RPC's sender and recipient. `own` identifies this member's Raft
-    /// log, and `to_log` is the ID that the recipient's log is expected to have.
+    /// Builds the header that identifies an RPC's sender and recipient. `own` identifies this
+    /// member's Raft log, and `to_log` is the ID that the recipient's log is expected to have.
     pub(crate) fn envelope(&self, to: AgentId, own: LogIdentity, to_log: u64) -> Option<Envelope> {
         Some(Envelope {
             group: self.group.to_string(),
@@ -140,8 +142,8 @@ impl PeerPool {
         }
     }
 
-    /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a limit, plus
-    /// the relay's delay.
+    /// Returns the timeout for an `AppendEntries` RPC: twice the peer's recent latency, up to a
+    /// limit, plus the relay's delay.
     pub(crate) fn append_timeout(&self, peer: AgentId) -> Duration {
         let peers = self.peers.lock();
         let Some(pooled) = peers.get(&peer) else {

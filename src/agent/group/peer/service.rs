@@ -1,4 +1,5 @@
-//! The `Peer` gRPC service, which handles Raft RPCs, proposals, join requests and pings from other agents.
+//! The `Peer` gRPC service, which handles Raft RPCs, proposals, join requests and pings from other
+//! agents.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -57,7 +58,8 @@ const MAX_SNAPSHOT_BYTES: u64 = 512 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for Raft to process a peer's RPC.
 const RAFT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a member has to respond at its current address before another address is accepted for it.
+/// How long a member has to respond at its current address before another address is accepted for
+/// it.
 const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Upper limit on the timeout that a forwarded proposal may request.
 const MAX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,8 +68,8 @@ const MAX_JOIN_FIELD_BYTES: usize = 256;
 /// Maximum size of a member's proposal, in bytes.
 const MAX_PROPOSAL_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
 
-/// Handles RPCs from other members. Each RPC must carry a [`PeerCaller`] from the same group, and an envelope
-/// (header) that names the caller as the sender and this member as the recipient.
+/// Handles RPCs from other members. Each RPC must carry a [`PeerCaller`] from the same group, and
+/// an envelope (header) that names the caller as the sender and this member as the recipient.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     member: Arc<LocalMember>,
@@ -133,7 +135,8 @@ impl PeerService {
         })
     }
 
-    /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no Raft log yet.
+    /// Stores the epoch from the leader's RPC as this member's own epoch, if this member has no
+    /// Raft log yet.
     async fn adopt_epoch(&self, envelope: Option<&v1::Envelope>) -> Result<(), Status> {
         let epoch = envelope.map_or(0, |envelope| envelope.epoch);
         self.member
@@ -157,7 +160,8 @@ impl PeerService {
         ))
     }
 
-    /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the log.
+    /// Rejects callers that are not voters. Raft would let anyone with a higher term overwrite the
+    /// log.
     fn require_voter(&self, caller: AgentId) -> Result<(), Status> {
         self.require_running()?;
         if authorize_raft_rpc::may_act_as_leader(&self.member, caller) {
@@ -169,7 +173,8 @@ impl PeerService {
         ))
     }
 
-    /// Rejects a vote with an implausible term, or one that names a candidate other than the caller.
+    /// Rejects a vote with an implausible term, or one that names a candidate other than the
+    /// caller.
     fn check_vote_term_and_sender(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
         if vote.leader_id().voted_for() != Some(caller.number()) {
             let message = format!("agent {caller} sent a Raft request on behalf of another agent");
@@ -186,7 +191,8 @@ impl PeerService {
         Err(reject_and_count("term", message))
     }
 
-    /// Rejects a leader's `entries` if they contradict committed ones, and has the supervisor empty the log.
+    /// Rejects a leader's `entries` if they contradict committed ones, and has the supervisor empty
+    /// the log.
     fn check_same_history(
         &self,
         vote: &Vote,
@@ -205,8 +211,8 @@ impl PeerService {
         }
     }
 
-    /// Rejects a vote request if granting it could elect a leader that lacks committed entries, which Raft's
-    /// own check misses once this member has forgotten them.
+    /// Rejects a vote request if granting it could elect a leader that lacks committed entries,
+    /// which Raft's own check misses once this member has forgotten them.
     fn check_candidate_log(&self, caller: AgentId, last: Option<LogId>) -> Result<(), Status> {
         let LocalMember { log, trust, .. } = &*self.member;
         let term = |last: Option<LogId>| last.map_or(0, |last| last.leader_id.term);
@@ -222,8 +228,9 @@ impl PeerService {
         Ok(())
     }
 
-    /// Rejects a member's join request while another process with its identity responds at the current
-    /// address. Otherwise, a clone and its original would keep taking the address from each other.
+    /// Rejects a member's join request while another process with its identity responds at the
+    /// current address. Otherwise, a clone and its original would keep taking the address from each
+    /// other.
     async fn check_only_process(
         &self,
         caller: AgentId,
@@ -241,8 +248,8 @@ impl PeerService {
         Ok(())
     }
 
-    /// Awaits `work`, which syncs the disk, and calls `on_tick` at every heartbeat interval. The leader is
-    /// known to be alive while its RPC is pending, however slow the disk is.
+    /// Awaits `work`, which syncs the disk, and calls `on_tick` at every heartbeat interval. The
+    /// leader is known to be alive while its RPC is pending, however slow the disk is.
     async fn await_with_heartbeat_ticks<T>(
         &self,
         work: impl Future<Output = T>,
@@ -260,8 +267,8 @@ impl PeerService {
         }
     }
 
-    /// Rejects all RPCs once Raft has stopped, so that this member does not look alive and requests do not
-    /// pile up.
+    /// Rejects all RPCs once Raft has stopped, so that this member does not look alive and requests
+    /// do not pile up.
     fn require_running(&self) -> Result<(), Status> {
         match self.member.status() {
             RaftStatus::Stopped(cause) => Err(Status::unavailable(cause)),
@@ -269,8 +276,8 @@ impl PeerService {
         }
     }
 
-    /// Decodes an `AppendEntries` payload. If the leader sends data that this version does not understand,
-    /// the member stops and reports why, because it cannot safely skip entries.
+    /// Decodes an `AppendEntries` payload. If the leader sends data that this version does not
+    /// understand, the member stops and reports why, because it cannot safely skip entries.
     async fn decode_or_stop_raft<T: DeserializeOwned>(
         &self,
         caller: AgentId,
@@ -281,7 +288,8 @@ impl PeerService {
             Err(error) => error,
         };
         let message = decode_error_status(&error);
-        // Only the leader can trigger this. Otherwise, any peer could stop this member with garbage.
+        // Only the leader can trigger this. Otherwise, any peer could stop this member with
+        // garbage.
         if error.is_data() && self.member.log.voted_for() == Some(caller) {
             self.member
                 .log
@@ -291,7 +299,8 @@ impl PeerService {
         Err(message)
     }
 
-    /// Rejects a config that no gateway has signed, so that a modified leader cannot put one in this member's log.
+    /// Rejects a config that no gateway has signed, so that a modified leader cannot put one in
+    /// this member's log.
     fn check_signature(&self, caller: AgentId, head: &Signed<ConfigHead>) -> Result<(), Status> {
         if head.is_valid(self.member.options.group, &*self.member.trust) {
             return Ok(());
@@ -346,8 +355,8 @@ impl PeerService {
         })
     }
 
-    /// Passes a new agent's join request on to the leader. Reaching any member is enough to join, and the
-    /// gateway's relay then connects the new member with the others.
+    /// Passes a new agent's join request on to the leader. Reaching any member is enough to join,
+    /// and the gateway's relay then connects the new member with the others.
     async fn forward_join(
         &self,
         request: v1::JoinRequest,
@@ -372,7 +381,8 @@ impl PeerService {
             client.join(forwarded),
         )
         .await;
-        // The leader's errors are about this member, so they must not look like a rejection of the caller.
+        // The leader's errors are about this member, so they must not look like a rejection of the
+        // caller.
         let failed = |cause: &str| {
             Status::unavailable(format!(
                 "failed to forward the request to {leader}: {cause}"
@@ -384,8 +394,9 @@ impl PeerService {
         Ok(Response::new(response.into_inner()))
     }
 
-    /// Returns the agent for which `forwarder` sent a join request. Its `certificate` shows that it exists.
-    /// It must not be a member yet, so that no member can change another's address or log ID.
+    /// Returns the agent for which `forwarder` sent a join request. Its `certificate` shows that it
+    /// exists. It must not be a member yet, so that no member can change another's address or log
+    /// ID.
     fn check_forwarded_join(
         &self,
         forwarder: AgentId,

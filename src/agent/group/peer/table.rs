@@ -18,7 +18,8 @@ use crate::peer::failure_detector::{FailureDetector, combine_with_peer_reports};
 /// A peer counts as reachable for this long after the last contact.
 const REACHABLE_WINDOW: Duration = Duration::from_secs(2);
 
-/// A running peer pings this member at least this often, so a longer silence suggests that it has exited.
+/// A running peer pings this member at least this often, so a longer silence suggests that it has
+/// exited.
 const EXIT_SILENCE: Duration = Duration::from_secs(1);
 
 /// The health and latest report of each peer.
@@ -73,9 +74,9 @@ impl PeerReport {
 }
 
 impl PeerTable {
-    /// Returns the peers in `others` that have no ping in flight, and marks them as being pinged. The caller
-    /// must ping each one and record a response or a miss. Peers that are not in `others` are removed from
-    /// the table.
+    /// Returns the peers in `others` that have no ping in flight, and marks them as being pinged.
+    /// The caller must ping each one and record a response or a miss. Peers that are not in
+    /// `others` are removed from the table.
     pub(crate) fn claim_peers_to_ping(
         &self,
         others: &BTreeSet<AgentId>,
@@ -135,8 +136,9 @@ impl PeerTable {
         }
     }
 
-    /// Returns the peers whose process has exited: they were reachable before, their port now refuses
-    /// connections, and they have stopped pinging. Peers that are merely unreachable are not included.
+    /// Returns the peers whose process has exited: they were reachable before, their port now
+    /// refuses connections, and they have stopped pinging. Peers that are merely unreachable are
+    /// not included.
     pub(crate) fn exited_peers(&self, now: Instant) -> BTreeSet<AgentId> {
         let table = self.0.lock();
         let silent = |record: &PeerRecord| {
@@ -173,7 +175,8 @@ impl PeerTable {
         voters.iter().filter(is_responsive).count()
     }
 
-    /// Returns whether any peer has pinged this process recently. Peers ping the original, never its clone.
+    /// Returns whether any peer has pinged this process recently. Peers ping the original, never
+    /// its clone.
     pub(crate) fn is_pinged(&self, now: Instant) -> bool {
         let is_recent = |at: Instant| now.duration_since(at) <= REACHABLE_WINDOW;
         self.0
@@ -190,8 +193,8 @@ impl PeerTable {
         self.0.lock().iter().any(follows)
     }
 
-    /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A follower
-    /// cannot observe this directly.
+    /// Returns whether `leader` last reported that it has quorum, or true if it has not reported. A
+    /// follower cannot observe this directly.
     pub(crate) fn leader_has_quorum(&self, leader: AgentId) -> bool {
         self.0
             .lock()
@@ -200,7 +203,8 @@ impl PeerTable {
             .unwrap_or(true)
     }
 
-    /// Returns each peer's health and the reason for it, taking the other peers' reports into account.
+    /// Returns each peer's health and the reason for it, taking the other peers' reports into
+    /// account.
     pub(crate) fn health(&self) -> BTreeMap<AgentId, (HealthState, &'static str)> {
         let table = self.0.lock();
         let evaluate = |(peer, record): (&AgentId, &PeerRecord)| {

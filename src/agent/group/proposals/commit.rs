@@ -59,8 +59,8 @@ pub(crate) async fn commit_own_command(
     commit_proposal(member, proposal, deadline).await
 }
 
-/// Awaits a Raft future until the deadline, or until this member loses leadership or quorum. The future might
-/// never complete after that.
+/// Awaits a Raft future until the deadline, or until this member loses leadership or quorum. The
+/// future might never complete after that.
 pub(crate) async fn await_while_leader<T>(
     member: &LocalMember,
     deadline: Instant,

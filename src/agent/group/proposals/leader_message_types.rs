@@ -20,8 +20,8 @@ pub(crate) enum LeaderRequest {
 /// Why one attempt to get a decision from the leader failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LeaderError {
-    /// The recipient is not the leader. If `sent` is true, the request may still have been appended to the
-    /// Raft log.
+    /// The recipient is not the leader. If `sent` is true, the request may still have been appended
+    /// to the Raft log.
     #[error("this agent is not the leader")]
     NotLeader { sent: bool },
     /// The leader did not respond, but may have received the request.

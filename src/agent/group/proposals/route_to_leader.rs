@@ -5,8 +5,8 @@
 //!                           ├─ follower ──▶ forward ─▶ execute on the leader ─▶ result
 //!                           └─ no leader ─▶ wait briefly and retry, until the deadline
 //! ```
-//! Failed attempts are retried with the same request ID, and the state machine applies each ID once (section
-//! 6.3).
+//! Failed attempts are retried with the same request ID, and the state machine applies each ID once
+//! (section 6.3).
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,12 +32,12 @@ use crate::{
 
 /// Delay before the next attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// A follower gives the leader this much less time than it has itself, so that the leader's error arrives
-/// before the follower times out.
+/// A follower gives the leader this much less time than it has itself, so that the leader's error
+/// arrives before the follower times out.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
-/// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there is no
-/// quorum.
+/// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there
+/// is no quorum.
 pub(crate) async fn submit(
     member: &Arc<LocalMember>,
     request: LeaderRequest,
@@ -83,7 +83,8 @@ pub(crate) async fn submit(
                     });
                 }
             }
-            // An earlier attempt may have reached a log, so the outcome is unknown despite this error.
+            // An earlier attempt may have reached a log, so the outcome is unknown despite this
+            // error.
             LeaderError::Failed(error) if sent && !error.may_still_be_applied() => {
                 return Err(ProposeError::Timeout);
             }
@@ -96,7 +97,8 @@ pub(crate) async fn submit(
         }
         let now = Instant::now();
         if member.status() == RaftStatus::Leaderless {
-            // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does not help.
+            // If a majority is reachable, a leader will be elected. Otherwise, waiting longer does
+            // not help.
             let error = member.no_leader_error(sent);
             let no_quorum = matches!(error, ProposeError::NoQuorum { .. });
             if now >= deadline
@@ -164,8 +166,8 @@ pub(crate) async fn execute_as_leader(
     }
 }
 
-/// Returns the result of a command that must stay out of the log, or would change nothing. Every gateway installs
-/// every config, and one that cannot be installed is sent again and again.
+/// Returns the result of a command that must stay out of the log, or would change nothing. Every
+/// gateway installs every config, and one that cannot be installed is sent again and again.
 fn answer_without_log_entry(
     member: &LocalMember,
     command: &GroupCommand,

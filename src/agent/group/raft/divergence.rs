@@ -1,13 +1,14 @@
 //! Detects that this member's committed entries are not the leader's.
 //!
-//! Raft rules this out as long as no member forgets what it has written. It happens once a majority was
-//! restored from a backup, or a leader was cloned. openraft would then panic or leave the state machines
-//! different for good, so the member checks first, and copies the leader's log instead.
+//! Raft rules this out as long as no member forgets what it has written. It happens once a majority
+//! was restored from a backup, or a leader was cloned. openraft would then panic or leave the state
+//! machines different for good, so the member checks first, and copies the leader's log instead.
 
 use crate::raft::types::LogId;
 
-/// Returns whether the entry `theirs` of a current leader cannot be in the same log as `committed`, this
-/// member's last committed entry. `own` is this member's entry at the same index, if it still has one.
+/// Returns whether the entry `theirs` of a current leader cannot be in the same log as `committed`,
+/// this member's last committed entry. `own` is this member's entry at the same index, if it still
+/// has one.
 pub(crate) fn contradicts_committed(theirs: LogId, committed: LogId, own: Option<LogId>) -> bool {
     // Within one log, terms never decrease.
     if theirs.index > committed.index {
@@ -30,7 +31,8 @@ pub(crate) enum LeaderLog {
     Consistent,
     /// The leader lacks committed entries, for example because its VM was reverted while it ran.
     Behind,
-    /// The leader wrote other entries under the same terms and indexes, which log matching cannot see.
+    /// The leader wrote other entries under the same terms and indexes, which log matching cannot
+    /// see.
     Diverged,
 }
 
@@ -60,7 +62,8 @@ mod tests {
     #[test]
     fn only_entries_of_another_history_contradict() {
         let id = |(term, index)| LogId::new(CommittedLeaderId::new(term, 1), index);
-        // The leader's entry, the local entry at its index, and the result. Entry (3, 10) is committed.
+        // The leader's entry, the local entry at its index, and the result. Entry (3, 10) is
+        // committed.
         for (theirs, own, expected) in [
             ((3, 10), Some((3, 10)), false),
             ((3, 10), None, false),

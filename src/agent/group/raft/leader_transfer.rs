@@ -1,12 +1,13 @@
-//! Leadership transfer before a planned shutdown (Raft thesis, section 3.10), which spares the group an
-//! election timeout.
+//! Leadership transfer before a planned shutdown (Raft thesis, section 3.10), which spares the
+//! group an election timeout.
 //!
 //! ```text
 //! leader blocks writes ─▶ a successor has the whole log ─▶ the other voters vote for it ─▶ it campaigns
 //! ```
-//! Voters reject all candidates during the leader's lease (section 4.2.3). When the leader itself names a
-//! successor, they grant that successor their vote for the next term in advance, and persist it like any
-//! other vote. If the successor fails, the group elects a leader as it would after a crash.
+//! Voters reject all candidates during the leader's lease (section 4.2.3). When the leader itself
+//! names a successor, they grant that successor their vote for the next term in advance, and
+//! persist it like any other vote. If the successor fails, the group elects a leader as it would
+//! after a crash.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -54,8 +55,8 @@ fn choose_successor(
         .find(|voter| *voter != me && eligible(voter) && is_caught_up(voter))
 }
 
-/// Transfers leadership if this member is the leader and another voter can take over. Also marks this member
-/// as shutting down, so that it starts an election only if no other voter does.
+/// Transfers leadership if this member is the leader and another voter can take over. Also marks
+/// this member as shutting down, so that it starts an election only if no other voter does.
 pub(crate) async fn prepare_for_shutdown(member: &Arc<LocalMember>) {
     member.context.shutting_down.store(true, Relaxed);
     member.transferring.store(true, Relaxed);
@@ -76,7 +77,8 @@ async fn transfer_leadership(member: &Arc<LocalMember>) {
     let started = Instant::now();
     let term = metrics.current_term;
     let ready = async {
-        // A new entry would exist only in this member's log, and could keep the successor from being elected.
+        // A new entry would exist only in this member's log, and could keep the successor from
+        // being elected.
         let write_guard = member.write_gate.write().await;
         Some((wait_for_successor(member).await?, write_guard))
     };
@@ -118,8 +120,8 @@ async fn transfer_leadership(member: &Arc<LocalMember>) {
     }
 }
 
-/// Waits until all entries are applied and an eligible voter has replicated them, and returns that voter. The
-/// caller must block writes.
+/// Waits until all entries are applied and an eligible voter has replicated them, and returns that
+/// voter. The caller must block writes.
 async fn wait_for_successor(member: &LocalMember) -> Option<AgentId> {
     // Raft handles calls in order, so this waits for writes whose callers have stopped waiting.
     member.raft.with_raft_state(|_| ()).await.ok()?;
@@ -177,8 +179,8 @@ async fn send_transfer_request(
     }
 }
 
-/// Handles a `TransferLeadership` RPC: campaigns if this member is the successor, and votes for the successor
-/// otherwise.
+/// Handles a `TransferLeadership` RPC: campaigns if this member is the successor, and votes for the
+/// successor otherwise.
 pub(crate) async fn handle_transfer_request(
     member: &Arc<LocalMember>,
     caller: AgentId,
@@ -188,7 +190,8 @@ pub(crate) async fn handle_transfer_request(
     let metrics = member.metrics();
     let from_leader =
         metrics.current_leader.and_then(agent_id) == Some(caller) && metrics.current_term == term;
-    // A member that has already voted in the next term has no leader, so it rejects the request here.
+    // A member that has already voted in the next term has no leader, so it rejects the request
+    // here.
     if !from_leader {
         return Err(Status::failed_precondition(format!(
             "agent {caller} is not the leader in term {term}"
@@ -208,8 +211,8 @@ pub(crate) async fn handle_transfer_request(
 
 /// Grants this member's vote in the next term to the successor, bypassing the leader's lease.
 ///
-/// openraft adopts the vote in an `AppendEntries` request before it checks the entries. This request refers
-/// to an entry that no member has, so openraft keeps the vote and rejects the rest.
+/// openraft adopts the vote in an `AppendEntries` request before it checks the entries. This
+/// request refers to an entry that no member has, so openraft keeps the vote and rejects the rest.
 async fn vote_for_successor(
     member: &LocalMember,
     successor: AgentId,

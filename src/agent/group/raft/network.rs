@@ -1,4 +1,5 @@
-//! The client side of Raft's RPCs: implements openraft's network traits over pooled gRPC connections.
+//! The client side of Raft's RPCs: implements openraft's network traits over pooled gRPC
+//! connections.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,12 +34,12 @@ use crate::{
 
 /// Size of a snapshot chunk, in bytes.
 pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// Delay before an unreachable peer is retried. Shorter than every election timeout, so that a returning
-/// member hears from the leader before it campaigns.
+/// Delay before an unreachable peer is retried. Shorter than every election timeout, so that a
+/// returning member hears from the leader before it campaigns.
 const RETRY_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Timeout for a `RequestVote` RPC, which includes a disk sync. It can be generous, because votes are
-/// requested in parallel and a majority is enough.
+/// Timeout for a `RequestVote` RPC, which includes a disk sync. It can be generous, because votes
+/// are requested in parallel and a majority is enough.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RaftRpcError<E> = RPCError<u64, RaftNode, RaftError<u64, E>>;
@@ -116,7 +117,8 @@ impl RaftNetwork<Types> for RaftConnection {
             .send_rpc(RPCTypes::AppendEntries, payload, rpc_timeout)
             .await;
         let elapsed = started.elapsed();
-        // The request carries the timeout, so the peer may report it slightly before it expires here.
+        // The request carries the timeout, so the peer may report it slightly before it expires
+        // here.
         let timed_out = elapsed >= rpc_timeout * 9 / 10;
         if let Some(peer) = peer.filter(|_| has_entries && (response.is_ok() || timed_out)) {
             self.pool.record_append(peer, elapsed, response.is_ok());
@@ -193,8 +195,8 @@ impl RaftNetwork<Types> for RaftConnection {
 
 impl RaftConnection {
     fn peer_if_allowed(&self) -> Result<AgentId, Status> {
-        // Raft does not notice that it is blocked on the disk. A leader that cannot write must stop sending
-        // heartbeats, so that the others elect one that can.
+        // Raft does not notice that it is blocked on the disk. A leader that cannot write must stop
+        // sending heartbeats, so that the others elect one that can.
         if let Some(failure) = self.log.write_failure() {
             return Err(Status::unavailable(failure.to_string()));
         }
@@ -224,8 +226,8 @@ impl RaftConnection {
             .envelope(peer, self.log.identity(), self.node.log_id)
     }
 
-    /// Rejects a response with a higher term unless the term is plausible and comes from a voter, because
-    /// Raft steps down when it sees one.
+    /// Rejects a response with a higher term unless the term is plausible and comes from a voter,
+    /// because Raft steps down when it sees one.
     fn check_response_term<T: RaftResponse>(
         &self,
         peer: AgentId,
@@ -243,8 +245,8 @@ impl RaftConnection {
                     "agent {peer} claims an implausible term ({claimed})"
                 )));
             }
-            // A clone of this member won that term. openraft would adopt the vote and lead without an
-            // election.
+            // A clone of this member won that term. openraft would adopt the vote and lead without
+            // an election.
             if vote.leader_id().voted_for() == Some(self.me.number()) {
                 vote.committed = false;
             }
@@ -258,7 +260,8 @@ impl RaftConnection {
         payload: Vec<u8>,
         rpc_timeout: Duration,
     ) -> Result<T, RaftRpcError<NoApiError>> {
-        // Reporting every failure as `Unreachable` makes openraft back off instead of retrying immediately.
+        // Reporting every failure as `Unreachable` makes openraft back off instead of retrying
+        // immediately.
         let unreachable = |status: Status| RPCError::Unreachable(Unreachable::new(&status));
         let peer = self.peer_if_allowed().map_err(unreachable)?;
         let mut client = self.pool.client(peer, &self.node.address);

@@ -1,22 +1,22 @@
-//! Decides when to start an election. This module replaces openraft's election timer and adds the Pre-Vote
-//! phase (Raft thesis, section 9.6), which openraft 0.9 lacks.
+//! Decides when to start an election. This module replaces openraft's election timer and adds the
+//! Pre-Vote phase (Raft thesis, section 9.6), which openraft 0.9 lacks.
 //!
 //! ```text
 //! no heartbeat for lease + stagger ─▶ poll all voters ─┬─▶ a majority agrees ─▶ campaign
 //!                 ▲                                    │
 //!                 └────────────── otherwise ───────────┘
 //! ```
-//! Pre-Vote keeps a partitioned member from returning with a higher term and deposing a healthy leader. To
-//! avoid split votes, the voters' first attempts are staggered: one voter starts as soon as the leader's
-//! lease expires, and each of the others a little later. After a failed attempt, the delay is random (section
-//! 3.4). A member that is shutting down goes last, so it campaigns only if the others fail, for example
-//! because its log is more up to date.
+//! Pre-Vote keeps a partitioned member from returning with a higher term and deposing a healthy
+//! leader. To avoid split votes, the voters' first attempts are staggered: one voter starts as soon
+//! as the leader's lease expires, and each of the others a little later. After a failed attempt,
+//! the delay is random (section 3.4). A member that is shutting down goes last, so it campaigns
+//! only if the others fail, for example because its log is more up to date.
 //!
-//! The delay grows with each leaderless term, because a vote takes two disk writes and a new election
-//! invalidates votes that are still being written.
+//! The delay grows with each leaderless term, because a vote takes two disk writes and a new
+//! election invalidates votes that are still being written.
 //!
-//! Pre-Vote itself can block an election. If a majority has been reachable for a long time and there is still
-//! no leader, members skip it.
+//! Pre-Vote itself can block an election. If a majority has been reachable for a long time and
+//! there is still no leader, members skip it.
 
 use std::{
     collections::BTreeSet,
@@ -45,11 +45,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the remaining voters have to object once a majority has granted the pre-vote.
 const OBJECTION_TIMEOUT: Duration = Duration::from_millis(20);
-/// How long the previous leader has to object to a pre-vote, which is longer than [`OBJECTION_TIMEOUT`] for
-/// other voters. A dead leader adds no delay if its port refuses connections.
+/// How long the previous leader has to object to a pre-vote, which is longer than
+/// [`OBJECTION_TIMEOUT`] for other voters. A dead leader adds no delay if its port refuses
+/// connections.
 const LEADER_OBJECTION_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long after its last heartbeat the previous leader can block an election by claiming to still have
-/// quorum. The time is limited because the claim may be false.
+/// How long after its last heartbeat the previous leader can block an election by claiming to still
+/// have quorum. The time is limited because the claim may be false.
 const LEADER_VETO_WINDOW: Duration = Duration::from_secs(2);
 const MAX_BACKOFF_FACTOR: u32 = 16;
 /// Maximum delay between two election attempts. Long enough for disks that take a second to sync.
@@ -66,9 +67,9 @@ struct PreVoteResponse {
 
 /// Returns whether the other voters' responses allow this member to start an election.
 ///
-/// A majority must see no leader, and a missing response counts as a rejection. Any voter with a more
-/// up-to-date log blocks the election, since a higher term would only delay that voter's own campaign. So
-/// does a leader that turns out to be alive.
+/// A majority must see no leader, and a missing response counts as a rejection. Any voter with a
+/// more up-to-date log blocks the election, since a higher term would only delay that voter's own
+/// campaign. So does a leader that turns out to be alive.
 fn is_pre_vote_granted(
     responses: &[Option<PreVoteResponse>],
     voters: usize,
@@ -93,7 +94,8 @@ fn is_pre_vote_granted(
 /// How long after the election timer was last reset to start a pre-vote.
 #[derive(Debug, Clone, Copy)]
 enum ElectionDelay {
-    /// The delay before the first attempt: the leader's lease, plus an offset that differs for each voter.
+    /// The delay before the first attempt: the leader's lease, plus an offset that differs for each
+    /// voter.
     Staggered,
     /// After a failed attempt: a random delay, plus half a lease to let other candidates finish.
     Randomized(Duration),
@@ -119,11 +121,11 @@ impl ElectionDelay {
 #[derive(Debug, Default)]
 struct ElectionBackoff {
     term: u64,
-    /// Number of times that the term has changed without a leader being elected. A jump of several terms
-    /// counts once, because a rogue voter can claim any term.
+    /// Number of times that the term has changed without a leader being elected. A jump of several
+    /// terms counts once, because a rogue voter can claim any term.
     term_changes: u32,
-    /// Number of elections that this member started. They are counted separately, because Raft's metrics show
-    /// a new term only once the vote is on disk.
+    /// Number of elections that this member started. They are counted separately, because Raft's
+    /// metrics show a new term only once the vote is on disk.
     campaigns: u32,
 }
 
@@ -155,8 +157,8 @@ impl ElectionBackoff {
     }
 }
 
-/// Returns this member's position in the order in which voters start a pre-vote. The order begins after the
-/// failed leader's ID and wraps around, so that the same voter is not always first.
+/// Returns this member's position in the order in which voters start a pre-vote. The order begins
+/// after the failed leader's ID and wraps around, so that the same voter is not always first.
 fn election_rank(voters: &BTreeSet<AgentId>, me: AgentId, leader: Option<AgentId>) -> u32 {
     let sort_key = |id: AgentId| (leader.is_some_and(|leader| id <= leader), id);
     let before = voters
@@ -208,8 +210,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             ElectionAction::Campaign => {
                 campaign(&member).await;
                 backoff.record_campaign();
-                // This member's own vote is still being written. Campaigning again now would restart the
-                // election.
+                // This member's own vote is still being written. Campaigning again now would
+                // restart the election.
                 member.timing.contact_timeout() * backoff.factor()
             }
             ElectionAction::PreVote(membership) => {
@@ -225,8 +227,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                     );
                     agreed = true;
                 }
-                // The responses are stale if this member heard from a leader or granted a vote in the
-                // meantime.
+                // The responses are stale if this member heard from a leader or granted a vote in
+                // the meantime.
                 if agreed && member.election_timer.last_reset() <= started {
                     campaign(&member).await;
                     backoff.record_campaign();
@@ -304,8 +306,8 @@ pub(crate) async fn campaign(member: &LocalMember) {
     }
 }
 
-/// Polls all other voters concurrently and returns whether the pre-vote succeeded. Once a majority agrees,
-/// the rest get only a short time to object, so dead voters do not delay the election.
+/// Polls all other voters concurrently and returns whether the pre-vote succeeded. Once a majority
+/// agrees, the rest get only a short time to object, so dead voters do not delay the election.
 async fn run_pre_vote(
     member: &LocalMember,
     membership: &RaftMembership,
@@ -368,8 +370,8 @@ async fn run_pre_vote(
     agreed(&responses)
 }
 
-/// Returns the current leader, if this member has heard from it within the lease. This is the leader that the
-/// member reports in responses to pings and join requests.
+/// Returns the current leader, if this member has heard from it within the lease. This is the
+/// leader that the member reports in responses to pings and join requests.
 pub(crate) fn live_leader(member: &LocalMember) -> Option<AgentId> {
     let lease = member.leader_lease();
     let metrics = member.raft.metrics();

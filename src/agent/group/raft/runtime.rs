@@ -1,8 +1,8 @@
 //! The tokio runtime for openraft, with longer RPC timeouts.
 //!
-//! openraft limits RPCs to its election and heartbeat timeouts. A voter syncs its disk before it responds, so
-//! on slow disks every vote would time out and no leader would be elected. [`crate::raft::network`] sets
-//! the real timeout of each RPC, and openraft's is only a backstop.
+//! openraft limits RPCs to its election and heartbeat timeouts. A voter syncs its disk before it
+//! responds, so on slow disks every vote would time out and no leader would be elected.
+//! [`crate::raft::network`] sets the real timeout of each RPC, and openraft's is only a backstop.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The type configuration for openraft. Log entries and RPC payloads are JSON, so that members with different
-//! versions can interoperate.
+//! The type configuration for openraft. Log entries and RPC payloads are JSON, so that members with
+//! different versions can interoperate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,10 +58,12 @@ pub(crate) fn agent_id(id: u64) -> Option<AgentId> {
     AgentId::from_number(id)
 }
 
-/// Returns whether a log has progressed far enough for its member to take part in the group. That is the case
-/// if `membership` lists this very log, and the entry `last` is not from before `resync_term`.
+/// Returns whether a log has progressed far enough for its member to take part in the group. That
+/// is the case if `membership` lists this very log, and the entry `last` is not from before
+/// `resync_term`.
 ///
-/// While a member copies the leader's log, it passes through old memberships that list its previous log.
+/// While a member copies the leader's log, it passes through old memberships that list its previous
+/// log.
 pub(crate) fn is_admitted(
     me: AgentId,
     log_id: u64,

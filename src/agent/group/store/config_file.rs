@@ -1,8 +1,8 @@
 //! Keeps the config that a member serves from in a file of its own, with the keys that verify it.
 //!
-//! The Raft log is disposable, and may be replaced by one with an older config. This copy may then be the last one
-//! of a change, so it stays until the log has a config that includes it. A member that has lost its log needs the
-//! keys to accept a config from its peers.
+//! The Raft log is disposable, and may be replaced by one with an older config. This copy may then
+//! be the last one of a change, so it stays until the log has a config that includes it. A member
+//! that has lost its log needs the keys to accept a config from its peers.
 
 use std::{
     error::Error,
@@ -35,7 +35,8 @@ pub(crate) struct SavedConfig {
     pub(crate) config: Arc<SignedConfig>,
 }
 
-/// Returns the saved config, or the empty one if there is none, it is unreadable, or another agent saved it.
+/// Returns the saved config, or the empty one if there is none, it is unreadable, or another agent
+/// saved it.
 pub(crate) fn read(dir: &Path, me: AgentId) -> SavedConfig {
     let read = fs::read_to_string(dir.join(CONFIG_FILE)).and_then(|text| {
         let json = text

@@ -34,7 +34,8 @@ use crate::{
 
 const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-/// Size of redb's page cache. The log is read from memory, so the cache only needs to hold one transaction.
+/// Size of redb's page cache. The log is read from memory, so the cache only needs to hold one
+/// transaction.
 const CACHE_BYTES: usize = 2 << 20;
 /// The newest file format that this version can read.
 const MAX_FORMAT: u32 = BASE_FORMAT + FeatureLevel::NEWEST.number();
@@ -140,16 +141,16 @@ pub(super) struct DatabaseContents {
     pub(super) fallback: Option<Arc<GroupState>>,
 }
 
-/// The open database. Each transaction uses two-phase commit, syncing its data before its commit record. A
-/// commit torn by power loss is therefore never accepted, and committed data that fails its checksum is
-/// corrupt.
+/// The open database. Each transaction uses two-phase commit, syncing its data before its commit
+/// record. A commit torn by power loss is therefore never accepted, and committed data that fails
+/// its checksum is corrupt.
 pub(super) struct RaftDatabase {
     /// `None` after a failed write, until the next write reopens the file.
     db: Option<Database>,
     open: Opener,
     sync_failed: SyncFailedFlag,
-    /// The lock file that keeps other processes from opening the database. It is released after the database
-    /// is closed.
+    /// The lock file that keeps other processes from opening the database. It is released after the
+    /// database is closed.
     _lock: Option<File>,
 }
 
@@ -165,8 +166,9 @@ pub(super) struct LogHeader {
     pub(super) log_id: u64,
     /// The epoch of the last recovery, or 0 if the group was never recovered.
     pub(super) epoch: u64,
-    /// The term of the leader whose log this member began to copy after deleting its own entries, or 0. Until
-    /// the log reaches that term, it may lack committed entries, so the member does not vote.
+    /// The term of the leader whose log this member began to copy after deleting its own entries,
+    /// or 0. Until the log reaches that term, it may lack committed entries, so the member does not
+    /// vote.
     #[serde(default)]
     pub(super) resync_term: u64,
     /// The group's feature level.
@@ -188,7 +190,8 @@ impl LogHeader {
         }
     }
 
-    /// Returns the log's ID and epoch. The epoch is 0 until the log has entries or has adopted an epoch.
+    /// Returns the log's ID and epoch. The epoch is 0 until the log has entries or has adopted an
+    /// epoch.
     pub(super) fn identity(&self, has_entries: bool) -> LogIdentity {
         LogIdentity {
             epoch: self.epoch.max(u64::from(has_entries)),
@@ -196,8 +199,8 @@ impl LogHeader {
         }
     }
 
-    /// Serializes the header. The format number follows the feature level, so that versions that do not
-    /// support the level refuse to open the log.
+    /// Serializes the header. The format number follows the feature level, so that versions that do
+    /// not support the level refuse to open the log.
     pub(super) fn to_json(&self) -> Result<Vec<u8>, DiskError> {
         let format = BASE_FORMAT + self.level.number();
         to_json(
@@ -224,8 +227,8 @@ impl RaftDatabase {
         let open =
             Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
         let opened = Self::open_and_create_tables(open, sync_failed);
-        // Sync the directory too, or a power loss could drop the new file and the whole log with it.
-        // On Windows, the first transaction has already flushed the name along with the file.
+        // Sync the directory too, or a power loss could drop the new file and the whole log with
+        // it. On Windows, the first transaction has already flushed the name along with the file.
         if cfg!(unix) {
             permissions::sync_dir_entry(path).map_err(dir_error)?;
         }
@@ -242,8 +245,8 @@ impl RaftDatabase {
             })
     }
 
-    /// Opens a copy of a database file in memory. redb writes to every file that it opens, and must repair
-    /// one that was not closed.
+    /// Opens a copy of a database file in memory. redb writes to every file that it opens, and must
+    /// repair one that was not closed.
     pub(super) fn from_bytes(bytes: Vec<u8>) -> Result<Self, DiskError> {
         let open = Box::new(move || {
             let copy = InMemoryBackend::new();
@@ -282,8 +285,8 @@ impl RaftDatabase {
         })
     }
 
-    /// Writes the header of a new log, or checks that an existing log has a supported format and belongs to
-    /// this agent.
+    /// Writes the header of a new log, or checks that an existing log has a supported format and
+    /// belongs to this agent.
     pub(super) fn init_or_check_header(
         &mut self,
         path: &Path,
@@ -380,7 +383,8 @@ impl RaftDatabase {
     }
 
     /// Applies all operations in one transaction, which is durable when this returns. After
-    /// [`DiskError::Full`], they can be retried. After any other error, the disk's contents are unknown.
+    /// [`DiskError::Full`], they can be retried. After any other error, the disk's contents are
+    /// unknown.
     pub(super) fn write<'a>(
         &mut self,
         ops: impl Iterator<Item = &'a WriteOp>,
@@ -463,8 +467,8 @@ fn open_database(
     builder.create_with_backend(SyncTrackingBackend::new(file, sync_failed.clone()))
 }
 
-/// Opens or creates a file that only its owner can read. The log holds internal names and addresses, and redb
-/// would use the umask's default.
+/// Opens or creates a file that only its owner can read. The log holds internal names and
+/// addresses, and redb would use the umask's default.
 fn open_private_file(path: &Path) -> Result<File, StorageError> {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).write(true).read(true);
@@ -473,8 +477,8 @@ fn open_private_file(path: &Path) -> Result<File, StorageError> {
         .map_err(StorageError::Io)
 }
 
-/// Locks a separate lock file. redb locks the database file too, but releases that lock whenever a full disk
-/// forces it to reopen.
+/// Locks a separate lock file. redb locks the database file too, but releases that lock whenever a
+/// full disk forces it to reopen.
 fn acquire_lock_file(dir: &Path, path: &Path) -> Result<File, OpenLogError> {
     let mut options = OpenOptions::new();
     permissions::with_private_mode(&mut options)
@@ -558,7 +562,8 @@ fn is_corrupt_file(error: &io::Error) -> bool {
     )
 }
 
-/// Serializes a value as JSON. This fails only because of a bug, and `what` names the value in the error.
+/// Serializes a value as JSON. This fails only because of a bug, and `what` names the value in the
+/// error.
 pub(super) fn to_json<T: Serialize>(what: &str, value: &T) -> Result<Vec<u8>, DiskError> {
     serde_json::to_vec(value).map_err(|source| DiskError::Format {
         what: format!("`{what}`"),

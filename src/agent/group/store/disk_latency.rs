@@ -30,8 +30,8 @@ impl DiskLatency {
         self.last = Some(now);
     }
 
-    /// Returns the second highest recent latency, which ignores a single outlier. Returns zero without recent
-    /// writes.
+    /// Returns the second highest recent latency, which ignores a single outlier. Returns zero
+    /// without recent writes.
     pub(crate) fn estimate(&self, now: Instant) -> Duration {
         if self
             .last
@@ -45,8 +45,8 @@ impl DiskLatency {
     }
 }
 
-/// Returns how long a write takes to reach a majority. `own` is the leader's latency, `others` are those of
-/// the other voters, and `majority` includes the leader.
+/// Returns how long a write takes to reach a majority. `own` is the leader's latency, `others` are
+/// those of the other voters, and `majority` includes the leader.
 pub(crate) fn quorum_latency(
     own: Duration,
     mut others: Vec<Duration>,

@@ -18,8 +18,8 @@ pub(super) struct SyncTrackingBackend<B> {
     sync_failed: SyncFailedFlag,
 }
 
-/// Stays set once a sync has failed. The OS may have dropped earlier writes and reports that only once, so a
-/// later successful sync proves nothing.
+/// Stays set once a sync has failed. The OS may have dropped earlier writes and reports that only
+/// once, so a later successful sync proves nothing.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SyncFailedFlag(Arc<AtomicBool>);
 

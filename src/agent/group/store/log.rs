@@ -26,7 +26,8 @@ use crate::{
     },
 };
 
-/// Maximum total size of the entries in one `AppendEntries` RPC, in bytes. A larger entry is sent alone.
+/// Maximum total size of the entries in one `AppendEntries` RPC, in bytes. A larger entry is sent
+/// alone.
 const MAX_APPEND_BYTES: usize = 4 << 20;
 
 /// A handle to the Raft log. Clones share one log.
@@ -100,10 +101,11 @@ impl LogStore {
         self.cache.lock().header.resync_term
     }
 
-    /// Keeps Raft from resuming a leadership that an earlier process won. Call this before Raft starts.
+    /// Keeps Raft from resuming a leadership that an earlier process won. Call this before Raft
+    /// starts.
     ///
-    /// That process may have written more entries than this log has, if the log is a copy or a backup.
-    /// Leading in the same term would give different entries the same log ID.
+    /// That process may have written more entries than this log has, if the log is a copy or a
+    /// backup. Leading in the same term would give different entries the same log ID.
     pub(crate) fn renounce_leadership(&self) {
         let mut cache = self.cache.lock();
         let me = cache.header.agent.number();
@@ -116,8 +118,8 @@ impl LogStore {
         }
     }
 
-    /// Returns whether a leader with `vote` has `entries` that contradict this member's committed ones. A
-    /// deposed leader never does, because Raft ignores it.
+    /// Returns whether a leader with `vote` has `entries` that contradict this member's committed
+    /// ones. A deposed leader never does, because Raft ignores it.
     pub(crate) fn has_diverged_from(
         &self,
         vote: &Vote,
@@ -141,8 +143,8 @@ impl LogStore {
         })
     }
 
-    /// Durably adopts the epoch of the leader that sends the first entries. Does nothing if the log has an
-    /// epoch.
+    /// Durably adopts the epoch of the leader that sends the first entries. Does nothing if the log
+    /// has an epoch.
     pub(crate) async fn adopt_epoch(&self, epoch: u64) -> Result<(), Arc<DiskError>> {
         if epoch <= 1 || self.identity().epoch > 0 {
             return Ok(());
@@ -153,7 +155,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Persists the group's feature level, so that versions that do not support it refuse to open the log.
+    /// Persists the group's feature level, so that versions that do not support it refuse to open
+    /// the log.
     pub(crate) async fn save_feature_level(
         &self,
         level: FeatureLevel,
@@ -178,8 +181,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Makes all later writes fail, because the leader sent data from a newer version that cannot be decoded.
-    /// `what` names that data in the error.
+    /// Makes all later writes fail, because the leader sent data from a newer version that cannot
+    /// be decoded. `what` names that data in the error.
     pub(crate) async fn stop_on_newer_data(&self, what: &str, source: serde_json::Error) {
         let error = DiskError::NewerVersion {
             what: what.to_owned(),
@@ -200,8 +203,8 @@ impl LogStore {
         self.cache.lock().trust.clone()
     }
 
-    /// Durably stores the revocations and gateway keys that `read` returns, if they have changed. `read` runs
-    /// under a lock, so a concurrent call cannot store older data.
+    /// Durably stores the revocations and gateway keys that `read` returns, if they have changed.
+    /// `read` runs under a lock, so a concurrent call cannot store older data.
     pub(crate) async fn save_trust(
         &self,
         read: impl FnOnce() -> PersistedTrust,
@@ -255,8 +258,8 @@ impl LogStore {
         self.cache.lock().committed.map_or(0, |id| id.index)
     }
 
-    /// If the entries up to `applied` take more than `max_bytes`, returns the last one to purge. A quarter of the
-    /// limit remains, for followers that lag slightly.
+    /// If the entries up to `applied` take more than `max_bytes`, returns the last one to purge. A
+    /// quarter of the limit remains, for followers that lag slightly.
     pub(crate) fn purge_point(&self, applied: u64, max_bytes: usize) -> Option<u64> {
         let mut bytes = 0;
         let mut last_to_purge = None;
@@ -403,8 +406,8 @@ impl RaftLogStorage<Types> for LogStore {
             .map_err(storage_error)
     }
 
-    /// Deletes the entries up to and including `log_id`. First waits until the snapshot that replaces them is
-    /// on disk, because openraft may call this earlier.
+    /// Deletes the entries up to and including `log_id`. First waits until the snapshot that
+    /// replaces them is on disk, because openraft may call this earlier.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let storage_error =
             |error| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);

@@ -6,11 +6,13 @@ use tokio::time::sleep;
 
 use crate::local_member_state::LocalMember;
 
-/// How often unsaved trust data is looked for. It exists only if it arrived while the disk was unwritable.
+/// How often unsaved trust data is looked for. It exists only if it arrived while the disk was
+/// unwritable.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Until the member stops, persists the gateways' trust data and the group's feature level, and deletes the
-/// fallback state once the log has caught up. Versions that do not support the level refuse to open the log.
+/// Until the member stops, persists the gateways' trust data and the group's feature level, and
+/// deletes the fallback state once the log has caught up. Versions that do not support the level
+/// refuse to open the log.
 pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut current = member.applied_state.clone();
     loop {

@@ -1,5 +1,5 @@
-//! Reads and rewrites the database while Raft is not running. Each rewrite is one transaction, so a crash
-//! leaves either the old log or the new one.
+//! Reads and rewrites the database while Raft is not running. Each rewrite is one transaction, so a
+//! crash leaves either the old log or the new one.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -36,7 +36,8 @@ pub(crate) struct StoredRaftState {
     /// See [`LogHeader::resync_term`].
     pub(crate) resync_term: u64,
     pub(crate) trust: PersistedTrust,
-    /// The state that the member served before it discarded its log, until the new log has caught up.
+    /// The state that the member served before it discarded its log, until the new log has caught
+    /// up.
     pub(crate) fallback: Option<Arc<GroupState>>,
     snapshot: AppliedState,
     /// Entries after the snapshot.
@@ -114,8 +115,8 @@ impl OfflineLog {
         })
     }
 
-    /// Replaces the log with a snapshot of `state` in `epoch`. This member becomes the only voter, and the
-    /// other `nodes` become learners. `nodes` must include this member.
+    /// Replaces the log with a snapshot of `state` in `epoch`. This member becomes the only voter,
+    /// and the other `nodes` become learners. `nodes` must include this member.
     pub(crate) fn start_epoch(
         self,
         epoch: u64,
@@ -148,7 +149,8 @@ impl OfflineLog {
         })
     }
 
-    /// Replaces the log with an empty one that has a new ID, so that the member must join as a learner.
+    /// Replaces the log with an empty one that has a new ID, so that the member must join as a
+    /// learner.
     pub(crate) fn discard(
         self,
         fallback: &GroupState,
@@ -166,8 +168,8 @@ impl OfflineLog {
         })
     }
 
-    /// Deletes all entries, so that the leader of `term` sends its own. The member keeps its vote and its
-    /// role, so it needs no membership change, for which the leader might have no quorum.
+    /// Deletes all entries, so that the leader of `term` sends its own. The member keeps its vote
+    /// and its role, so it needs no membership change, for which the leader might have no quorum.
     pub(crate) fn delete_entries(
         self,
         term: u64,

@@ -1,4 +1,5 @@
-//! The snapshot format: Raft's metadata, the group's state as JSON, and a SHA-256 checksum of the state.
+//! The snapshot format: Raft's metadata, the group's state as JSON, and a SHA-256 checksum of the
+//! state.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The Raft state machine. It lives in memory, and is rebuilt at startup from the last snapshot and the log
-//! (Raft thesis, section 5.1).
+//! The Raft state machine. It lives in memory, and is rebuilt at startup from the last snapshot and
+//! the log (Raft thesis, section 5.1).
 
 use std::sync::Arc;
 
@@ -23,8 +23,8 @@ use crate::raft::types::{
     Types, is_admitted,
 };
 
-/// The group's state as of the last applied log entry. Applying an entry copies the state only if a reader
-/// still holds the `Arc`.
+/// The group's state as of the last applied log entry. Applying an entry copies the state only if a
+/// reader still holds the `Arc`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AppliedState {
     pub(crate) state: Arc<GroupState>,
@@ -55,8 +55,8 @@ impl AppliedState {
         }
     }
 
-    /// Returns whether this state includes everything that was committed before the log was created or
-    /// emptied.
+    /// Returns whether this state includes everything that was committed before the log was created
+    /// or emptied.
     pub(crate) fn has_caught_up(&self, me: AgentId, log_id: u64, resync_term: u64) -> bool {
         is_admitted(me, log_id, resync_term, self.applied, &self.membership)
     }
@@ -88,7 +88,8 @@ impl StateMachine {
         self.current.subscribe()
     }
 
-    /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one exists.
+    /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one
+    /// exists.
     async fn save_snapshot(&self, snapshot: VerifiedSnapshot) -> Result<(), Arc<DiskError>> {
         let saved = snapshot.encode().map_err(Arc::new)?;
         self.writer

@@ -20,8 +20,8 @@ use crate::raft::types::{LogEntry, LogId, Types};
 const GROUP: GroupId = GroupId::from_random(1);
 const ME: AgentId = AgentId::from_random(2);
 
-/// Builds stores for openraft's suite. The suite purges without taking snapshots, so they act as if a
-/// snapshot covered every entry.
+/// Builds stores for openraft's suite. The suite purges without taking snapshots, so they act as if
+/// a snapshot covered every entry.
 struct TempStoreBuilder;
 
 impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for TempStoreBuilder {

@@ -1,5 +1,5 @@
-//! The thread that performs all disk writes. It commits queued jobs in batches, one transaction each, and
-//! then acknowledges them.
+//! The thread that performs all disk writes. It commits queued jobs in batches, one transaction
+//! each, and then acknowledges them.
 
 use std::{
     io,
@@ -30,14 +30,14 @@ const COMMIT_INDEX_FLUSH_DELAY: Duration = Duration::from_millis(100);
 /// Delay before a write to a full disk is retried.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A write that takes longer counts as failed until it completes, so that the group continues without this
-/// member.
+/// A write that takes longer counts as failed until it completes, so that the group continues
+/// without this member.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The failure that is reported after [`STALL_TIMEOUT`].
 pub(crate) const STALLED_MESSAGE: &str = "the disk is not completing writes to the Raft log";
 
-/// A handle to the writer thread. The file is closed by [`LogWriter::close`], or when the last handle is
-/// dropped.
+/// A handle to the writer thread. The file is closed by [`LogWriter::close`], or when the last
+/// handle is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct LogWriter {
     queue: JobQueue,
@@ -303,8 +303,8 @@ impl WriterThread {
         }
     }
 
-    /// Writes a batch of jobs. If the batch contains a request to close the file, drops the jobs after that
-    /// request and returns the channel on which to answer it.
+    /// Writes a batch of jobs. If the batch contains a request to close the file, drops the jobs
+    /// after that request and returns the channel on which to answer it.
     fn process_batch(&mut self, batch: Vec<WriteJob>) -> Option<oneshot::Sender<WriteResult>> {
         let mut ops = Vec::new();
         let mut waiting = Vec::new();

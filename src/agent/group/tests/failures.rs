@@ -136,9 +136,9 @@ async fn partitioned_follower_does_not_depose_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
     let cluster = TestCluster::with_voters(3).await;
-    // The old leader appends a write before it notices the partition, so the outcome is unknown. If the test
-    // stalls for a whole lease between the partition and the write, the leader rejects the write and the test
-    // retries.
+    // The old leader appends a write before it notices the partition, so the outcome is unknown. If
+    // the test stalls for a whole lease between the partition and the write, the leader rejects the
+    // write and the test retries.
     let (old, other) = timeout(TEST_TIMEOUT, async {
         loop {
             let old = cluster.leader().await;

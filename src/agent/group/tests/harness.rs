@@ -1,5 +1,5 @@
-//! A test cluster whose members connect over plain TCP. The `user-agent` header identifies the caller in
-//! place of a certificate.
+//! A test cluster whose members connect over plain TCP. The `user-agent` header identifies the
+//! caller in place of a certificate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,8 @@ use crate::{
     store::LogLocation,
 };
 
-/// Timeout for anything that must eventually happen. Generous, because other tests share the machine.
+/// Timeout for anything that must eventually happen. Generous, because other tests share the
+/// machine.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn agent(number: u64) -> AgentId {
@@ -98,7 +99,8 @@ impl TestCluster {
             isolated: Arc::default(),
             blocked_links: Arc::default(),
             reserved_ports: Vec::new(),
-            // These members run on real timers, so a stall of a shared disk would cost them their quorum.
+            // These members run on real timers, so a stall of a shared disk would cost them their
+            // quorum.
             dirs: tempfile::tempdir_in("/dev/shm")
                 .or_else(|_| tempfile::tempdir())
                 .unwrap(),
@@ -278,7 +280,8 @@ impl TestCluster {
             .unwrap()
     }
 
-    /// Commits a setting as a gateway would, and returns the command that installs the whole config.
+    /// Commits a setting as a gateway would, and returns the command that installs the whole
+    /// config.
     pub(super) fn commit(&self, setting: Setting) -> GroupCommand {
         let mut stored = self.stored.lock();
         let input = RevisionInput {
@@ -351,7 +354,8 @@ impl TestCluster {
     }
 }
 
-/// Repeats a request while the group has no quorum, which is how a stall of two seconds looks to it.
+/// Repeats a request while the group has no quorum, which is how a stall of two seconds looks to
+/// it.
 async fn retry_without_quorum<T, F>(request: impl Fn() -> F) -> Result<T, ProposeError>
 where
     F: Future<Output = Result<T, ProposeError>>,

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::harness::{TestCluster, has_resource, voter_count};
 use crate::options::Tuning;
 
-/// Replaces machines like a cloud instance group, which waits for each new machine but knows nothing about
-/// Raft.
+/// Replaces machines like a cloud instance group, which waits for each new machine but knows
+/// nothing about Raft.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_machine_replacement_keeps_quorum() {
     let mut cluster = TestCluster::new();

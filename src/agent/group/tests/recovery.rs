@@ -122,7 +122,8 @@ async fn either_of_two_voters_catches_up_after_rollback() {
     cluster.shutdown().await;
 }
 
-/// Two of three members go back in time and continue without the third, which has other committed entries.
+/// Two of three members go back in time and continue without the third, which has other committed
+/// entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_member_adopts_leaders_log() {
     let mut cluster = TestCluster::with_voters(3).await;
@@ -203,7 +204,8 @@ async fn survivor_of_two_continues_and_other_rejoins() {
     );
     replicate(&cluster, 2, "web").await;
 
-    // The other member discards its log, and keeps its config until it has a new one, even across a restart.
+    // The other member discards its log, and keeps its config until it has a new one, even across a
+    // restart.
     cluster.block_link(2, 1);
     let returned = cluster.start_at(1, address).await;
     let _ = returned
@@ -358,8 +360,8 @@ async fn recovery_keeps_state_and_fences_former_members() {
     );
     assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(2)));
 
-    // The two other members form a majority of the old group. They give it up once they have contacted the
-    // new group and the gateway confirms its epoch.
+    // The two other members form a majority of the old group. They give it up once they have
+    // contacted the new group and the gateway confirms its epoch.
     for number in [2, 3] {
         cluster
             .start_at(number, addresses[usize::try_from(number).unwrap() - 1])

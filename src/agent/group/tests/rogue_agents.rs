@@ -1,4 +1,5 @@
-//! Tests for malicious agents with a valid certificate: revoked agents, non-members and lying members.
+//! Tests for malicious agents with a valid certificate: revoked agents, non-members and lying
+//! members.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 

@@ -6,13 +6,13 @@
 //!                          ├──────▶ oracle               │
 //!                          └──────▶ gateway (the real controller, on a store in memory)
 //! ```
-//! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed fixes the [`FaultPlan`], the
-//! faults and the network delays, but not the members' random timers or tokio's branch order. A failing seed
-//! may therefore need several runs to fail again.
+//! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed fixes the
+//! [`FaultPlan`], the faults and the network delays, but not the members' random timers or tokio's
+//! branch order. A failing seed may therefore need several runs to fail again.
 //!
-//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is lost.
-//! Raft's own guarantees are checked too, until a fault breaks its
-//! assumptions: all members or the only voter are rolled back, or a member is cloned.
+//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is
+//! lost. Raft's own guarantees are checked too, until a fault breaks its assumptions: all members
+//! or the only voter are rolled back, or a member is cloned.
 //!
 //! Other tests cover TLS, the writer thread and the real database file (`store/tests/crash.rs`).
 
@@ -123,7 +123,8 @@ impl Simulation {
             .check_final_state(&self.hosts[0].view().expect("a running member").state)
     }
 
-    /// Returns whether all members vote, follow one leader in the gateway's epoch and have the same state.
+    /// Returns whether all members vote, follow one leader in the gateway's epoch and have the same
+    /// state.
     fn has_converged(&self) -> bool {
         let Some(first) = self.hosts[0].view() else {
             return false;

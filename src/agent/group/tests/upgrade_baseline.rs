@@ -1,7 +1,7 @@
 //! Compares the JSON in Raft log entries, snapshots and peer messages with the upgrade baseline.
 //!
-//! Most of these types reject unknown fields, so an agent of the baseline version can only read this
-//! version's messages if they are identical. See `cluster-tests/upgrade/README.md`.
+//! Most of these types reject unknown fields, so an agent of the baseline version can only read
+//! this version's messages if they are identical. See `cluster-tests/upgrade/README.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

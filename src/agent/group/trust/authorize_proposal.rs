@@ -1,7 +1,8 @@
 //! Authorizes members' requests on the leader.
 //!
-//! On its own behalf, a member may only report its probe results, declare its labels and quick-start resource,
-//! publish its pauses, and leave the group. A config, or the removal of another member, needs a gateway's signature.
+//! On its own behalf, a member may only report its probe results, declare its labels and
+//! quick-start resource, publish its pauses, and leave the group. A config, or the removal of
+//! another member, needs a gateway's signature.
 
 use warren_core::{
     config::{MAX_LABELS, MAX_RESOURCES},

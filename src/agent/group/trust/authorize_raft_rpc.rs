@@ -1,15 +1,16 @@
-//! Decides which agents may send this member `AppendEntries`, `InstallSnapshot` and `RequestVote` RPCs.
+//! Decides which agents may send this member `AppendEntries`, `InstallSnapshot` and `RequestVote`
+//! RPCs.
 //!
-//! Raft accepts these RPCs from servers outside its current configuration, because that configuration may be
-//! stale (Raft thesis, section 4.1). Any enrolled agent could then take over the log, so a sender that is not
-//! a known voter needs independent confirmation.
+//! Raft accepts these RPCs from servers outside its current configuration, because that
+//! configuration may be stale (Raft thesis, section 4.1). Any enrolled agent could then take over
+//! the log, so a sender that is not a known voter needs independent confirmation.
 
 use warren_core::id::AgentId;
 
 use crate::local_member_state::LocalMember;
 
-/// What this member knows about a peer that sends Raft RPCs although the local log does not list it as a
-/// voter.
+/// What this member knows about a peer that sends Raft RPCs although the local log does not list it
+/// as a voter.
 #[derive(Debug, Clone, Copy, Default)]
 struct UnknownSender {
     is_member: bool,
@@ -27,8 +28,9 @@ struct UnknownSender {
 }
 
 impl UnknownSender {
-    /// Returns whether to accept Raft RPCs from this sender. A member that was offline may not know the
-    /// current voters. It then relies on the gateway or on a known voter, never on the sender's own claim.
+    /// Returns whether to accept Raft RPCs from this sender. A member that was offline may not know
+    /// the current voters. It then relies on the gateway or on a known voter, never on the sender's
+    /// own claim.
     fn may_act_as_leader(self) -> bool {
         match self {
             Self {

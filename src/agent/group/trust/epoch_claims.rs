@@ -1,8 +1,9 @@
 //! Decides when a member's log is superseded, because its group has moved on to a later epoch.
 //!
-//! A peer's claim is not enough: it may be a lie, or stem from a grant that was withdrawn. The gateway's word
-//! is not enough either: while no member of the later epoch can be reached, this log may be the best one that
-//! is left. The log is superseded once a peer claims an epoch that the gateway confirms.
+//! A peer's claim is not enough: it may be a lie, or stem from a grant that was withdrawn. The
+//! gateway's word is not enough either: while no member of the later epoch can be reached, this log
+//! may be the best one that is left. The log is superseded once a peer claims an epoch that the
+//! gateway confirms.
 
 use std::collections::BTreeMap;
 

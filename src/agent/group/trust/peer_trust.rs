@@ -1,5 +1,5 @@
-//! Trust information from outside the Raft log: revocations, signing keys, voters and epoch grants from the
-//! gateway, and peers' claims of a later epoch. None of it depends on quorum.
+//! Trust information from outside the Raft log: revocations, signing keys, voters and epoch grants
+//! from the gateway, and peers' claims of a later epoch. None of it depends on quorum.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,12 +22,14 @@ use crate::trust::{
     rpc_epoch_fence::newer_epoch_in_status,
 };
 
-/// Minimum time between two warnings that a peer claims a later epoch. It keeps a peer from flooding the log.
+/// Minimum time between two warnings that a peer claims a later epoch. It keeps a peer from
+/// flooding the log.
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of revoked agents listed in one log message.
 const MAX_LOGGED_AGENTS: usize = 8;
-/// How long a gateway's commit index blocks the election of a shorter log. A member with the missing entries
-/// has this long to return. After that they count as lost, and the gateway restores the config.
+/// How long a gateway's commit index blocks the election of a shorter log. A member with the
+/// missing entries has this long to return. After that they count as lost, and the gateway restores
+/// the config.
 const COMMIT_FLOOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a gateway tells a member about whom to trust.
@@ -39,7 +41,8 @@ pub struct TrustUpdate {
     pub epoch: u64,
     /// The voters according to the gateway. An empty set changes nothing.
     pub voters: BTreeSet<AgentId>,
-    /// Public keys (Ed25519, 32 bytes) that verify what gateways sign. An empty list changes nothing.
+    /// Public keys (Ed25519, 32 bytes) that verify what gateways sign. An empty list changes
+    /// nothing.
     pub signers: Vec<[u8; 32]>,
     /// The epoch and the voters, for a gateway that later forgets them.
     pub signed_voters: Option<Signed<VoterStatement>>,
@@ -81,7 +84,8 @@ impl PeerTrust {
         self.state.write().persisted.merge_stored(stored);
     }
 
-    /// Applies an update from a gateway, except for its keys, in memory only. This member never revokes itself (`me`).
+    /// Applies an update from a gateway, except for its keys, in memory only. This member never
+    /// revokes itself (`me`).
     pub(crate) fn update(
         &self,
         update: &TrustUpdate,
@@ -149,8 +153,8 @@ impl PeerTrust {
         self.state.read().persisted.revoked.contains(agent)
     }
 
-    /// Sets the keys that verify what gateways sign, and returns whether they have changed. An empty list changes
-    /// nothing.
+    /// Sets the keys that verify what gateways sign, and returns whether they have changed. An
+    /// empty list changes nothing.
     pub(crate) fn set_signers(&self, signers: &[GatewayPublicKey]) -> bool {
         !signers.is_empty()
             && std::mem::replace(&mut self.state.write().persisted.signers, signers.to_vec())
@@ -174,14 +178,16 @@ impl PeerTrust {
         self.local_voters.lock().contains(&agent)
     }
 
-    /// Returns whether the gateway considers `agent` a voter, or `None` if no gateway has sent the voters.
+    /// Returns whether the gateway considers `agent` a voter, or `None` if no gateway has sent the
+    /// voters.
     pub(crate) fn is_voter_per_gateway(&self, agent: AgentId) -> Option<bool> {
         let state = self.state.read();
         (!state.gateway_voters.is_empty()).then(|| state.gateway_voters.contains(&agent))
     }
 
-    /// Records that peer `by` claims the group is at `epoch`, which is later than this member's epoch `own`.
-    /// Claims by agents that neither this member nor the gateway knows are only logged.
+    /// Records that peer `by` claims the group is at `epoch`, which is later than this member's
+    /// epoch `own`. Claims by agents that neither this member nor the gateway knows are only
+    /// logged.
     pub(crate) fn record_epoch_claim(&self, by: AgentId, epoch: u64, own: u64, is_member: bool) {
         if is_member || self.is_voter_per_gateway(by) == Some(true) {
             self.state.write().claims.record_claim(by, epoch);
@@ -197,8 +203,8 @@ impl PeerTrust {
         }
     }
 
-    /// Handles an RPC error from `peer`, which this member chose to contact. If `status` reports an epoch
-    /// later than this member's epoch `own`, records it as that peer's claim.
+    /// Handles an RPC error from `peer`, which this member chose to contact. If `status` reports an
+    /// epoch later than this member's epoch `own`, records it as that peer's claim.
     pub(crate) fn record_epoch_from_rejection(&self, peer: AgentId, status: &Status, own: u64) {
         if let Some(later) = newer_epoch_in_status(status, own) {
             self.record_epoch_claim(peer, later, own, true);
@@ -213,12 +219,14 @@ impl PeerTrust {
             .confirmed_epoch(|by| !state.persisted.revoked.contains(by))
     }
 
-    /// Returns whether a gateway has reported an epoch later than `own`, which is 0 for a member without a log.
+    /// Returns whether a gateway has reported an epoch later than `own`, which is 0 for a member
+    /// without a log.
     pub(crate) fn is_epoch_outdated(&self, own: u64) -> bool {
         own > 0 && self.state.read().claims.gateway_epoch() > own
     }
 
-    /// Returns whether the gateway knows voters that are not revoked, and none of them is a member in this log.
+    /// Returns whether the gateway knows voters that are not revoked, and none of them is a member
+    /// in this log.
     pub(crate) fn is_foreign_log(&self, is_member: impl Fn(&AgentId) -> bool) -> bool {
         let state = self.state.read();
         let mut voters = state
@@ -229,8 +237,9 @@ impl PeerTrust {
         voters.peek().is_some() && !voters.any(is_member)
     }
 
-    /// Removes and returns the pending grant, unless its epoch is known to have started. A seed that was
-    /// restored from a backup must not start the same epoch again. `own` is this member's epoch.
+    /// Removes and returns the pending grant, unless its epoch is known to have started. A seed
+    /// that was restored from a backup must not start the same epoch again. `own` is this member's
+    /// epoch.
     pub(crate) fn take_pending_grant(&self, own: u64) -> Option<SignedGrant> {
         let mut state = self.state.write();
         let started = state.claims.gateway_epoch().max(own);
@@ -250,8 +259,8 @@ impl PeerTrust {
             .filter(|grant| grant.epoch == epoch)
     }
 
-    /// Returns whether a gateway has recently reported committed entries of `epoch` beyond `last_index`. A
-    /// candidate with such a log can win only if voters have gone back in time.
+    /// Returns whether a gateway has recently reported committed entries of `epoch` beyond
+    /// `last_index`. A candidate with such a log can win only if voters have gone back in time.
     pub(crate) fn lacks_committed_entries(&self, epoch: u64, last_index: u64) -> bool {
         self.state.read().commit_floor.is_some_and(|floor| {
             floor.epoch == epoch

@@ -1,4 +1,5 @@
-//! The trust data from gateways that a member persists: revoked agents, signing keys, voters and its last grant.
+//! The trust data from gateways that a member persists: revoked agents, signing keys, voters and
+//! its last grant.
 
 use serde::{Deserialize, Serialize};
 use warren_core::group::{epoch_grant::SignedGrant, membership::VoterStatement, signed::Signed};
@@ -26,7 +27,8 @@ impl PersistedTrust {
             .map_or(0, |known| known.set.epoch)
     }
 
-    /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was restored are not.
+    /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was
+    /// restored are not.
     pub(crate) fn learn_voters(&mut self, voters: Option<&Signed<VoterStatement>>) {
         let position = |voters: &Signed<VoterStatement>| voters.set.position();
         if voters.map(position) > self.known_voters.as_ref().map(position) {

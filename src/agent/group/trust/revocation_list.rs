@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use warren_core::id::AgentId;
 
-/// Maximum number of revoked agents that are remembered. By the time an agent is evicted from the list, its
-/// certificate has usually expired.
+/// Maximum number of revoked agents that are remembered. By the time an agent is evicted from the
+/// list, its certificate has usually expired.
 const MAX_REVOKED: usize = 4_096;
 
 /// Revoked agents, oldest first.
@@ -23,8 +23,8 @@ impl RevocationList {
 
     /// Adds revoked agents and returns those that were not listed yet.
     ///
-    /// A full list evicts its oldest non-members first. Otherwise, anyone with a registration token could
-    /// flood the list until a revoked member is evicted and trusted again.
+    /// A full list evicts its oldest non-members first. Otherwise, anyone with a registration token
+    /// could flood the list until a revoked member is evicted and trusted again.
     pub(crate) fn add(
         &mut self,
         agents: &[AgentId],

@@ -1,16 +1,17 @@
-//! Rejects peer RPCs from another epoch, and RPCs that are meant for a log that this member has lost.
+//! Rejects peer RPCs from another epoch, and RPCs that are meant for a log that this member has
+//! lost.
 //!
-//! The epoch is 1 after bootstrap. An epoch grant or `warren recover` makes one member the only voter and
-//! starts a later epoch. Members of earlier epochs discard their logs and rejoin as learners. Survivors that
-//! are recovered separately get different epochs, and the gateway settles which one counts: see
-//! [`epoch_claims`](crate::trust::epoch_claims).
+//! The epoch is 1 after bootstrap. An epoch grant or `warren recover` makes one member the only
+//! voter and starts a later epoch. Members of earlier epochs discard their logs and rejoin as
+//! learners. Survivors that are recovered separately get different epochs, and the gateway settles
+//! which one counts: see [`epoch_claims`](crate::trust::epoch_claims).
 //!
-//! Each log gets a random ID when it is created. A member that loses its log has forgotten its votes (Raft
-//! thesis, section 3.8). It rejects the RPCs that are meant for the old log, until the leader has demoted it
-//! and recorded the new ID.
+//! Each log gets a random ID when it is created. A member that loses its log has forgotten its
+//! votes (Raft thesis, section 3.8). It rejects the RPCs that are meant for the old log, until the
+//! leader has demoted it and recorded the new ID.
 //!
-//! Log ID 0 means unknown and is not checked. Epoch 0 in a join request means that the sender has no log. In
-//! other RPCs it counts as epoch 1.
+//! Log ID 0 means unknown and is not checked. Epoch 0 in a join request means that the sender has
+//! no log. In other RPCs it counts as epoch 1.
 
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
@@ -30,9 +31,9 @@ pub(crate) struct LogIdentity {
 const MAX_RECOVERIES: u64 = 1_000_000_000;
 
 impl LogIdentity {
-    /// Returns the group's new epoch for an offline recovery from this log. It is later than both the log's
-    /// epoch and `known_epoch`, and its last digits come from the log ID. Returns `None` if either epoch is
-    /// implausibly high.
+    /// Returns the group's new epoch for an offline recovery from this log. It is later than both
+    /// the log's epoch and `known_epoch`, and its last digits come from the log ID. Returns `None`
+    /// if either epoch is implausibly high.
     pub(crate) fn recovery_epoch(self, known_epoch: u64) -> Option<u64> {
         let next = self.epoch.max(known_epoch) / EPOCHS_PER_RECOVERY + 1;
         (next <= MAX_RECOVERIES)
@@ -83,8 +84,8 @@ impl FenceError {
     }
 }
 
-/// Checks that an incoming RPC has the expected epoch and log IDs. `own` identifies the Raft log of this
-/// member, `me`.
+/// Checks that an incoming RPC has the expected epoch and log IDs. `own` identifies the Raft log of
+/// this member, `me`.
 pub(crate) fn check_epoch_and_log_ids(
     me: AgentId,
     own: LogIdentity,
@@ -103,7 +104,8 @@ pub(crate) fn check_epoch_and_log_ids(
             group: own.epoch,
         });
     }
-    // A member without a log has nothing to protect. It adopts the epoch that comes with its first entries.
+    // A member without a log has nothing to protect. It adopts the epoch that comes with its first
+    // entries.
     if own.epoch > 0 {
         let theirs = if from.epoch == 0 && !is_join {
             1

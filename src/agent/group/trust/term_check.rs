@@ -1,7 +1,7 @@
 //! Plausibility checks for the Raft terms that peers send.
 //!
-//! Raft adopts and persists any higher term that it sees (Raft thesis, section 3.3). No election is possible
-//! after `u64::MAX`, so one forged term could block config changes forever.
+//! Raft adopts and persists any higher term that it sees (Raft thesis, section 3.3). No election is
+//! possible after `u64::MAX`, so one forged term could block config changes forever.
 
 use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteResponse};
 

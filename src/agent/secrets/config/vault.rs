@@ -102,11 +102,13 @@ pub enum VaultUrlError {
     Insecure(String),
 }
 
-/// A reference to a Vault secret: an API path such as `kv/data/orders`, and optionally one of its fields.
+/// A reference to a Vault secret: an API path such as `kv/data/orders`, and optionally one of its
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultSecretRef {
     pub(crate) path: String,
-    /// The field to read. If `None`, the `username` and `password` fields are read together as one account.
+    /// The field to read. If `None`, the `username` and `password` fields are read together as one
+    /// account.
     pub(crate) field: Option<String>,
 }
 

@@ -21,11 +21,11 @@ use crate::{
 
 /// Interval at which a static secret is read again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum interval between two reads of a static secret that rejections cause. Without it, callers could
-/// make the agent query Vault at any rate.
+/// Minimum interval between two reads of a static secret that rejections cause. Without it, callers
+/// could make the agent query Vault at any rate.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum interval between replacements of dynamic credentials when a target rejects them. The interval
-/// doubles with each consecutive replacement, up to about an hour.
+/// Minimum interval between replacements of dynamic credentials when a target rejects them. The
+/// interval doubles with each consecutive replacement, up to about an hour.
 const MIN_DYNAMIC_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -64,8 +64,8 @@ pub(super) enum RefreshTrigger {
 }
 
 impl PathCache {
-    /// Returns whether the cached secret must be renewed, replaced or left alone at `now`, subject to the
-    /// rate limits.
+    /// Returns whether the cached secret must be renewed, replaced or left alone at `now`, subject
+    /// to the rate limits.
     pub(super) fn due_action(&self, trigger: RefreshTrigger, now: Instant) -> DueAction {
         let since =
             |then: Option<Instant>| then.map_or(Duration::MAX, |then| now.duration_since(then));
@@ -146,8 +146,8 @@ impl PathCache {
         self.last_error.take().is_some()
     }
 
-    /// Records a failed request. Returns whether the error differs from the previous one, and so should be
-    /// logged.
+    /// Records a failed request. Returns whether the error differs from the previous one, and so
+    /// should be logged.
     pub(super) fn record_failure(&mut self, message: String, now: Instant) -> bool {
         self.failed_at = Some(now);
         self.last_error.replace(message.clone()) != Some(message)
@@ -194,8 +194,8 @@ impl PathCache {
         })
     }
 
-    /// Checks that the secret is readable. The error may list the secret's field names, which are part of its
-    /// content, so it must not be logged or sent to the gateway.
+    /// Checks that the secret is readable. The error may list the secret's field names, which are
+    /// part of its content, so it must not be logged or sent to the gateway.
     pub(super) fn check_readable_listing_fields(
         &self,
         reference: &VaultSecretRef,
@@ -225,7 +225,8 @@ fn field_name(reference: &VaultSecretRef) -> &str {
     reference.field.as_deref().unwrap_or("password")
 }
 
-/// Extracts a secret's fields. Version 2 of the KV engine nests them under `data`, next to `metadata`.
+/// Extracts a secret's fields. Version 2 of the KV engine nests them under `data`, next to
+/// `metadata`.
 fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizing<String>> {
     let is_versioned = data.len() == 2 && data.get("metadata").is_some_and(Value::is_object);
     let inner = if is_versioned {
@@ -239,7 +240,8 @@ fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizi
     };
     let text = |value| match value {
         Value::String(text) => Some(text),
-        // `null` is not a password, and parsing has already changed the digits of a number such as 1.10.
+        // `null` is not a password, and parsing has already changed the digits of a number such as
+        // 1.10.
         other if other.is_null() || other.is_f64() => None,
         other => Some(other.to_string()),
     };

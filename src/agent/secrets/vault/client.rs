@@ -20,12 +20,14 @@ use crate::config::{VaultConfig, VaultUrl};
 const MAX_RESPONSE_SIZE: usize = 1 << 20;
 /// Timeout for a request. It is long because Vault may have to create a database user.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of redirects. A standby redirects to the active server, which may itself have changed.
+/// Maximum number of redirects. A standby redirects to the active server, which may itself have
+/// changed.
 const MAX_REDIRECTS: usize = 3;
 /// Maximum length of a message from Vault, in characters. Longer ones are truncated.
 const MAX_MESSAGE_CHARS: usize = 300;
-/// The only phrases from an auth method's or secrets engine's error that are passed on. Other text may quote
-/// a credential: the database engine, for example, relays SQL errors that contain the new password.
+/// The only phrases from an auth method's or secrets engine's error that are passed on. Other text
+/// may quote a credential: the database engine, for example, relays SQL errors that contain the new
+/// password.
 const SAFE_ERROR_PHRASES: [&str; 11] = [
     "invalid role or secret ID",
     "invalid role ID",
@@ -61,7 +63,8 @@ pub(super) enum VaultError {
         "permission denied; either the agent's Vault token has expired or the token's policy does not allow access to this path"
     )]
     ForbiddenOrExpired,
-    /// No secret exists at the path. Holds Vault's explanation prefixed with `: `, or an empty string.
+    /// No secret exists at the path. Holds Vault's explanation prefixed with `: `, or an empty
+    /// string.
     #[error("no secret found at this path{0}")]
     NotFound(String),
     /// Vault returned 400, for example for a lease that has expired.
@@ -202,8 +205,8 @@ async fn send_once(
     .await?)
 }
 
-/// Returns the server that a redirect points to. The redirect's API path is ignored, so it cannot change the
-/// request.
+/// Returns the server that a redirect points to. The redirect's API path is ignored, so it cannot
+/// change the request.
 fn redirect_target(url: &VaultUrl, headers: &HeaderMap) -> Result<VaultUrl, VaultError> {
     let to = headers
         .get(header::LOCATION)

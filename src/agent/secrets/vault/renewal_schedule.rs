@@ -48,8 +48,8 @@ impl LeaseTtl {
         let Some(current) = self.current else {
             return DueAction::Wait;
         };
-        // A shortened TTL means that the maximum TTL is near, and another renewal would fail. Replace the
-        // lease now, which leaves time for sessions on the old one to finish.
+        // A shortened TTL means that the maximum TTL is near, and another renewal would fail.
+        // Replace the lease now, which leaves time for sessions on the old one to finish.
         if current < self.initial * 9 / 10 {
             return DueAction::Replace;
         }

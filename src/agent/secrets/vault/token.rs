@@ -54,12 +54,12 @@ impl From<VaultLoginError> for VaultError {
 #[derive(Clone)]
 pub(super) struct VaultToken {
     value: Arc<Zeroizing<String>>,
-    /// Increases with each new token. Leases end with the token that created them, so a new generation
-    /// requires new leases.
+    /// Increases with each new token. Leases end with the token that created them, so a new
+    /// generation requires new leases.
     pub(super) generation: u64,
     pub(super) is_from_login: bool,
-    /// Whether Vault has confirmed that the token is valid. False if Vault denied the request to look the
-    /// token up.
+    /// Whether Vault has confirmed that the token is valid. False if Vault denied the request to
+    /// look the token up.
     is_confirmed: bool,
     ttl: LeaseTtl,
 }
@@ -130,8 +130,8 @@ impl TokenManager {
         }
     }
 
-    /// Discards `rejected` if Vault no longer accepts it at all. A 403 for a single path does not invalidate
-    /// a token.
+    /// Discards `rejected` if Vault no longer accepts it at all. A 403 for a single path does not
+    /// invalidate a token.
     pub(super) async fn discard_if_invalid(&mut self, config: &VaultConfig, rejected: &VaultToken) {
         let is_rejected = || {
             let lookup = VaultRequest::get("auth/token/lookup-self");
@@ -147,8 +147,8 @@ impl TokenManager {
         }
     }
 
-    /// Renews the token when that is due. A token that cannot be renewed is discarded, so that the next
-    /// request logs in.
+    /// Renews the token when that is due. A token that cannot be renewed is discarded, so that the
+    /// next request logs in.
     pub(super) async fn renew_if_due(&mut self) {
         let Some((config, token)) = &mut self.token else {
             return;
@@ -251,8 +251,8 @@ async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, Vau
     })
 }
 
-/// Asks Vault for the TTL of an externally provided token. If the token's policy forbids that request,
-/// returns the token marked as unconfirmed.
+/// Asks Vault for the TTL of an externally provided token. If the token's policy forbids that
+/// request, returns the token marked as unconfirmed.
 async fn look_up_token(
     config: &VaultConfig,
     text: Zeroizing<String>,

@@ -92,8 +92,8 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Returns the process exit code: 2 for a configuration error, 3 if the token was rejected, and 1
-    /// otherwise.
+    /// Returns the process exit code: 2 for a configuration error, 3 if the token was rejected, and
+    /// 1 otherwise.
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Ca { .. }
@@ -403,7 +403,8 @@ pub(super) async fn build(
     })
 }
 
-/// Publishes the metrics that identify this agent, so that monitoring sees it before it has a tunnel.
+/// Publishes the metrics that identify this agent, so that monitoring sees it before it has a
+/// tunnel.
 fn record_info_metrics(info: &AgentInfo, name: &str) {
     let labels = [
         ("group", info.group_name.clone()),
@@ -461,8 +462,8 @@ async fn load_or_enroll(
         .ok_or(StoredIdentityError::Missing { path })?)
 }
 
-/// Warns if the token is for another group. The stored identity takes precedence, so moving an agent to
-/// another group requires an empty data directory.
+/// Warns if the token is for another group. The stored identity takes precedence, so moving an
+/// agent to another group requires an empty data directory.
 fn warn_if_token_is_for_other_group(identity: &AgentIdentity, token: Option<&RegistrationToken>) {
     let claimed = token
         .and_then(|token| token.read().ok())

@@ -23,8 +23,8 @@ use crate::{
 
 /// How long quorum must be missing before that is reported. An ordinary election takes less time.
 const NO_QUORUM_DELAY: Duration = Duration::from_secs(5);
-/// How long a restarted agent may wait for the leader before it is ready anyway. This exceeds the 30 seconds
-/// for which a cluster's DNS may give the leader the agent's old address.
+/// How long a restarted agent may wait for the leader before it is ready anyway. This exceeds the
+/// 30 seconds for which a cluster's DNS may give the leader the agent's old address.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The task that keeps the derived conditions up to date.
@@ -34,7 +34,8 @@ pub(super) struct ConditionTask {
     views: watch::Receiver<Arc<GroupView>>,
     uplink: watch::Receiver<UplinkStatus>,
     outage: watch::Receiver<Option<GatewayOutage>>,
-    /// The number of agents that the group should have, as a gateway last reported it. 0 if it is not set.
+    /// The number of agents that the group should have, as a gateway last reported it. 0 if it is
+    /// not set.
     expected_agents: watch::Receiver<u32>,
     /// The conditions that this task has raised. It clears no others.
     raised: ConditionSet,
@@ -146,7 +147,8 @@ impl ConditionTask {
     }
 }
 
-/// Returns whether this member's Raft runs and reaches enough voters for the group to have a leader.
+/// Returns whether this member's Raft runs and reaches enough voters for the group to have a
+/// leader.
 fn can_catch_up(view: &GroupView) -> bool {
     let voters = view
         .roles
@@ -160,7 +162,8 @@ fn can_catch_up(view: &GroupView) -> bool {
         && reached.count() * 2 > voters.count()
 }
 
-/// Returns the conditions of an agent whose last attempt to open a tunnel failed with `tunnel_error`.
+/// Returns the conditions of an agent whose last attempt to open a tunnel failed with
+/// `tunnel_error`.
 fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str) -> ConditionSet {
     let mut conditions = view.conditions.clone();
     let mut raise_if = |applies: bool, kind, detail: &str| {

@@ -5,8 +5,8 @@
 //!                 ▲───────resume──────┘
 //! new process:                     Starting ──take_over──▶ Owner
 //! ```
-//! The old process serves all sessions until the commit, from the last config that it had. Only Raft, the peer port
-//! and the pause change hands before that.
+//! The old process serves all sessions until the commit, from the last config that it had. Only
+//! Raft, the peer port and the pause change hands before that.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -33,7 +33,8 @@ use crate::{
     uplink::{ConnectedTunnels, UplinkStatus},
 };
 
-/// How long a successor may take to open a tunnel. The group cannot tell the gateway of its config meanwhile.
+/// How long a successor may take to open a tunnel. The group cannot tell the gateway of its config
+/// meanwhile.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a successor that can serve waits for its other tunnels, and to catch up with its group.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +43,8 @@ const SESSION_REPORT_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// This process has Raft, but may still have to give it back. It opens no session and changes nothing in the group.
+    /// This process has Raft, but may still have to give it back. It opens no session and changes
+    /// nothing in the group.
     Starting,
     Owner,
     /// A successor has Raft, but is not ready yet.
@@ -50,7 +52,8 @@ pub(super) enum Phase {
     Lingering,
 }
 
-/// Takes a running agent through a hot restart, as the old process or as the new one. Cheap to clone.
+/// Takes a running agent through a hot restart, as the old process or as the new one. Cheap to
+/// clone.
 #[derive(Debug, Clone)]
 pub struct AgentHandover {
     pub(super) generation: Generation,
@@ -77,8 +80,8 @@ impl AgentHandover {
         self.generation
     }
 
-    /// Stops using the state that only one process may use. Follow this with [`Self::commit`] or [`Self::resume`], even
-    /// if the future was dropped.
+    /// Stops using the state that only one process may use. Follow this with [`Self::commit`] or
+    /// [`Self::resume`], even if the future was dropped.
     pub async fn release(&self) -> ReleasedState {
         let conditions = self.conditions.current();
         let state = ReleasedState {
@@ -161,7 +164,8 @@ impl AgentHandover {
         self.phase.send_replace(Phase::Owner);
     }
 
-    /// Puts this process's sessions under the rules of the successor at the other end of `link`, until it closes.
+    /// Puts this process's sessions under the rules of the successor at the other end of `link`,
+    /// until it closes.
     ///
     /// # Errors
     ///
@@ -174,7 +178,8 @@ impl AgentHandover {
     ///
     /// # Errors
     ///
-    /// Fails on an I/O error or an invalid message. The predecessor's sessions are then no longer checked.
+    /// Fails on an I/O error or an invalid message. The predecessor's sessions are then no longer
+    /// checked.
     pub async fn supervise_sessions(&self, link: impl AsyncRead + AsyncWrite) -> io::Result<()> {
         self.sessions.supervise_predecessor(link).await
     }
@@ -207,8 +212,8 @@ impl AgentHandover {
         }
     }
 
-    /// Runs the health checks. A successor first learns which targets its predecessors' sessions occupy, because a check
-    /// could displace such a session.
+    /// Runs the health checks. A successor first learns which targets its predecessors' sessions
+    /// occupy, because a check could displace such a session.
     pub(super) async fn run_health_checks(self, checker: HealthChecker, stop: CancellationToken) {
         if self.generation.number > 0 {
             stop.run_until_cancelled(sleep(SESSION_REPORT_DELAY)).await;
@@ -216,7 +221,8 @@ impl AgentHandover {
         checker.run(stop).await;
     }
 
-    /// Serves peers whenever this process has Raft. In between, they reconnect and reach the successor.
+    /// Serves peers whenever this process has Raft. In between, they reconnect and reach the
+    /// successor.
     pub(super) async fn serve_peers(self, mut listener: PeerListener, stop: CancellationToken) {
         let has_raft = |phase| matches!(phase, Phase::Starting | Phase::Owner);
         while stop

@@ -1,4 +1,5 @@
-//! A ring buffer of recent log lines, which operators without access to the host can read through a gateway.
+//! A ring buffer of recent log lines, which operators without access to the host can read through a
+//! gateway.
 
 use std::{
     collections::VecDeque,
@@ -17,7 +18,8 @@ const MAX_LINE_LEN: usize = 4_096;
 /// How long verbose logging stays enabled after the last request for it.
 const VERBOSE_DURATION: Duration = Duration::from_secs(600);
 
-/// The buffer of recent log lines. Each [`io::Write::write`] call must pass one whole line. Cheap to clone.
+/// The buffer of recent log lines. Each [`io::Write::write`] call must pass one whole line. Cheap
+/// to clone.
 #[derive(Debug, Clone)]
 pub struct LogBuffer {
     ring: Arc<Mutex<LineRing>>,
@@ -46,8 +48,8 @@ struct LineRing {
 }
 
 impl Default for LogBuffer {
-    /// Starts sequence numbers at the current time in milliseconds. They therefore keep increasing across
-    /// restarts, and a reader that follows the log misses no lines.
+    /// Starts sequence numbers at the current time in milliseconds. They therefore keep increasing
+    /// across restarts, and a reader that follows the log misses no lines.
     fn default() -> Self {
         let ring = Arc::new(Mutex::new(LineRing {
             lines: VecDeque::new(),
@@ -62,8 +64,8 @@ impl Default for LogBuffer {
 }
 
 impl LogBuffer {
-    /// Registers the callback that turns verbose logging to this buffer on and off. Only the first call has
-    /// an effect.
+    /// Registers the callback that turns verbose logging to this buffer on and off. Only the first
+    /// call has an effect.
     pub fn on_verbose_change(&self, callback: impl Fn(bool) + Send + Sync + 'static) {
         let _ = self.verbose.callback.set(Box::new(callback));
     }
@@ -87,8 +89,8 @@ impl LogBuffer {
         });
     }
 
-    /// Returns the last `limit` lines with sequence numbers above `after`, oldest first, and the newest
-    /// sequence number.
+    /// Returns the last `limit` lines with sequence numbers above `after`, oldest first, and the
+    /// newest sequence number.
     pub(crate) fn lines_after(&self, after: u64, limit: usize) -> (Vec<String>, u64) {
         let ring = self.ring.lock();
         // A reader is ahead only if the clock was set back.

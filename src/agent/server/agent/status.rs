@@ -1,4 +1,5 @@
-//! The data behind the agent's local status page. It is available without a gateway and without quorum.
+//! The data behind the agent's local status page. It is available without a gateway and without
+//! quorum.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -113,8 +114,9 @@ struct LocalResourceStatus {
     name: String,
     description: String,
     target: String,
-    /// The resource's health on each agent, by agent ID. Includes this agent once it has probed the resource,
-    /// and up to [`MAX_PEERS_PER_RESOURCE`] peers, preferring those that report a problem.
+    /// The resource's health on each agent, by agent ID. Includes this agent once it has probed the
+    /// resource, and up to [`MAX_PEERS_PER_RESOURCE`] peers, preferring those that report a
+    /// problem.
     agent_health: BTreeMap<String, LocalHealthStatus>,
 }
 
@@ -242,8 +244,8 @@ impl StatusReader {
             let unhealthy = others.clone().filter_map(|id| {
                 reported(id).map(|reported| (id, (reported.status, reported.detail.clone())))
             });
-            // Agents report only problems, and only with quorum. So silence means healthy only if there is
-            // quorum.
+            // Agents report only problems, and only with quorum. So silence means healthy only if
+            // there is quorum.
             let healthy = others
                 .filter(|id| view.quorum && reported(id).is_none())
                 .map(|id| (id, (HealthState::Up, String::new())));
@@ -271,8 +273,8 @@ impl StatusReader {
     }
 }
 
-/// Returns a member's status as this agent sees it, with an explanation. Ignores tunnels, because an agent
-/// does not know the state of its peers' tunnels.
+/// Returns a member's status as this agent sees it, with an explanation. Ignores tunnels, because
+/// an agent does not know the state of its peers' tunnels.
 fn member_status(
     view: &GroupView,
     own: &ConditionSet,

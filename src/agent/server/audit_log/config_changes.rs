@@ -46,8 +46,8 @@ pub(crate) async fn record_config_changes(
     }
 }
 
-/// Returns an entry for each revision after `old`. The group keeps only the start of each description, so the last entry
-/// has the agent's own comparison of `old` with the current config.
+/// Returns an entry for each revision after `old`. The group keeps only the start of each
+/// description, so the last entry has the agent's own comparison of `old` with the current config.
 fn describe_changes(old: &SignedConfig, state: &GroupState) -> Vec<AuditEntry> {
     let mut entries = Vec::new();
     let mut previous_revision = old.revision();

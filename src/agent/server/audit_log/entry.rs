@@ -106,7 +106,8 @@ pub(crate) enum AuditEntry {
 /// Where a session leads, and for whom.
 #[derive(Debug, Serialize)]
 pub(crate) struct SessionTarget {
-    /// Counts this process's sessions. Unlike the gateway's ID, it links the entries of one session reliably.
+    /// Counts this process's sessions. Unlike the gateway's ID, it links the entries of one session
+    /// reliably.
     pub(crate) session: u64,
     resource: Name,
     #[serde(rename = "type")]

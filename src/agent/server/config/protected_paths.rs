@@ -13,7 +13,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sets the protected paths of each folder in `config`, and reports the folders that overlap one.
 ///
-/// On a reload, the paths of the `running` config stay protected, because some changes need a restart.
+/// On a reload, the paths of the `running` config stay protected, because some changes need a
+/// restart.
 pub(super) fn protect_agent_files(
     config: &mut AgentConfig,
     running: Option<&AgentConfig>,
@@ -50,8 +51,8 @@ pub(super) fn protect_agent_files(
     }
 }
 
-/// Lists the files that hold credentials, and those whose replacement would give a caller control of the
-/// agent.
+/// Lists the files that hold credentials, and those whose replacement would give a caller control
+/// of the agent.
 fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
     let live = &config.reloadable;
     let mut paths = Vec::new();

@@ -1,4 +1,5 @@
-//! Selects the outbound proxy for gateway connections from flags, the config file and the environment.
+//! Selects the outbound proxy for gateway connections from flags, the config file and the
+//! environment.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -18,8 +19,8 @@ const DISABLED: &str = "none";
 /// The [`ProxySettings::source`] of `proxy.url`.
 const CONFIG_FILE: &str = "config file";
 
-/// A proxy URL from a flag or an environment variable. Redacted in `Debug` output, as it may contain a
-/// password.
+/// A proxy URL from a flag or an environment variable. Redacted in `Debug` output, as it may
+/// contain a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ProxyUrl {
     /// The name of the flag or variable.
@@ -56,7 +57,8 @@ config_section! {
         pub no_proxy: Vec<DestinationPattern>,
         /// The flag, variable or file that the setting came from, or `None` if nothing was set.
         pub source: Option<String>,
-        /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not errors.
+        /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not
+        /// errors.
         pub(crate) ignored: Vec<String>,
     }
 }
@@ -73,8 +75,8 @@ impl PartialEq for ProxySettings {
 }
 
 impl ProxySettings {
-    /// Returns the connector for gateways. An `https://` proxy is verified with the system trust store and with
-    /// the CAs in `trusted` other than Warren's.
+    /// Returns the connector for gateways. An `https://` proxy is verified with the system trust
+    /// store and with the CAs in `trusted` other than Warren's.
     pub(crate) fn connector<'a>(
         &self,
         trusted: impl IntoIterator<Item = &'a Arc<TrustStore>>,
@@ -146,8 +148,8 @@ impl ProxySettings {
             .any(|pattern| pattern.matches(host, None, port))
     }
 
-    /// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then standard
-    /// variables such as `HTTPS_PROXY`.
+    /// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then
+    /// standard variables such as `HTTPS_PROXY`.
     ///
     /// Replaces the keys with the effective settings, so that `url` no longer has a password.
     pub(super) fn resolve(&mut self, root: &SectionReader<'_>, overrides: &ConfigOverrides) {
@@ -185,8 +187,8 @@ impl ProxySettings {
 
     /// Selects the proxy at `url`, which comes from `source`, and reports its errors under `key`.
     ///
-    /// `proxy.password_file` applies if `url` comes from the config file, or if `url` has a username but no
-    /// password.
+    /// `proxy.password_file` applies if `url` comes from the config file, or if `url` has a
+    /// username but no password.
     fn select(&mut self, root: &SectionReader<'_>, key: &str, source: &str, url: &str) {
         self.source = Some(source.to_owned());
         if url.trim() == DISABLED {

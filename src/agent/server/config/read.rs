@@ -24,7 +24,8 @@ use super::{
     SiteKeyArgument, commands, folders, protected_paths, secrets,
 };
 
-/// Reads and validates the config. On a reload, `running` is the config that the agent started with.
+/// Reads and validates the config. On a reload, `running` is the config that the agent started
+/// with.
 pub(super) fn load(
     source: ConfigSource,
     running: Option<&AgentConfig>,
@@ -59,7 +60,8 @@ pub(super) fn load(
     })
 }
 
-/// Expands the short form `proxy: URL`, and takes a missing `kubernetes.api_server` from the environment.
+/// Expands the short form `proxy: URL`, and takes a missing `kubernetes.api_server` from the
+/// environment.
 fn complete_document(document: &mut Map<String, Value>, overrides: &ConfigOverrides) {
     if let Some(proxy @ Value::String(_)) = document.get_mut("proxy") {
         *proxy = json!({"url": proxy});
@@ -149,7 +151,8 @@ pub(super) fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionR
     config.folders = folders::build_folders(&config.folder_sections);
 }
 
-/// Applies the overrides that do not simply replace a key, and builds the settings that depend on them.
+/// Applies the overrides that do not simply replace a key, and builds the settings that depend on
+/// them.
 fn apply_environment(
     config: &mut AgentConfig,
     root: &SectionReader<'_>,
@@ -191,7 +194,8 @@ fn apply_environment(
             "required because `secrets` refers to Vault; set at least vault.address",
         );
     }
-    // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache and leases.
+    // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache
+    // and leases.
     let proxy = running
         .map_or(&config.proxy, |running| &running.proxy)
         .via_proxy();

@@ -8,8 +8,8 @@ use warren_core::text_value;
 /// Who may view the agent's status page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StatusPageAccess {
-    /// The page is disabled. This is the default, because if a resource targeted the page's address, its
-    /// remote callers would appear to be local clients.
+    /// The page is disabled. This is the default, because if a resource targeted the page's
+    /// address, its remote callers would appear to be local clients.
     #[default]
     Off,
     /// Only clients on the agent's host may view the page.

@@ -1,7 +1,7 @@
 //! Checks whether an unprivileged process on this host may select BBR congestion control.
 //!
-//! This reads the kernel's lists rather than trying it. Root may select any algorithm, and would load its
-//! module by doing so.
+//! This reads the kernel's lists rather than trying it. Root may select any algorithm, and would
+//! load its module by doing so.
 
 use super::check_result::{CheckKind, CheckResult};
 

@@ -136,8 +136,8 @@ impl DoctorReport {
         Self { checks, ok }
     }
 
-    /// Adds a failed check saying that the agent's service is not running. `state` is the service manager's
-    /// term for its state.
+    /// Adds a failed check saying that the agent's service is not running. `state` is the service
+    /// manager's term for its state.
     pub fn add_stopped_service_failure(&mut self, unit: &str, state: &str) -> &CheckResult {
         let hint = format!(
             "run `journalctl -u {unit}` to see why it stopped, then `systemctl start {unit}`"
@@ -148,8 +148,8 @@ impl DoctorReport {
         &self.checks[self.checks.len() - 1]
     }
 
-    /// Returns the overall result. An invalid config takes precedence over an unreachable gateway, which
-    /// takes precedence over other failures.
+    /// Returns the overall result. An invalid config takes precedence over an unreachable gateway,
+    /// which takes precedence over other failures.
     pub fn outcome(&self) -> DoctorOutcome {
         match self.failures().next() {
             None => DoctorOutcome::Passed,

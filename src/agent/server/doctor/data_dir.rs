@@ -94,7 +94,8 @@ fn inspect_dir(path: &Path) -> DataDirState {
     }
 }
 
-/// Returns the owner's UID and this process's UID, if they differ and no `fsGroup` makes up for that.
+/// Returns the owner's UID and this process's UID, if they differ and no `fsGroup` makes up for
+/// that.
 #[cfg(unix)]
 fn owner_and_own_uid_if_different(metadata: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
-//! Turns observations into check results and hints. These functions perform no I/O and do not read the clock.
+//! Turns observations into check results and hints. These functions perform no I/O and do not read
+//! the clock.
 
 use std::time::Duration;
 

@@ -124,8 +124,8 @@ pub(super) async fn check_identity(
     }
 }
 
-/// Trusts the CA that a fingerprint or a ConfigMap identifies, as enrollment would. Returns `None` if there is
-/// none, or if no gateway is reachable, which the gateway checks explain.
+/// Trusts the CA that a fingerprint or a ConfigMap identifies, as enrollment would. Returns `None`
+/// if there is none, or if no gateway is reachable, which the gateway checks explain.
 async fn trust_discovered_ca(
     config: &AgentConfig,
     credentials: &mut AgentCredentials,

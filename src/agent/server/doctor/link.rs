@@ -1,4 +1,5 @@
-//! Tests the link to a gateway: whether full-size packets get through and, on request, its throughput.
+//! Tests the link to a gateway: whether full-size packets get through and, on request, its
+//! throughput.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -25,15 +26,16 @@ use crate::{
     uplink::gateway_tls::GatewayTls,
 };
 
-/// If the first probe takes longer than this, the others are sent. A probe needs three round trips, or five
-/// through a WebSocket.
+/// If the first probe takes longer than this, the others are sent. A probe needs three round trips,
+/// or five through a WebSocket.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Full-size probes are repeated and get more time than small ones, so that neither random loss nor a long
-/// RTT looks like a black hole. Both timeouts are shorter than those of the dialer.
+/// Full-size probes are repeated and get more time than small ones, so that neither random loss nor
+/// a long RTT looks like a black hole. Both timeouts are shorter than those of the dialer.
 const FULL_SIZE_PROBES: usize = 4;
 const FULL_SIZE_TIMEOUT: Duration = Duration::from_millis(4_500);
 const SMALL_TIMEOUT: Duration = Duration::from_millis(3_500);
-/// Common path MTUs below Ethernet's, such as those of PPPoE, GRE, WireGuard and IPsec, largest first.
+/// Common path MTUs below Ethernet's, such as those of PPPoE, GRE, WireGuard and IPsec, largest
+/// first.
 const CANDIDATE_MTUS: [u32; 7] = [1500, 1492, 1460, 1420, 1360, 1280, 576];
 
 /// The tests of one gateway.
@@ -69,9 +71,9 @@ impl<'a> LinkTester<'a> {
         })
     }
 
-    /// Looks for an MTU black hole (RFC 2923, section 2.1): a path on which a request stalls, unless both
-    /// ends use a smaller maximum segment size. `address` is the gateway's, or `None` behind a proxy, which
-    /// chooses its own segment size.
+    /// Looks for an MTU black hole (RFC 2923, section 2.1): a path on which a request stalls,
+    /// unless both ends use a smaller maximum segment size. `address` is the gateway's, or `None`
+    /// behind a proxy, which chooses its own segment size.
     pub(super) async fn check_mtu(
         &self,
         address: Option<SocketAddr>,
@@ -179,8 +181,8 @@ impl<'a> LinkTester<'a> {
     }
 }
 
-/// Connects with a maximum segment size that fits `mtu`. The peer learns it from the SYN, so it limits both
-/// directions.
+/// Connects with a maximum segment size that fits `mtu`. The peer learns it from the SYN, so it
+/// limits both directions.
 #[derive(Debug)]
 struct SmallSegments {
     address: SocketAddr,
@@ -218,8 +220,8 @@ fn set_mss(_socket: &TcpSocket, _mss: u32) -> std::io::Result<()> {
     Err(std::io::ErrorKind::Unsupported.into())
 }
 
-/// `small` has an outcome for each of [`CANDIDATE_MTUS`], or is empty if the segment size cannot be chosen.
-/// Returns `None` if the probes failed for a reason other than their size.
+/// `small` has an outcome for each of [`CANDIDATE_MTUS`], or is empty if the segment size cannot be
+/// chosen. Returns `None` if the probes failed for a reason other than their size.
 fn mtu_check(full_size: &[ProbeOutcome], small: &[ProbeOutcome]) -> Option<CheckResult> {
     if full_size.contains(&ProbeOutcome::Answered) {
         return Some(CheckKind::Mtu.passed("full-size packets get through in both directions"));

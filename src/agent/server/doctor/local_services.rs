@@ -1,4 +1,5 @@
-//! Checks the folders and command sets in the config file, as a health check would. No command is run.
+//! Checks the folders and command sets in the config file, as a health check would. No command is
+//! run.
 
 use std::path::Path;
 
@@ -73,8 +74,8 @@ fn privileged_user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<C
     (!names.is_empty()).then(|| CheckKind::Commands.warning(message).with_hint(hint))
 }
 
-/// Returns the agent's UID, taken from the owner of its data directory. It may differ from the user who runs
-/// `doctor`.
+/// Returns the agent's UID, taken from the owner of its data directory. It may differ from the user
+/// who runs `doctor`.
 #[cfg(unix)]
 fn agent_uid(data_dir: &Path) -> Option<u32> {
     use std::os::unix::fs::MetadataExt;

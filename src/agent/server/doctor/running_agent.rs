@@ -1,5 +1,5 @@
-//! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health of its
-//! peers and resources.
+//! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health
+//! of its peers and resources.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -37,7 +37,8 @@ pub(super) struct AgentResponses {
     pub(super) metrics: String,
 }
 
-/// Checks the running agent. `agent_id` is the ID stored in the data directory, if the agent is enrolled.
+/// Checks the running agent. `agent_id` is the ID stored in the data directory, if the agent is
+/// enrolled.
 pub(super) async fn check_running_agent(
     config: &AgentConfig,
     agent_id: Option<AgentId>,
@@ -91,8 +92,8 @@ pub(super) async fn check_running_agent(
     }
 }
 
-/// Reports an agent that does not respond. This is only a warning, because it may have been stopped on
-/// purpose.
+/// Reports an agent that does not respond. This is only a warning, because it may have been stopped
+/// on purpose.
 fn no_response_warning(address: SocketAddr, reason: &str) -> CheckResult {
     CheckKind::Agent
         .warning(format!(
@@ -168,7 +169,8 @@ fn evaluate_readiness(responses: &AgentResponses, samples: MetricsText<'_>) -> C
     CheckKind::Agent.passed(format!("ready, {tunnels} {noun} established"))
 }
 
-/// Converts one of the agent's conditions to a check result, unless the check of its peers covers it.
+/// Converts one of the agent's conditions to a check result, unless the check of its peers covers
+/// it.
 fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
     let kind = condition.kind;
     let message = format!("{condition} ({})", kind.code());
@@ -180,7 +182,8 @@ fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
     })
 }
 
-/// Evaluates the series with these raw `labels`. Returns `None` for a closed tunnel, whose RTT is NaN.
+/// Evaluates the series with these raw `labels`. Returns `None` for a closed tunnel, whose RTT is
+/// NaN.
 fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
     /// With fewer segments than this, the share of retransmissions is mostly chance.
     const MIN_SEGMENTS: f64 = 5_000.0;
@@ -198,7 +201,8 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
         "{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted",
         rtt_s * 1e3
     );
-    // Transfers that overflow the queue of a healthy link cause retransmissions too, most of all with BBR.
+    // Transfers that overflow the queue of a healthy link cause retransmissions too, most of all
+    // with BBR.
     let max_percent = if algorithm.starts_with("bbr") {
         25.0
     } else {
@@ -244,8 +248,8 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
     CheckKind::Peers.passed(message)
 }
 
-/// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed resource, whose
-/// gauge is NaN.
+/// Converts a resource's health gauge `up` to a check result. Returns `None` for a removed
+/// resource, whose gauge is NaN.
 fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
     let mut conditions = samples.samples(metrics::RESOURCE_CONDITION);
     let labels = conditions
@@ -273,8 +277,8 @@ fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<Ch
     Some(check.with_subject(name))
 }
 
-/// A minimal parser for the Prometheus text format as agents write it. The values of the labels that are
-/// looked up must not contain quotes.
+/// A minimal parser for the Prometheus text format as agents write it. The values of the labels
+/// that are looked up must not contain quotes.
 #[derive(Debug, Clone, Copy)]
 struct MetricsText<'a>(&'a str);
 

@@ -11,8 +11,8 @@ use crate::{
     targets::{EgressPolicy, TargetDialer},
 };
 
-/// Extra time for the check beyond the dial timeout, so that the dial times out first and its error is
-/// reported.
+/// Extra time for the check beyond the dial timeout, so that the dial times out first and its error
+/// is reported.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut CheckRunner<'_>) {

@@ -1,8 +1,9 @@
-//! Runs many complete agents in one process, each with its own identity, Raft log, peer port and tunnels. The
-//! end-to-end tests use it to measure a gateway's load when 1,000 agents reconnect at once.
+//! Runs many complete agents in one process, each with its own identity, Raft log, peer port and
+//! tunnels. The end-to-end tests use it to measure a gateway's load when 1,000 agents reconnect at
+//! once.
 //!
-//! Prints a JSON line whenever one of these counts changes: running agents, agents with a verified tunnel,
-//! and tunnels. Exits when stdin is closed.
+//! Prints a JSON line whenever one of these counts changes: running agents, agents with a verified
+//! tunnel, and tunnels. Exits when stdin is closed.
 
 #![expect(
     clippy::print_stdout,
@@ -27,7 +28,8 @@ const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   FIRST     index of the first agent
   COUNT     number of agents to start";
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// Up to this many agents share one worker thread. A second thread would cost more in wakeups than it gains.
+/// Up to this many agents share one worker thread. A second thread would cost more in wakeups than
+/// it gains.
 const MAX_AGENTS_ON_ONE_THREAD: usize = 10;
 
 /// The same allocator as the `warren` binary.

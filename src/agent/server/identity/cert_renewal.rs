@@ -1,7 +1,9 @@
-//! Renews the agent's certificate halfway through its lifetime, without interrupting tunnels or sessions.
+//! Renews the agent's certificate halfway through its lifetime, without interrupting tunnels or
+//! sessions.
 //!
-//! If the certificate has expired or a gateway rejects it, the agent proves that it has the key instead. That
-//! covers a long outage, a missed CA rotation, and a gateway whose store was restored from a backup.
+//! If the certificate has expired or a gateway rejects it, the agent proves that it has the key
+//! instead. That covers a long outage, a missed CA rotation, and a gateway whose store was restored
+//! from a backup.
 
 use std::{
     sync::Arc,
@@ -51,14 +53,14 @@ pub(crate) struct RenewalTask {
     swept: CancellationToken,
 }
 
-/// What an agent needs to replace a certificate that gateways no longer accept. It keeps its key and its ID,
-/// and so its Raft log and its membership.
+/// What an agent needs to replace a certificate that gateways no longer accept. It keeps its key
+/// and its ID, and so its Raft log and its membership.
 #[derive(Debug)]
 pub(crate) struct LateRenewal {
     /// A client that presents no certificate, which would fail the handshake.
     pub(crate) client: FailoverClient,
-    /// The registration token, which replaces an admin's approval after the grace period. A token file is
-    /// read again on each attempt, because it may have been replaced.
+    /// The registration token, which replaces an admin's approval after the grace period. A token
+    /// file is read again on each attempt, because it may have been replaced.
     pub(crate) token: Option<RegistrationToken>,
     pub(crate) name: String,
     /// Changes whenever a gateway rejects the certificate.
@@ -146,8 +148,8 @@ impl RenewalTask {
         }
     }
 
-    /// Retries until the certificate is renewed. Returns `false` instead if a gateway refuses a renewal that
-    /// is not due yet.
+    /// Retries until the certificate is renewed. Returns `false` instead if a gateway refuses a
+    /// renewal that is not due yet.
     async fn renew_with_retry(
         &self,
         schedule: &RenewalSchedule,
@@ -213,8 +215,8 @@ impl RenewalTask {
         }
     }
 
-    /// Gives up the identity of an ephemeral agent that a gateway has removed, if it has a token to enroll
-    /// with.
+    /// Gives up the identity of an ephemeral agent that a gateway has removed, if it has a token to
+    /// enroll with.
     fn prepare_to_enroll_again(&self) {
         if self.late.token.is_none() {
             return tracing::error!(
@@ -261,7 +263,8 @@ impl RenewalTask {
             .await
     }
 
-    /// Renews without presenting the certificate in the handshake. After the grace period, tries the token.
+    /// Renews without presenting the certificate in the handshake. After the grace period, tries
+    /// the token.
     async fn renew_late(&self) -> Result<(), RenewalError> {
         let certificate = self.identity.certificate.leaf().to_vec().into();
         let name = self.late.name.clone();
@@ -318,8 +321,9 @@ impl RenewalTask {
         Ok(())
     }
 
-    /// Enrolls again with the registration token. If the gateway has forgotten this agent and assigns another
-    /// ID, the certificate is rejected because it does not match the stored identity.
+    /// Enrolls again with the registration token. If the gateway has forgotten this agent and
+    /// assigns another ID, the certificate is rejected because it does not match the stored
+    /// identity.
     async fn reenroll(&self, token: &RegistrationToken) -> Result<(), RenewalError> {
         let request =
             enroll::build_enroll_request(token, self.identity.create_csr()?, &self.late.name)?;
@@ -374,10 +378,11 @@ enum RenewalUrgency {
 }
 
 impl RenewalSchedule {
-    /// Schedules renewal at 40% to 50% of the lifetime, so that agents that enrolled together do not renew
-    /// together.
+    /// Schedules renewal at 40% to 50% of the lifetime, so that agents that enrolled together do
+    /// not renew together.
     fn new(validity: Validity, random: u64) -> Self {
-        // Certificates are backdated to tolerate clock skew. That margin is not part of the lifetime.
+        // Certificates are backdated to tolerate clock skew. That margin is not part of the
+        // lifetime.
         let issued_at = (validity.not_before + CLOCK_SKEW_ALLOWANCE).min(validity.not_after);
         let lifetime = validity
             .not_after

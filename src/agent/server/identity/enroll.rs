@@ -1,5 +1,5 @@
-//! Enrollment: on its first start, the agent exchanges a registration token and a certificate signing request
-//! for an identity.
+//! Enrollment: on its first start, the agent exchanges a registration token and a certificate
+//! signing request for an identity.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -59,13 +59,13 @@ pub enum EnrollError {
     Storage(#[from] StoredIdentityError),
 }
 
-/// Enrolls with the first gateway that accepts the token, and stores the identity. `ca` is the content of the
-/// CA file, if there is one.
+/// Enrolls with the first gateway that accepts the token, and stores the identity. `ca` is the
+/// content of the CA file, if there is one.
 ///
-/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. Meanwhile,
-/// `conditions` says which. A rejection is final, except in a Kubernetes pod with a token file: the file is
-/// replaced in place, and exiting would only add a restart backoff. The future is cancel-safe: the next
-/// attempt reuses the key.
+/// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending.
+/// Meanwhile, `conditions` says which. A rejection is final, except in a Kubernetes pod with a
+/// token file: the file is replaced in place, and exiting would only add a restart backoff. The
+/// future is cancel-safe: the next attempt reuses the key.
 pub(crate) async fn enroll(
     config: &AgentConfig,
     ca: Option<&str>,

@@ -1,5 +1,5 @@
-//! The gRPC client for the gateway's Enrollment service: enrollment, certificate renewal and peer discovery.
-//! These calls use their own connections rather than a tunnel.
+//! The gRPC client for the gateway's Enrollment service: enrollment, certificate renewal and peer
+//! discovery. These calls use their own connections rather than a tunnel.
 
 use std::{error::Error, future, io, sync::Arc, time::Duration};
 
@@ -54,7 +54,8 @@ pub enum GatewayRequestError {
     /// The gateway was unreachable or had a transient failure. The request can be retried.
     #[error("cannot reach {gateway}: {cause}")]
     Unreachable { gateway: String, cause: String },
-    /// The outbound proxy rejected the connection. Retrying helps only after an operator fixes the cause.
+    /// The outbound proxy rejected the connection. Retrying helps only after an operator fixes the
+    /// cause.
     #[error("cannot reach {gateway}: {cause}")]
     ProxyRejected { gateway: String, cause: String },
 }
@@ -115,7 +116,8 @@ impl FailoverClient {
         }
     }
 
-    /// Identifies this process to gateways, so that they can tell a restart from a restore or a clone.
+    /// Identifies this process to gateways, so that they can tell a restart from a restore or a
+    /// clone.
     pub(crate) fn with_instance(self, instance: &AgentInstance) -> Self {
         Self {
             instance: InstanceMetadata(Some(instance.to_string())),
@@ -123,8 +125,8 @@ impl FailoverClient {
         }
     }
 
-    /// Tries the gateways in order until one accepts the request. Each attempt takes at most 45 s, including
-    /// a proxy and a WebSocket.
+    /// Tries the gateways in order until one accepts the request. Each attempt takes at most 45 s,
+    /// including a proxy and a WebSocket.
     ///
     /// If all fail, returns the first rejection or, if there was none, the last connection error. A
     /// revocation is returned immediately.
@@ -187,8 +189,8 @@ impl FailoverClient {
             .map_err(|status| grpc_status_to_error(gateway, &status))
     }
 
-    /// Connects to the gateway itself. Where TLS is terminated, a request would only reveal and use up the
-    /// registration token.
+    /// Connects to the gateway itself. Where TLS is terminated, a request would only reveal and use
+    /// up the registration token.
     async fn dial(&self, gateway: &GatewayUrl) -> Result<TlsStream, GatewayRequestError> {
         let (tls, observer) = self.tls.client_config(gateway);
         let dialed = dial_grpc(&gateway.to_string(), tls, self.connector.as_ref()).await;
@@ -232,7 +234,8 @@ async fn channel(
     gateway: &GatewayUrl,
     stream: TlsStream,
 ) -> Result<Channel, tonic::transport::Error> {
-    // Use http://, because tonic would add its own TLS layer for https://. The URL only sets `:authority`.
+    // Use http://, because tonic would add its own TLS layer for https://. The URL only sets
+    // `:authority`.
     let authority = format!("http://{}:{}", bracket_ipv6(gateway.host()), gateway.port());
     let mut stream = Some(TokioIo::new(stream));
     let connector = service_fn(move |_| {
@@ -266,7 +269,8 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
     chain
 }
 
-/// Classifies an error. Only a gateway sends a reason code, so an error without one is always retried.
+/// Classifies an error. Only a gateway sends a reason code, so an error without one is always
+/// retried.
 fn grpc_status_to_error(gateway: &GatewayUrl, status: &Status) -> GatewayRequestError {
     let gateway = gateway.to_string();
     let reason = status
@@ -300,8 +304,8 @@ fn grpc_status_to_error(gateway: &GatewayUrl, status: &Status) -> GatewayRequest
     }
 }
 
-/// Appends the `warren agents approve` command to the gateway's `message`, using the agent ID found in that
-/// message.
+/// Appends the `warren agents approve` command to the gateway's `message`, using the agent ID found
+/// in that message.
 fn add_approval_hint(message: &str) -> String {
     let agent = message
         .split_whitespace()
@@ -310,7 +314,8 @@ fn add_approval_hint(message: &str) -> String {
     format!("{message} (run `warren agents approve {agent}`)")
 }
 
-/// Formats a gRPC status with its sources. Its own `Display` implementation contains `Debug` output.
+/// Formats a gRPC status with its sources. Its own `Display` implementation contains `Debug`
+/// output.
 fn describe_status(status: &Status) -> String {
     let message = if status.message().is_empty() {
         status.code().description()

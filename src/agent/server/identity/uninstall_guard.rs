@@ -1,4 +1,5 @@
-//! Recognizes the files that an agent owns, so that uninstalling with a mistyped path deletes nothing else.
+//! Recognizes the files that an agent owns, so that uninstalling with a mistyped path deletes
+//! nothing else.
 
 use std::{fs, io, path::Path};
 
@@ -33,7 +34,8 @@ pub fn contains_only_agent_files(dir: &Path) -> io::Result<bool> {
 }
 
 fn is_agent_file(name: &str) -> bool {
-    // Files are replaced through a temporary file (`NAME.RANDOM.new`), which a crash can leave behind.
+    // Files are replaced through a temporary file (`NAME.RANDOM.new`), which a crash can leave
+    // behind.
     let temp_target = name
         .strip_suffix(".new")
         .and_then(|name| name.rsplit_once('.'))

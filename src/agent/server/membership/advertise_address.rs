@@ -1,8 +1,8 @@
 //! Determines the address that this agent advertises to its peers.
 //!
-//! Unless an operator configures it, this is the address of the interface that routes to the gateway. It can
-//! change at run time, for example when a DHCP lease expires or the host is moved. A detected address is one
-//! that the peer socket accepts and that other hosts can use.
+//! Unless an operator configures it, this is the address of the interface that routes to the
+//! gateway. It can change at run time, for example when a DHCP lease expires or the host is moved.
+//! A detected address is one that the peer socket accepts and that other hosts can use.
 
 use std::{
     fs,
@@ -21,7 +21,8 @@ use crate::{
 
 /// Timeout for detecting this host's address.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Documentation addresses (RFC 5737 and RFC 3849) that select the default routes. Nothing is sent to them.
+/// Documentation addresses (RFC 5737 and RFC 3849) that select the default routes. Nothing is sent
+/// to them.
 const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -36,8 +37,8 @@ pub(crate) struct AddressDetector {
     bound: SocketAddr,
 }
 
-/// Returns the address to advertise at startup and, unless the address is fixed, a detector for later
-/// changes. `bound` is the address of the peer socket, if there is one.
+/// Returns the address to advertise at startup and, unless the address is fixed, a detector for
+/// later changes. `bound` is the address of the peer socket, if there is one.
 pub(crate) async fn initial_peer_address(
     config: &AgentConfig,
     data_dir: &DataDir,
@@ -93,8 +94,8 @@ impl AddressDetector {
 
 /// Chooses the address to advertise for a socket that is bound to the wildcard address `bound`.
 ///
-/// `sources` are this host's addresses toward the gateway or its proxy. If none of them is of use to a peer,
-/// as with a proxy on loopback, one of the host's `others` is chosen.
+/// `sources` are this host's addresses toward the gateway or its proxy. If none of them is of use
+/// to a peer, as with a proxy on loopback, one of the host's `others` is chosen.
 fn choose_ip(
     bound: IpAddr,
     mut sources: Vec<IpAddr>,
@@ -104,10 +105,12 @@ fn choose_ip(
     if sources.is_empty() {
         return None;
     }
-    // Prefer IPv4: a peer may have no IPv6, and IPv6 source addresses are often temporary (RFC 8981).
+    // Prefer IPv4: a peer may have no IPv6, and IPv6 source addresses are often temporary (RFC
+    // 8981).
     sources.sort_by_key(IpAddr::is_ipv6);
     let is_usable = |ip: &IpAddr| accepts(bound, *ip) && is_reachable_from_other_hosts(*ip);
-    // A host whose only network is loopback, and which runs the gateway too, has all of its peers on it.
+    // A host whose only network is loopback, and which runs the gateway too, has all of its peers
+    // on it.
     let loopback = || {
         sources
             .iter()
@@ -122,7 +125,8 @@ fn choose_ip(
         .or_else(loopback)
 }
 
-/// Returns whether a socket that is bound to the wildcard address `bound` accepts connections to `ip`.
+/// Returns whether a socket that is bound to the wildcard address `bound` accepts connections to
+/// `ip`.
 fn accepts(bound: IpAddr, ip: IpAddr) -> bool {
     bound.is_ipv6() || ip.is_ipv4()
 }
@@ -136,7 +140,8 @@ fn is_reachable_from_other_hosts(ip: IpAddr) -> bool {
     !is_link_scoped && !ip.is_loopback() && !ip.is_unspecified()
 }
 
-/// Returns this host's addresses on its default routes, followed on Linux by those on its other routes.
+/// Returns this host's addresses on its default routes, followed on Linux by those on its other
+/// routes.
 fn other_local_ips() -> Vec<IpAddr> {
     let read_column = |path: &str, column: usize| -> Vec<u128> {
         let table = fs::read_to_string(path).unwrap_or_default();
@@ -164,11 +169,12 @@ fn other_local_ips() -> Vec<IpAddr> {
         .collect()
 }
 
-/// Returns the address of the interface that routes to a gateway or its proxy, or `None` if the host has no
-/// address that peers could use.
+/// Returns the address of the interface that routes to a gateway or its proxy, or `None` if the
+/// host has no address that peers could use.
 ///
 /// A DNS outage must not change the agent's address. If no gateway resolves, this falls back to the
-/// previously advertised address if the host still has it, and then to the address on the default route.
+/// previously advertised address if the host still has it, and then to the address on the default
+/// route.
 async fn detect_ip_with_fallback(detector: &AddressDetector, data_dir: &DataDir) -> Option<IpAddr> {
     if let Ok(Some(detected)) = timeout(DETECT_TIMEOUT, detector.detect_ip()).await {
         warn_if_not_saved(data_dir.store_peer_address(detected));
@@ -216,7 +222,8 @@ mod tests {
                 .map(|ip| ip.parse().unwrap())
                 .collect::<Vec<IpAddr>>()
         };
-        // The socket, the addresses toward the first hop, whether that is a proxy, the other addresses.
+        // The socket, the addresses toward the first hop, whether that is a proxy, the other
+        // addresses.
         let table = [
             ("::", "fd99::11 10.0.0.5", false, "", "10.0.0.5"),
             ("::", "fd99::11", false, "172.17.0.1", "fd99::11"),

@@ -32,8 +32,8 @@ pub(crate) struct DeclarationTask {
 /// Decides when the agent must declare its attributes.
 #[derive(Debug, Default)]
 struct DeclarationTracker {
-    /// The quick-start resource has existed while this process ran. If an operator deletes it then, it stays
-    /// deleted until the agent restarts.
+    /// The quick-start resource has existed while this process ran. If an operator deletes it then,
+    /// it stays deleted until the agent restarts.
     has_seen_resource: bool,
 }
 
@@ -62,7 +62,8 @@ impl DeclarationTask {
                 backoff = Backoff::STANDARD;
                 continue;
             }
-            // Only a gateway can tell whether this process is a clone, which must not replace the original's labels.
+            // Only a gateway can tell whether this process is a clone, which must not replace the
+            // original's labels.
             if self.uplink.borrow().verified == 0 {
                 drop(view);
                 if self
@@ -115,7 +116,8 @@ impl DeclarationTracker {
     }
 }
 
-/// Explains why the resource with the declared name does not lead to the declared target, if it does not.
+/// Explains why the resource with the declared name does not lead to the declared target, if it
+/// does not.
 fn describe_conflict(state: &GroupState, declared: &QuickStartDeclaration) -> Option<String> {
     let QuickStartDeclaration {
         resource: name,

@@ -1,8 +1,8 @@
 //! Joins the agent to its Raft group, and keeps its advertised address current.
 //!
-//! A new agent asks a gateway for peers to join through. An agent that already has the Raft log can start
-//! without a gateway: it serves immediately, and advertises its address once the gateway and the group are
-//! reachable.
+//! A new agent asks a gateway for peers to join through. An agent that already has the Raft log can
+//! start without a gateway: it serves immediately, and advertises its address once the gateway and
+//! the group are reachable.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -36,8 +36,8 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often an agent without quorum asks a gateway for its peers' current addresses.
 const CUT_OFF_DISCOVERY_INTERVAL: Duration = Duration::from_secs(4);
-/// How often an agent with quorum registers its address again. A clone or a restore of the gateway's store
-/// may have replaced it.
+/// How often an agent with quorum registers its address again. A clone or a restore of the
+/// gateway's store may have replaced it.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The task that joins the group and advertises the agent's address.
@@ -114,7 +114,8 @@ impl MembershipTask {
         }
     }
 
-    /// Keeps this process out of the group while a gateway prefers another one with its identity. Never returns.
+    /// Keeps this process out of the group while a gateway prefers another one with its identity.
+    /// Never returns.
     async fn suspend_while_displaced(&self) {
         let mut uplink = self.uplink.clone();
         loop {
@@ -126,8 +127,8 @@ impl MembershipTask {
         }
     }
 
-    /// Joins the group and advertises the address, and does so again whenever the group is out of reach.
-    /// Never returns.
+    /// Joins the group and advertises the address, and does so again whenever the group is out of
+    /// reach. Never returns.
     async fn join_and_advertise(&self) {
         self.join_with_retry().await;
         wait_until_member(self.group.watch_view(), self.me).await;
@@ -183,7 +184,8 @@ impl MembershipTask {
     async fn try_join(&self) -> Result<(), MembershipError> {
         let has_log = self.group.has_log();
         let discovered = match self.discover_peers(has_log).await {
-            // A rejection by the gateway is final: a revoked agent must not rejoin through its peers.
+            // A rejection by the gateway is final: a revoked agent must not rejoin through its
+            // peers.
             Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
             discovered => discovered,
         };
@@ -212,7 +214,8 @@ impl MembershipTask {
             }
             let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
             return join_result.map_err(|error| match discovery.log_holders {
-                // The gateway asks for an approval only if a member is connected, so none needs revoking.
+                // The gateway asks for an approval only if a member is connected, so none needs
+                // revoking.
                 log_holders
                     if log_holders.is_empty() || error.to_string().contains(APPROVAL_REQUIRED) =>
                 {
@@ -223,11 +226,12 @@ impl MembershipTask {
         }
         let view = current_view(&self.group);
         if self.is_member_record_current(&view) {
-            // The group's record is current. Registering with the gateway only helps new agents find this
-            // one.
+            // The group's record is current. Registering with the gateway only helps new agents
+            // find this one.
             return Ok(discovered.map(|_| ())?);
         }
-        // Use both sources: the gateway has the newest addresses, and the local log works without a gateway.
+        // Use both sources: the gateway has the newest addresses, and the local log works without a
+        // gateway.
         let (mut peers, gateway_result) = match discovered {
             Ok(discovery) => (discovery.peers, Ok(())),
             Err(error) => (Vec::new(), Err(error)),
@@ -292,8 +296,8 @@ fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future
     }
 }
 
-/// Waits until this host no longer has the address `current` and reaches a gateway from a new address.
-/// Returns the new address.
+/// Waits until this host no longer has the address `current` and reaches a gateway from a new
+/// address. Returns the new address.
 async fn wait_for_address_change(
     address_detector: Option<&AddressDetector>,
     current: &str,
@@ -301,8 +305,8 @@ async fn wait_for_address_change(
     let Some(address_detector) = address_detector else {
         return std::future::pending().await;
     };
-    // Accept an address only after seeing it twice in a row. While one interface comes up, another may
-    // briefly carry the route.
+    // Accept an address only after seeing it twice in a row. While one interface comes up, another
+    // may briefly carry the route.
     let mut candidate = None;
     loop {
         sleep(ADDRESS_CHECK_INTERVAL).await;

@@ -1,7 +1,8 @@
-//! Carries out `warren agent pause` and `resume`, and shares pauses with the group. See [`warren_core::group::pause`].
+//! Carries out `warren agent pause` and `resume`, and shares pauses with the group. See
+//! [`warren_core::group::pause`].
 //!
-//! The command creates an empty file in the data directory, which works across users, in a container and on a full disk.
-//! The agent removes the file once it has stored the result.
+//! The command creates an empty file in the data directory, which works across users, in a
+//! container and on a full disk. The agent removes the file once it has stored the result.
 
 use std::{
     fs, io,
@@ -78,7 +79,8 @@ pub(crate) struct PauseTask {
 }
 
 impl PauseRequest {
-    /// Leaves the request for the agent, in place of any earlier one. A stopped agent follows it before it serves.
+    /// Leaves the request for the agent, in place of any earlier one. A stopped agent follows it
+    /// before it serves.
     pub fn submit(self, data_dir: &Path) -> io::Result<()> {
         // This does not follow a link, which the agent's user could have left for root.
         match fs::File::create_new(self.path(data_dir)) {
@@ -109,7 +111,8 @@ impl PauseRequest {
 }
 
 impl PauseState {
-    /// Reads the state from an agent's data directory. An agent that was never paused has the default state.
+    /// Reads the state from an agent's data directory. An agent that was never paused has the
+    /// default state.
     pub fn load(data_dir: &Path) -> io::Result<Self> {
         match fs::read(data_dir.join(STATE_FILE)) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
@@ -215,7 +218,8 @@ impl PauseTask {
         }
     }
 
-    /// Stores the state if it has changed, and then removes `request`. The next round retries after a failure.
+    /// Stores the state if it has changed, and then removes `request`. The next round retries after
+    /// a failure.
     async fn store_and_confirm(&mut self, request: Option<PauseRequest>) {
         if self.state == self.stored && request.is_none() {
             return;
@@ -224,8 +228,8 @@ impl PauseTask {
         let dir = self.data_dir.clone();
         let storing = spawn_blocking(move || {
             let stored = state.store(&dir);
-            // If storing failed, keep a pause request, so that a restart pauses again. Never keep a resume request,
-            // which would end a later pause.
+            // If storing failed, keep a pause request, so that a restart pauses again. Never keep a
+            // resume request, which would end a later pause.
             let done = request.filter(|request| stored.is_ok() || *request == PauseRequest::Resume);
             done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir)))
                 .and(stored)

@@ -36,8 +36,8 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    /// Returns whether a precondition is unmet (the agent is running, or has no Raft log), as opposed to an
-    /// operation having failed.
+    /// Returns whether a precondition is unmet (the agent is running, or has no Raft log), as
+    /// opposed to an operation having failed.
     pub const fn is_precondition_failure(&self) -> bool {
         matches!(
             self,
@@ -58,7 +58,8 @@ impl StoppedAgent {
     ///
     /// # Errors
     ///
-    /// Fails if the agent is not enrolled or is running, or if its identity or Raft log cannot be read.
+    /// Fails if the agent is not enrolled or is running, or if its identity or Raft log cannot be
+    /// read.
     pub fn open(data_dir: &Path) -> Result<Self, RecoverError> {
         let not_enrolled = || RecoverError::NotEnrolled {
             path: data_dir.to_owned(),

@@ -1,4 +1,5 @@
-//! Keeps the signed proofs of the group's revocations, for a gateway whose store has forgotten them.
+//! Keeps the signed proofs of the group's revocations, for a gateway whose store has forgotten
+//! them.
 //!
 //! The proofs are opaque to the agent. The file has one per line in Base64, newest first.
 
@@ -17,8 +18,8 @@ const MAX_PROOF_BYTES: usize = 128;
 /// Serializes the updates from several gateways.
 static FILE_LOCK: Mutex<()> = Mutex::new(());
 
-/// Adds the `received` proofs to the file, and returns the stored ones that are not among them. Blocks on
-/// file I/O. A write error is only logged, because the gateway sends the proofs again.
+/// Adds the `received` proofs to the file, and returns the stored ones that are not among them.
+/// Blocks on file I/O. A write error is only logged, because the gateway sends the proofs again.
 pub(crate) fn exchange(path: &Path, received: &[Bytes]) -> Vec<Bytes> {
     let _guard = FILE_LOCK.lock();
     let text = fs::read_to_string(path).unwrap_or_default();

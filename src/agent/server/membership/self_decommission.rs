@@ -1,11 +1,13 @@
-//! Permanently removes an agent from its group when it is uninstalled or its StatefulSet is scaled down.
+//! Permanently removes an agent from its group when it is uninstalled or its StatefulSet is scaled
+//! down.
 //!
-//! The agent first leaves the Raft group, which decides whether it can spare this member and then bans its
-//! ID. It then asks a gateway to revoke the ID. If no gateway responds, an operator can revoke it later. A
-//! marker file in the data directory makes the next start enroll as a new agent.
+//! The agent first leaves the Raft group, which decides whether it can spare this member and then
+//! bans its ID. It then asks a gateway to revoke the ID. If no gateway responds, an operator can
+//! revoke it later. A marker file in the data directory makes the next start enroll as a new agent.
 //!
-//! A scaled-down pod is deleted whether or not the group responds. It then has only its ID revoked, and the
-//! gateway removes it from the group later, recovering the group first if it has lost quorum.
+//! A scaled-down pod is deleted whether or not the group responds. It then has only its ID revoked,
+//! and the gateway removes it from the group later, recovering the group first if it has lost
+//! quorum.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,8 +25,8 @@ use crate::{
     membership::statefulset_scaledown_check,
 };
 
-/// Total time allowed for leaving the group. Several members may leave at once, and the group removes one at
-/// a time.
+/// Total time allowed for leaving the group. Several members may leave at once, and the group
+/// removes one at a time.
 const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for one leave request to the group.
 const LEAVE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -60,8 +62,8 @@ enum LeaveOutcome {
     Undecided,
 }
 
-/// Returns why this stopping agent must leave its group. Returns `None` if it need not, or if that cannot be
-/// determined.
+/// Returns why this stopping agent must leave its group. Returns `None` if it need not, or if that
+/// cannot be determined.
 pub(crate) async fn reason_to_leave(
     data_dir: &DataDir,
     kubernetes: Option<&KubernetesConfig>,
@@ -89,8 +91,8 @@ pub(crate) async fn reason_to_leave(
 }
 
 impl Decommission {
-    /// Leaves the group, then notifies a gateway. The peer listener must still be running. A revoked agent
-    /// only notifies the gateway, because its peers no longer accept its requests.
+    /// Leaves the group, then notifies a gateway. The peer listener must still be running. A
+    /// revoked agent only notifies the gateway, because its peers no longer accept its requests.
     pub(crate) async fn run(&self, reason: LeaveReason, is_revoked: bool) {
         if reason == LeaveReason::Uninstall && self.is_copy().await {
             return tracing::warn!(agent = %self.agent_id, "not leaving the group, because another host is using this identity; uninstall this copy without leaving, and delete its data directory");
@@ -128,8 +130,8 @@ impl Decommission {
         }
     }
 
-    /// Returns whether a gateway says that another process holds this identity. The group cannot tell the two
-    /// apart, and would ban both.
+    /// Returns whether a gateway says that another process holds this identity. The group cannot
+    /// tell the two apart, and would ban both.
     async fn is_copy(&self) -> bool {
         let request = self
             .enrollment_client

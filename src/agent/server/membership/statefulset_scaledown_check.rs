@@ -1,8 +1,8 @@
 //! Detects whether a StatefulSet scale-down has removed this agent's pod.
 //!
-//! Kubernetes does not tell a pod why it is being terminated. A pod whose ordinal is outside the set's
-//! desired range will not come back, whereas any other pod is rescheduled. The agent therefore reads the
-//! StatefulSet at shutdown.
+//! Kubernetes does not tell a pod why it is being terminated. A pod whose ordinal is outside the
+//! set's desired range will not come back, whereas any other pod is rescheduled. The agent
+//! therefore reads the StatefulSet at shutdown.
 //!
 //! The StatefulSet also tells a draining agent whether any other pod is left to take new sessions.
 
@@ -65,8 +65,9 @@ struct DesiredPods {
     has_no_ready_pod: bool,
 }
 
-/// Returns whether a scale-down removed the pod with this `ordinal`. Returns `false` if the StatefulSet was
-/// scaled to zero or is being deleted, because its pods may return and need their group to still exist.
+/// Returns whether a scale-down removed the pod with this `ordinal`. Returns `false` if the
+/// StatefulSet was scaled to zero or is being deleted, because its pods may return and need their
+/// group to still exist.
 const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
     let DesiredPods {
         replicas,
@@ -89,15 +90,17 @@ pub(crate) async fn is_pod_scaled_down(
     Ok(is_ordinal_removed(config.pod.ordinal, desired))
 }
 
-/// Resolves once draining only prolongs an outage: no agent takes new sessions, and the replacement of this
-/// pod cannot start until it has exited. `view` returns the agent's current view of its group.
+/// Resolves once draining only prolongs an outage: no agent takes new sessions, and the replacement
+/// of this pod cannot start until it has exited. `view` returns the agent's current view of its
+/// group.
 pub(crate) async fn wait_until_drain_blocks_service(
     config: &KubernetesConfig,
     view: impl Fn() -> Arc<GroupView>,
 ) {
     loop {
         sleep(POLL_INTERVAL).await;
-        // The scale-down check has reported any error. Without an answer, the drain takes its full time.
+        // The scale-down check has reported any error. Without an answer, the drain takes its full
+        // time.
         let Ok(Ok(desired)) = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config)).await else {
             continue;
         };

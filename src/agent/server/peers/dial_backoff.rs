@@ -1,8 +1,8 @@
 //! Decides when a peer may be dialed again. Performs no I/O and does not read the clock.
 //!
-//! Peer addresses come from untrusted parties. An address at which the peer has authenticated is dialed on
-//! demand, so that a restarted peer is found immediately. Any other address is subject to exponential
-//! backoff.
+//! Peer addresses come from untrusted parties. An address at which the peer has authenticated is
+//! dialed on demand, so that a restarted peer is found immediately. Any other address is subject to
+//! exponential backoff.
 
 use std::{
     collections::BTreeMap,
@@ -59,7 +59,8 @@ impl PeerBackoffs {
         now: Instant,
     ) {
         let state = self.peer_state(member);
-        // This address is dialed on demand, so its failures would postpone a new address indefinitely.
+        // This address is dialed on demand, so its failures would postpone a new address
+        // indefinitely.
         if state.verified_address.as_deref() == Some(address) {
             return;
         }
@@ -67,8 +68,8 @@ impl PeerBackoffs {
         state.next_dial_at = Some(now + state.backoff.next_delay(u64::MAX));
     }
 
-    /// Records that the egress policy denied `address`. Returns `true` if this should be logged, which is
-    /// once per address.
+    /// Records that the egress policy denied `address`. Returns `true` if this should be logged,
+    /// which is once per address.
     pub(super) fn record_denial_if_new(&mut self, member: AgentId, address: &str) -> bool {
         let logged = &mut self.peer_state(member).logged_denial;
         let is_new = logged.as_deref() != Some(address);

@@ -1,7 +1,7 @@
 //! Connects to peers.
 //!
-//! Like a target's address, a peer's address comes from the gateway or from the peer itself. The site's
-//! egress policy therefore checks it before it is dialed.
+//! Like a target's address, a peer's address comes from the gateway or from the peer itself. The
+//! site's egress policy therefore checks it before it is dialed.
 
 use std::{
     io,
@@ -45,8 +45,8 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Maximum number of addresses tried for one hostname.
 const MAX_ADDRESSES: usize = 8;
 
-/// Dials peers with mTLS. The certificate must name the expected agent, so any other host at that address is
-/// rejected.
+/// Dials peers with mTLS. The certificate must name the expected agent, so any other host at that
+/// address is rejected.
 #[derive(Debug)]
 pub(crate) struct TlsPeerDialer {
     inner: Arc<TlsPeerDialerInner>,
@@ -199,8 +199,8 @@ impl TlsPeerDialerInner {
             .map_err(warren_net::tls::describe_tls_error)
     }
 
-    /// Resolves `target` and returns the addresses that the egress policy allows for peers. If the policy
-    /// denies all of them, the inner error says why it denied the first.
+    /// Resolves `target` and returns the addresses that the egress policy allows for peers. If the
+    /// policy denies all of them, the inner error says why it denied the first.
     async fn allowed_addresses(
         &self,
         target: &Target,

@@ -1,5 +1,5 @@
-//! Sends the requests for one peer over the path that its [`PathSelector`] chooses, and maintains the relay
-//! connection and the probes that the selector asks for.
+//! Sends the requests for one peer over the path that its [`PathSelector`] chooses, and maintains
+//! the relay connection and the probes that the selector asks for.
 
 use std::{
     io,
@@ -36,7 +36,8 @@ use crate::{identity::enrollment_client::error_chain, metrics};
 
 const PING_METHOD: &str = "/warren.v1.Peer/Ping";
 const APPEND_METHOD: &str = "/warren.v1.Peer/Append";
-/// The methods that may be sent over both paths at once. Raft tolerates duplicated and delayed messages.
+/// The methods that may be sent over both paths at once. Raft tolerates duplicated and delayed
+/// messages.
 const IDEMPOTENT_METHODS: [&str; 3] = [PING_METHOD, APPEND_METHOD, "/warren.v1.Peer/Vote"];
 /// A method that does not exist. The peer's error proves that the path works, and costs it no work.
 const PROBE_METHOD: &str = "/warren.v1.Peer/ProbePath";
@@ -56,7 +57,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A link is in use for this long after a request. Members ping each other more often.
 const IN_USE_WINDOW: Duration = Duration::from_secs(3);
-/// A link that has carried no request for this long is closed. It exceeds the delay between join attempts.
+/// A link that has carried no request for this long is closed. It exceeds the delay between join
+/// attempts.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type PeerResult = Result<Response<Body>, Status>;
@@ -76,7 +78,8 @@ pub(super) struct PeerLink {
 #[derive(Debug)]
 struct LinkState {
     selector: PathSelector,
-    /// The channel of the latest request. Probes use it too, so that traffic returns to a warm connection.
+    /// The channel of the latest request. Probes use it too, so that traffic returns to a warm
+    /// connection.
     direct: PeerChannel,
     last_used: Instant,
     direct_error: String,
@@ -91,7 +94,8 @@ pub(super) struct LinkStatus {
     pub(super) is_relayed: bool,
     /// Why the direct path last failed.
     pub(super) direct_error: String,
-    /// The direct path does not work, and the gateway has rejected the relay for lack of an approval.
+    /// The direct path does not work, and the gateway has rejected the relay for lack of an
+    /// approval.
     pub(super) needs_approval: bool,
 }
 
@@ -197,7 +201,8 @@ impl PeerLink {
             Some(result) => return result,
             None => self.record_stall(None),
         }
-        // The copy outlives this request's timeout, because a late heartbeat still prevents an election.
+        // The copy outlives this request's timeout, because a late heartbeat still prevents an
+        // election.
         let mut second = tokio::spawn(self.clone().send_when_relay_is_up(copy()));
         let result = tokio::select! {
             result = first => result,

@@ -40,8 +40,8 @@ use crate::{
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes. At the limit, the source with the most handshakes loses its
-/// oldest one.
+/// Maximum number of concurrent handshakes. At the limit, the source with the most handshakes loses
+/// its oldest one.
 const MAX_HANDSHAKES: usize = 256;
 /// The HTTP/2 keepalive interval and timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,7 +49,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_CONNECTIONS_PER_AGENT: usize = 8;
 /// Maximum lifetime of a connection, so that certificates are verified again periodically.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3_600);
-/// Maximum number of concurrent RPCs on one connection, enough for everything that a peer can have in flight.
+/// Maximum number of concurrent RPCs on one connection, enough for everything that a peer can have
+/// in flight.
 const MAX_CONCURRENT_RPCS: u32 = 300;
 /// Timeout for one RPC, long enough to transfer a snapshot or for a proposal to reach quorum.
 const RPC_TIMEOUT: Duration = Duration::from_secs(90);
@@ -72,8 +73,8 @@ pub(crate) struct PeerListener {
 }
 
 impl PeerListener {
-    /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent keeps its
-    /// address.
+    /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent
+    /// keeps its address.
     pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<Listener> {
         let bind = |address| Listener::bind("peer", address, |_| Ok(()));
         if let Some(port) = previous_port.filter(|_| address.port() == 0) {
@@ -109,7 +110,8 @@ impl PeerListener {
         })
     }
 
-    /// Serves until `stop` is canceled, then aborts all connections. The port stays open for another call.
+    /// Serves until `stop` is canceled, then aborts all connections. The port stays open for
+    /// another call.
     pub(crate) async fn run(&mut self, group: Group, stop: CancellationToken) {
         let mut relayed = self.relayed.take();
         let (ready, connections) = mpsc::channel(ACCEPT_QUEUE_LEN);
@@ -248,7 +250,8 @@ struct PeerStream {
     stopped: Pin<Box<tokio_util::sync::WaitForCancellationFutureOwned>>,
 }
 
-/// Makes the peer's authenticated identity available to the gRPC service, through each request's extensions.
+/// Makes the peer's authenticated identity available to the gRPC service, through each request's
+/// extensions.
 impl Connected for PeerStream {
     type ConnectInfo = PeerCaller;
 

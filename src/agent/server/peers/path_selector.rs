@@ -1,5 +1,5 @@
-//! Decides whether traffic to one peer takes the direct path or the gateway's relay. Performs no I/O and does
-//! not read the clock.
+//! Decides whether traffic to one peer takes the direct path or the gateway's relay. Performs no
+//! I/O and does not read the clock.
 //!
 //! ```text
 //!           a request stalls or fails               the relay is up and a probe fails
@@ -7,8 +7,8 @@
 //!     ▲ ▲───────── any direct response ────┘                                            │
 //!     └───────── several probes pass in a row, or a response while the relay is down ───┘
 //! ```
-//! While the direct path is suspect, Raft's requests take both paths, so the decision can take its time
-//! without causing an election.
+//! While the direct path is suspect, Raft's requests take both paths, so the decision can take its
+//! time without causing an election.
 
 use std::time::{Duration, Instant};
 
@@ -20,13 +20,15 @@ const MAX_HEDGE_DELAY: Duration = Duration::from_millis(600);
 const RELAY_LINGER: Duration = Duration::from_secs(5);
 /// Number of consecutive probes that the direct path must pass before traffic returns to it.
 const PROBES_TO_RETURN: u32 = 3;
-/// A fallback this soon after a return is a flap. Each flap doubles the probes needed for the next return.
+/// A fallback this soon after a return is a flap. Each flap doubles the probes needed for the next
+/// return.
 const FLAP_WINDOW: Duration = Duration::from_secs(60);
 const MAX_COUNTED_FLAPS: u32 = 5;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failed probe. It exceeds the dial backoff, so that each probe really dials.
 const FAILED_PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
-/// Time added to Raft's timeouts besides the relay's round trips, for jitter and queueing in the tunnels.
+/// Time added to Raft's timeouts besides the relay's round trips, for jitter and queueing in the
+/// tunnels.
 const RELAY_JITTER: Duration = Duration::from_millis(150);
 const MAX_RELAY_DELAY: Duration = Duration::from_secs(2);
 
@@ -82,8 +84,8 @@ impl PathSelector {
         }
     }
 
-    /// Returns the time to add to Raft's timeouts for this peer. It is zero for a LAN peer that has died,
-    /// because the relay to it never comes up.
+    /// Returns the time to add to Raft's timeouts for this peer. It is zero for a LAN peer that has
+    /// died, because the relay to it never comes up.
     pub(super) fn relay_delay(&self) -> Duration {
         if self.path == PeerPath::Relay || (self.is_suspect && self.is_relay_up) {
             (self.relay_rtt * 2 + RELAY_JITTER).min(MAX_RELAY_DELAY)
@@ -92,8 +94,8 @@ impl PathSelector {
         }
     }
 
-    /// Returns whether a refused connection means that the peer's process has exited. Otherwise it may come
-    /// from a firewall, or from another host with the same address.
+    /// Returns whether a refused connection means that the peer's process has exited. Otherwise it
+    /// may come from a firewall, or from another host with the same address.
     pub(super) fn is_refusal_an_exit(&self) -> bool {
         self.is_port_trusted
     }
@@ -169,14 +171,15 @@ impl PathSelector {
     /// Records a response over the relay. `rtt` is given if the peer did no work for the request.
     pub(super) fn record_relay_response(&mut self, rtt: Option<Duration>) {
         if let Some(sample) = rtt {
-            // Rise at once and decay slowly, because sessions in the same tunnels cause bursts of delay.
+            // Rise at once and decay slowly, because sessions in the same tunnels cause bursts of
+            // delay.
             self.relay_rtt = smooth(self.relay_rtt, sample).max(sample);
         }
         self.is_port_trusted &= self.path == PeerPath::Direct;
     }
 
-    /// Records that Raft waited this long for a relayed request, with or without a response. Otherwise, a
-    /// round trip that exceeds the timeouts would never be measured.
+    /// Records that Raft waited this long for a relayed request, with or without a response.
+    /// Otherwise, a round trip that exceeds the timeouts would never be measured.
     pub(super) fn record_relay_wait(&mut self, waited: Duration) {
         self.relay_rtt = self.relay_rtt.max(waited.min(MAX_RELAY_DELAY));
     }
@@ -198,7 +201,8 @@ impl PathSelector {
     }
 }
 
-/// Follows the recent maximum, so that an overloaded host or a slow disk does not get hedged requests on top.
+/// Follows the recent maximum, so that an overloaded host or a slow disk does not get hedged
+/// requests on top.
 fn track_peak(estimate: Duration, sample: Duration) -> Duration {
     ((estimate * 15 + sample) / 16).max(sample)
 }
@@ -214,9 +218,9 @@ mod tests {
 
     const RTT: Duration = Duration::from_millis(100);
 
-    /// Applies one event per second: a direct response (`d`) or stall (`s`), a probe that passes (`+`) or
-    /// fails (`-`), and the relay coming up (`u`), responding (`r`) or going down (`x`). Also returns one
-    /// letter for the active path after each event.
+    /// Applies one event per second: a direct response (`d`) or stall (`s`), a probe that passes
+    /// (`+`) or fails (`-`), and the relay coming up (`u`), responding (`r`) or going down (`x`).
+    /// Also returns one letter for the active path after each event.
     fn run_script(script: &str) -> (PathSelector, String, Instant) {
         let mut selector = PathSelector::default();
         let mut paths = String::new();

@@ -21,8 +21,8 @@ use crate::metrics;
 const MAX_LINKS: usize = 1_024;
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The links by peer and address. A join request may try an address that is stale or false, which must not
-/// count against the peer's real one.
+/// The links by peer and address. A join request may try an address that is stale or false, which
+/// must not count against the peer's real one.
 type LinksByAddress = BTreeMap<(AgentId, String), Arc<PeerLink>>;
 
 /// Adds the relay to the direct channels to peers. Cheap to clone. By default, the relay is off.

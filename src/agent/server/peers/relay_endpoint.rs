@@ -1,4 +1,5 @@
-//! This agent's end of the gateway's relay: opens streams to peers, and passes on the streams that they open.
+//! This agent's end of the gateway's relay: opens streams to peers, and passes on the streams that
+//! they open.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -54,8 +55,8 @@ impl RelayEndpoint {
         self.offered.notify_waiters();
     }
 
-    /// Opens a stream to `peer`. Waits for as long as no gateway offers the relay. If the gateway rejects the
-    /// request, the first read fails.
+    /// Opens a stream to `peer`. Waits for as long as no gateway offers the relay. If the gateway
+    /// rejects the request, the first read fails.
     pub(super) async fn open(&self, peer: AgentId) -> io::Result<SessionStream> {
         loop {
             let offered = self.offered.notified();

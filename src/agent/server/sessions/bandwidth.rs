@@ -1,7 +1,7 @@
 //! Applies bandwidth limits to sessions: the resource's, the group's and the agent's own.
 //!
-//! The agent enforces both directions, so the limits hold across any number of gateways. The group's and the
-//! resources' limits are shared with the other agents, as [`fair_share`] describes.
+//! The agent enforces both directions, so the limits hold across any number of gateways. The
+//! group's and the resources' limits are shared with the other agents, as [`fair_share`] describes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -31,7 +31,8 @@ const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a report, an agent's share goes to the others.
 const REPORT_LIFETIME: Duration = Duration::from_secs(3);
-/// The lowest share of a limit, in wire bytes per second. With less, the gateways' echo checks would time out.
+/// The lowest share of a limit, in wire bytes per second. With less, the gateways' echo checks
+/// would time out.
 const MIN_SHARE: u64 = 1_000;
 
 /// The shapers that an agent's sessions pass through.
@@ -212,7 +213,8 @@ fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands) {
     }
 }
 
-/// Returns the report to send, if the demand has changed or a refresh is due and the agent is not idle.
+/// Returns the report to send, if the demand has changed or a refresh is due and the agent is not
+/// idle.
 fn next_report(limits: &mut ActiveLimits, is_refresh_due: bool) -> Option<DemandReport> {
     let needs_report = |limit: &ActiveLimit| {
         limit

@@ -1,9 +1,11 @@
-//! Opens a folder only if its directory is the one that this agent has recorded, and that its group serves.
+//! Opens a folder only if its directory is the one that this agent has recorded, and that its group
+//! serves.
 //!
-//! The record in the data directory protects against a missing mount, even without quorum. The agent publishes the
-//! recorded identity through Raft, where [`GroupState::expected_folder`] compares it with those of the other agents.
-//! It records a directory only after the group has agreed, so an agent that first starts without its share
-//! remembers nothing wrong, and serves as soon as the share is mounted.
+//! The record in the data directory protects against a missing mount, even without quorum. The
+//! agent publishes the recorded identity through Raft, where [`GroupState::expected_folder`]
+//! compares it with those of the other agents. It records a directory only after the group has
+//! agreed, so an agent that first starts without its share remembers nothing wrong, and serves as
+//! soon as the share is mounted.
 
 use std::{path::Path, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Decides whether an open session may go on after the group's config or the site's has changed.
 //!
-//! A session ends only if what it uses would be refused now. It outlives a new target, a rotated password and a
-//! changed selector, since those only steer new sessions.
+//! A session ends only if what it uses would be refused now. It outlives a new target, a rotated
+//! password and a changed selector, since those only steer new sessions.
 
 use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 
@@ -104,8 +104,8 @@ impl SessionGrant {
         }
     }
 
-    /// Returns the target whose health checks this session replaces. Only a plain TCP session does that for a
-    /// device port.
+    /// Returns the target whose health checks this session replaces. Only a plain TCP session does
+    /// that for a device port.
     pub(super) fn occupied_target(&self) -> Option<&Target> {
         let is_tcp = self.resource_type == ResourceType::Tcp.as_str();
         self.target

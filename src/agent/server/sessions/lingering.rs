@@ -1,8 +1,10 @@
-//! Keeps the sessions of a lingering process under the rules, limits and status page of its successor.
+//! Keeps the sessions of a lingering process under the rules, limits and status page of its
+//! successor.
 //!
-//! Only the successor has the group's current config, the site's config file and the pause. So the old process
-//! describes its sessions, and the successor says which ones must end. The old version never has to read anything
-//! that the new one writes, apart from a [`Revocation`]. Both directions carry JSON lines.
+//! Only the successor has the group's current config, the site's config file and the pause. So the
+//! old process describes its sessions, and the successor says which ones must end. The old version
+//! never has to read anything that the new one writes, apart from a [`Revocation`]. Both directions
+//! carry JSON lines.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -49,7 +51,8 @@ struct SupervisedSession {
 }
 
 impl SessionHandler {
-    /// Reports this process's sessions to a successor, and ends those that it revokes, until it closes `link`.
+    /// Reports this process's sessions to a successor, and ends those that it revokes, until it
+    /// closes `link`.
     pub(crate) async fn report_to_successor(
         &self,
         link: impl AsyncRead + AsyncWrite,

@@ -1,8 +1,8 @@
 //! Connects sessions to the folders and command sets that the agent's config file defines.
 //!
-//! Each one is an HTTP service inside the agent, reached through an in-memory stream instead of a port. A
-//! resource of type `folder` or `commands` refers to it by name. The group's config therefore controls who
-//! may call it, but never what is run or read.
+//! Each one is an HTTP service inside the agent, reached through an in-memory stream instead of a
+//! port. A resource of type `folder` or `commands` refers to it by name. The group's config
+//! therefore controls who may call it, but never what is run or read.
 
 use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
 
@@ -136,8 +136,8 @@ impl LocalServices {
     }
 }
 
-/// Spawns an HTTP/1.1 server on an in-memory stream, and returns the client's end. The server stops when that
-/// is dropped.
+/// Spawns an HTTP/1.1 server on an in-memory stream, and returns the client's end. The server stops
+/// when that is dropped.
 fn serve_in_memory<F, B>(handle: impl Fn(Request<Incoming>) -> F + Send + 'static) -> DuplexStream
 where
     F: Future<Output = Response<B>> + Send + 'static,

@@ -52,8 +52,8 @@ pub(crate) struct SessionSummary {
 }
 
 impl SessionTrace {
-    /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not sampled.
-    /// The result is boxed to keep unsampled sessions small.
+    /// Starts tracing session `session` of gateway `gateway`, or returns `None` if its trace is not
+    /// sampled. The result is boxed to keep unsampled sessions small.
     pub(crate) fn new(
         tracer: &Tracer,
         request: &OpenRequest,

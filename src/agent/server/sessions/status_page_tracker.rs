@@ -1,4 +1,5 @@
-//! Tracks open and recently ended sessions for the status page and the audit log, and to check open sessions again.
+//! Tracks open and recently ended sessions for the status page and the audit log, and to check open
+//! sessions again.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,8 +21,8 @@ use crate::{
     time::now_ms,
 };
 
-/// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of this size,
-/// so that successful ones cannot displace them.
+/// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of
+/// this size, so that successful ones cannot displace them.
 const MAX_ENDED_SESSIONS: usize = 50;
 
 /// The session lists on the status page, each newest first.

@@ -312,7 +312,8 @@ async fn rejections_have_specific_result_codes() {
 async fn session_waits_for_pending_config_revision() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
-    // The revision is committed first and held back, because an fsync can outlast the session's wait.
+    // The revision is committed first and held back, because an fsync can outlast the session's
+    // wait.
     let (view_tx, view) = watch::channel(crate::membership::membership_task::current_view(
         &member.group,
     ));

@@ -1,7 +1,7 @@
 //! Reads the memory usage of the host, or of the cgroup if its limit is lower.
 //!
-//! Inactive page cache is reclaimable, so both measurements count it as free. Otherwise an agent that writes
-//! a lot to disk would appear to be running out of memory.
+//! Inactive page cache is reclaimable, so both measurements count it as free. Otherwise an agent
+//! that writes a lot to disk would appear to be running out of memory.
 
 use std::{fs, path::Path};
 

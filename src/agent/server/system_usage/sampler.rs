@@ -1,4 +1,5 @@
-//! Periodically samples CPU, memory, file descriptor and disk usage. `warren-core` applies the thresholds.
+//! Periodically samples CPU, memory, file descriptor and disk usage. `warren-core` applies the
+//! thresholds.
 
 use std::{collections::VecDeque, path::PathBuf, time::Duration};
 
@@ -60,7 +61,8 @@ impl UsageMonitor {
         }
     }
 
-    /// Takes one sample. A value that cannot be read is reported as unknown, and its health stays unchanged.
+    /// Takes one sample. A value that cannot be read is reported as unknown, and its health stays
+    /// unchanged.
     fn sample(&mut self) {
         let now_ms = crate::time::now_ms();
         let readings = [

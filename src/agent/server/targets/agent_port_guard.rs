@@ -1,7 +1,7 @@
 //! Keeps sessions and health checks away from the ports on which agents listen.
 //!
-//! The gateway holds the CA, so it could pose as a peer at a peer port, and the status page trusts loopback
-//! clients. No egress rule lifts this restriction.
+//! The gateway holds the CA, so it could pose as a peer at a peer port, and the status page trusts
+//! loopback clients. No egress rule lifts this restriction.
 
 use std::{
     io,
@@ -13,7 +13,8 @@ use warren_core::net::destination::{Target, reaches_listener};
 use super::{DialFailure, TargetDialer};
 
 impl TargetDialer {
-    /// Fails if any of the resolved `addresses` of `target` leads to a listener of this agent or of a peer.
+    /// Fails if any of the resolved `addresses` of `target` leads to a listener of this agent or of
+    /// a peer.
     pub(super) async fn reject_agent_listeners(
         &self,
         target: &Target,
@@ -29,7 +30,8 @@ impl TargetDialer {
         let peers: Vec<_> = peers.filter(|peer: &Target| peer.port() == port).collect();
         let mut peer_listeners = Vec::new();
         for peer in peers {
-            // If the name does not resolve, the peer is unreachable for this agent's Raft traffic as well.
+            // If the name does not resolve, the peer is unreachable for this agent's Raft traffic
+            // as well.
             let resolved = self.resolver.resolve(peer.host()).await.unwrap_or_default();
             peer_listeners.extend(resolved.into_iter().map(|ip| SocketAddr::new(ip, port)));
         }
@@ -48,12 +50,13 @@ impl TargetDialer {
     }
 }
 
-/// Whether `ip` belongs to this host right now. Sends nothing. If the answer is unknown, for example because
-/// no file descriptor is free, the address counts as local.
+/// Whether `ip` belongs to this host right now. Sends nothing. If the answer is unknown, for
+/// example because no file descriptor is free, the address counts as local.
 fn is_local(ip: IpAddr) -> bool {
     use io::ErrorKind::{AddrNotAvailable, HostUnreachable, InvalidInput, NetworkUnreachable};
     const DISCARD_PORT: u16 = 9;
-    // With `ip_nonlocal_bind`, Linux binds any address, but it has no route from one that is not its own.
+    // With `ip_nonlocal_bind`, Linux binds any address, but it has no route from one that is not
+    // its own.
     match UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect((ip, DISCARD_PORT))) {
         Ok(()) => true,
         Err(error) => !matches!(

@@ -1,7 +1,7 @@
 //! Runs a resource's application health check against one of its targets.
 //!
-//! The gateway chooses the check, so a check connects as a session does, under the same egress and secret
-//! policies, and sends only what a caller of the resource could send.
+//! The gateway chooses the check, so a check connects as a session does, under the same egress and
+//! secret policies, and sends only what a caller of the resource could send.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ pub(crate) struct ApplicationChecker<'a> {
 }
 
 impl ApplicationChecker<'_> {
-    /// Runs `check` against the first target of `resource`. Connecting and waiting for the response can each take
-    /// `time_limit`.
+    /// Runs `check` against the first target of `resource`. Connecting and waiting for the response
+    /// can each take `time_limit`.
     pub(crate) async fn run(
         self,
         resource: &Resource,

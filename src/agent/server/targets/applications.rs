@@ -1,7 +1,7 @@
 //! Sends requests to HTTP applications with the site's credentials.
 //!
-//! The agent connects to the application before it accepts the session. If that fails, the request has not
-//! been sent, and the gateway can try another agent.
+//! The agent connects to the application before it accepts the session. If that fails, the request
+//! has not been sent, and the gateway can try another agent.
 
 use std::{fmt, net::IpAddr, time::Duration};
 
@@ -70,7 +70,8 @@ pub(crate) enum Upstream {
 }
 
 impl Upstream {
-    /// Returns the application, or `None` for a folder or command set, which this agent serves itself.
+    /// Returns the application, or `None` for a folder or command set, which this agent serves
+    /// itself.
     fn application(&self) -> Option<&Application> {
         match self {
             Self::Application(application) => Some(application),
@@ -113,8 +114,8 @@ impl ApplicationClient {
         self.tokens.retain_secrets(exists);
     }
 
-    /// Takes a pooled connection or opens one for a session's first request. The session can carry more
-    /// requests while `is_current` returns true.
+    /// Takes a pooled connection or opens one for a session's first request. The session can carry
+    /// more requests while `is_current` returns true.
     pub(crate) async fn open_http_session(
         &self,
         name: &str,
@@ -127,8 +128,8 @@ impl ApplicationClient {
             Some(application) => self.read_secrets(application).await?,
             None => ResourceSecrets::default(),
         };
-        // A pooled connection might be closing, so only retryable requests use one. gRPC is the exception:
-        // its servers keep connections open, and one per call would be expensive.
+        // A pooled connection might be closing, so only retryable requests use one. gRPC is the
+        // exception: its servers keep connections open, and one per call would be expensive.
         let may_reuse = preface.may_retry || preface.is_http2;
         let pooled = match upstream.application().filter(|_| may_reuse) {
             Some(application) => {
@@ -146,7 +147,8 @@ impl ApplicationClient {
             }
         };
         if let Some(application) = upstream.application() {
-            // Each request is checked again. Failing here lets the gateway record the reason and try another agent.
+            // Each request is checked again. Failing here lets the gateway record the reason and
+            // try another agent.
             self.release_request_credential(
                 application,
                 &secrets,
@@ -201,7 +203,8 @@ impl ApplicationClient {
         is_current
     }
 
-    /// Checks that the application is reachable and its secrets are usable, without sending a request.
+    /// Checks that the application is reachable and its secrets are usable, without sending a
+    /// request.
     pub(crate) async fn probe(
         &self,
         target: &Target,

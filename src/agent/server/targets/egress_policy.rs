@@ -18,8 +18,8 @@ const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Timeout for one DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A handle to the egress policy. While any clone exists, a background task keeps resolving the hostnames on
-/// the deny list. Cheap to clone.
+/// A handle to the egress policy. While any clone exists, a background task keeps resolving the
+/// hostnames on the deny list. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct EgressPolicy {
     config: watch::Receiver<Arc<ReloadableConfig>>,
@@ -48,8 +48,8 @@ impl EgressPolicy {
         self.names.clone()
     }
 
-    /// Returns the current config and the addresses of its denied hostnames. Waits until each hostname has
-    /// been looked up once.
+    /// Returns the current config and the addresses of its denied hostnames. Waits until each
+    /// hostname has been looked up once.
     pub(crate) async fn config_with_resolved_denied_names(
         &self,
     ) -> (Arc<ReloadableConfig>, Arc<ResolvedNames>) {

@@ -1,7 +1,7 @@
 //! Tries a resource's targets one after another.
 //!
-//! Each attempt gets the resource with only that target, so the egress policy, the secret policies, TLS names
-//! and connection pools all apply to the target that is actually dialed.
+//! Each attempt gets the resource with only that target, so the egress policy, the secret policies,
+//! TLS names and connection pools all apply to the target that is actually dialed.
 
 use std::{
     borrow::Cow,
@@ -35,8 +35,8 @@ pub(crate) struct TargetFailover<'a> {
 }
 
 impl<'a> TargetFailover<'a> {
-    /// Opens a session with the first `attempt` that succeeds. Failing targets come last, and the attempts share
-    /// `time_limit`.
+    /// Opens a session with the first `attempt` that succeeds. Failing targets come last, and the
+    /// attempts share `time_limit`.
     pub(crate) async fn open<T, F: Future<Output = Result<T, LoginFailure>>>(
         self,
         time_limit: Duration,
@@ -57,7 +57,8 @@ impl<'a> TargetFailover<'a> {
             let targets_left = targets.len() - index;
             let share = share_of(time_limit.saturating_sub(started.elapsed()), targets_left);
             let attempting = attempt(Cow::Owned(resource.with_only_target(target)), share);
-            // Each step of an attempt has its own timeout. Together they must leave time for the next target.
+            // Each step of an attempt has its own timeout. Together they must leave time for the
+            // next target.
             let result = if targets_left > 1 {
                 timeout(share, attempting).await
             } else {
@@ -65,7 +66,8 @@ impl<'a> TargetFailover<'a> {
             };
             let failure = match result {
                 Ok(Ok(value)) => {
-                    // An open connection does not outweigh an application check that has failed meanwhile.
+                    // An open connection does not outweigh an application check that has failed
+                    // meanwhile.
                     if resource.application_check.is_none() {
                         self.record_pass(target);
                     }
@@ -88,8 +90,8 @@ impl<'a> TargetFailover<'a> {
         Err(combine_failures(failures))
     }
 
-    /// Runs `check` on every target, in order of preference. If any passes, returns the failures of the others.
-    /// The checks share `time_limit`.
+    /// Runs `check` on every target, in order of preference. If any passes, returns the failures of
+    /// the others. The checks share `time_limit`.
     pub(crate) async fn check_all<F: Future<Output = Result<(), LoginFailure>>>(
         self,
         time_limit: Duration,
@@ -137,8 +139,9 @@ impl<'a> TargetFailover<'a> {
         }
     }
 
-    /// Returns whether a session must run the application check before it uses `target`. That is the case if
-    /// there is a choice of targets, and this one is failing or has not been checked yet.
+    /// Returns whether a session must run the application check before it uses `target`. That is
+    /// the case if there is a choice of targets, and this one is failing or has not been checked
+    /// yet.
     pub(crate) fn needs_check(self, target: &Target) -> bool {
         !self.resource.fallback_targets.is_empty()
             && !self.states.has_passed(self.name, self.resource, target)
@@ -196,8 +199,8 @@ const fn rules_out_other_targets(failure: &LoginFailure) -> bool {
     )
 }
 
-/// Summarizes the failures of all targets. A failure that may be temporary decides the result, because the
-/// resource works again as soon as that target does.
+/// Summarizes the failures of all targets. A failure that may be temporary decides the result,
+/// because the resource works again as soon as that target does.
 fn combine_failures(mut failures: Vec<LoginFailure>) -> LoginFailure {
     let mut messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
     messages.dedup();

@@ -1,4 +1,5 @@
-//! Errors from connecting to a target or checking it, and their mapping to session results and health evidence.
+//! Errors from connecting to a target or checking it, and their mapping to session results and
+//! health evidence.
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -64,8 +65,8 @@ pub(crate) enum DialFailure {
     Internal { target: Target, source: io::Error },
 }
 
-/// Why a target that accepts connections has failed its application health check. Gateways show these messages,
-/// so none of them quotes the response.
+/// Why a target that accepts connections has failed its application health check. Gateways show
+/// these messages, so none of them quotes the response.
 #[derive(Debug, Error)]
 pub(crate) enum CheckFailure {
     #[error("responded with status {status}, expected {expected}")]
@@ -96,8 +97,8 @@ impl DialFailure {
         }
     }
 
-    /// Returns how a health check counts this failure. A policy denial is conclusive, while other errors may
-    /// be transient.
+    /// Returns how a health check counts this failure. A policy denial is conclusive, while other
+    /// errors may be transient.
     pub(crate) const fn health_check_result(&self) -> CheckResult {
         match self {
             Self::Paused | Self::Denied { .. } | Self::AgentListener { .. } => {

@@ -1,4 +1,5 @@
-//! Logs in to targets with the site's accounts, by running the [`Backend`] of each resource's protocol.
+//! Logs in to targets with the site's accounts, by running the [`Backend`] of each resource's
+//! protocol.
 //!
 //! [`Backend`]: warren_protocols::backend::Backend
 
@@ -66,7 +67,8 @@ pub(crate) struct LoginCaller {
 /// A login that has progressed far enough for the agent to accept its session.
 #[derive(Debug)]
 pub(crate) struct TargetLogin {
-    /// The server's response so far. An error here is unrelated to the password, and is sent to the client.
+    /// The server's response so far. An error here is unrelated to the password, and is sent to the
+    /// client.
     outcome: Result<LoginOutcome, ServerError>,
     context: LoginContext,
 }
@@ -197,7 +199,8 @@ impl LoginClient {
         self.passwords.lock().retain_secrets(exists);
     }
 
-    /// Fails if the login is bound to fail, and connecting in vain could make the server block this host.
+    /// Fails if the login is bound to fail, and connecting in vain could make the server block this
+    /// host.
     pub(crate) async fn check_before_connecting(
         &self,
         resource: &LoginTarget,
@@ -223,7 +226,8 @@ impl LoginClient {
         }
     }
 
-    /// Returns what the other agents should know about the current password, if this agent has sent it.
+    /// Returns what the other agents should know about the current password, if this agent has sent
+    /// it.
     pub(crate) async fn password_result(&self, server: &LoginTarget) -> Option<PasswordResult> {
         let password = self.load_lockable_password(server).await?;
         let stored_at_ms = password.stored_at_ms()?;
@@ -240,7 +244,8 @@ impl LoginClient {
         })
     }
 
-    /// Returns the password if the server locks accounts. The login itself reports an unavailable secret.
+    /// Returns the password if the server locks accounts. The login itself reports an unavailable
+    /// secret.
     async fn load_lockable_password(&self, server: &LoginTarget) -> Option<Secret> {
         if !backend_for(server.protocol).servers_lock_accounts() {
             return None;
@@ -251,7 +256,8 @@ impl LoginClient {
             .ok()
     }
 
-    /// Decides whether to send `password`, by what the account's other targets and the other agents have seen.
+    /// Decides whether to send `password`, by what the account's other targets and the other agents
+    /// have seen.
     fn advise_on_password(&self, server: &LoginTarget, password: &Secret) -> TrialAdvice {
         let view = self.targets.watch_view().borrow().clone();
         let account = SharedAccount::find(&view, server);
@@ -286,7 +292,8 @@ impl LoginClient {
         log_in_with_password_retry(socket, Operation::LogIn { preface }, context, time_limit).await
     }
 
-    /// Checks that the site's account can log in, and that the server accepts writes if `caller` requires it.
+    /// Checks that the site's account can log in, and that the server accepts writes if `caller`
+    /// requires it.
     pub(crate) async fn probe(
         &self,
         resource: &LoginTarget,
@@ -314,9 +321,9 @@ impl LoginClient {
 }
 
 impl TargetLogin {
-    /// Completes the login and sends its result to the client on `session`. Returns the connection to the
-    /// server, or `None` if the request is already finished. If the login fails, sends the reason to the
-    /// client and returns an error.
+    /// Completes the login and sends its result to the client on `session`. Returns the connection
+    /// to the server, or `None` if the request is already finished. If the login fails, sends the
+    /// reason to the client and returns an error.
     pub(crate) async fn complete(
         self,
         session: &mut SessionStream,
@@ -359,7 +366,8 @@ enum Operation<'a> {
     Probe,
 }
 
-/// Runs `operation`, and repeats it if the server rejects the password and there is another one to try.
+/// Runs `operation`, and repeats it if the server rejects the password and there is another one to
+/// try.
 async fn log_in_with_password_retry(
     mut socket: TcpStream,
     operation: Operation<'_>,

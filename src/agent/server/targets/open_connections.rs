@@ -1,7 +1,7 @@
 //! Tracks the sessions that hold a connection to each target, on this agent and on the others.
 //!
-//! [`warren_core::status::target_usage`] decides what they mean for health checks. Byte counters are sampled, so the
-//! data path does no extra work.
+//! [`warren_core::status::target_usage`] decides what they mean for health checks. Byte counters
+//! are sampled, so the data path does no extra work.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -82,8 +82,8 @@ impl OpenConnections {
         }
     }
 
-    /// Calls `decide` with this agent's usage of a resource's target, and the highest occupancy that another
-    /// agent reports.
+    /// Calls `decide` with this agent's usage of a resource's target, and the highest occupancy
+    /// that another agent reports.
     pub(crate) fn with_usage<T>(
         &self,
         resource: &Name,
@@ -102,7 +102,8 @@ impl OpenConnections {
         decide(&mut local.usage, others)
     }
 
-    /// Samples the sessions. Returns the targets that have any, with what the other agents need to know.
+    /// Samples the sessions. Returns the targets that have any, with what the other agents need to
+    /// know.
     pub(crate) fn sample(&self) -> BTreeMap<Target, Option<Occupancy>> {
         let mut table = self.0.lock();
         let now = Instant::now();
@@ -133,7 +134,8 @@ impl ConnectionTable {
 }
 
 impl TargetConnections {
-    /// Looks for new bytes in up to `limit` sessions, and stops counting those that the target has closed.
+    /// Looks for new bytes in up to `limit` sessions, and stops counting those that the target has
+    /// closed.
     fn sample(&mut self, limit: usize, now: Instant) {
         let mut closed = Vec::new();
         for (id, (meter, seen)) in self.sessions.iter_mut().rev().take(limit) {

@@ -1,9 +1,10 @@
 //! Runs periodic health checks on every resource, and reports their results.
 //!
-//! A probe is subject to the same destination rules as a session. Gateways get the results straight from the
-//! agent, so they need no quorum. The results are also replicated, for the peers' status pages and for gateways
-//! that this agent is not connected to. The agent proposes the difference between its own results and the
-//! replicated ones, so a proposal that is lost, superseded or cleared by a config change is simply sent again.
+//! A probe is subject to the same destination rules as a session. Gateways get the results straight
+//! from the agent, so they need no quorum. The results are also replicated, for the peers' status
+//! pages and for gateways that this agent is not connected to. The agent proposes the difference
+//! between its own results and the replicated ones, so a proposal that is lost, superseded or
+//! cleared by a config change is simply sent again.
 
 use std::{
     collections::BTreeMap,
@@ -56,7 +57,8 @@ const MAX_CONCURRENT_PROBES: usize = 32;
 const DIAL_OUTCOME_QUEUE_LEN: usize = 64;
 /// Health changes are batched for this long before they are reported.
 const REPORT_BATCH_DELAY: Duration = Duration::from_secs(1);
-/// How often the open sessions are sampled. Shorter sessions may never be reported to the other agents.
+/// How often the open sessions are sampled. Shorter sessions may never be reported to the other
+/// agents.
 const SESSION_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum length of a health error message, in bytes.
 const MAX_MESSAGE_LEN: usize = 500;
@@ -201,7 +203,8 @@ impl HealthChecker {
                     self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
                 }
                 _ = samples.tick() => {
-                    // A login that was in progress during a deletion may have recorded the value again.
+                    // A login that was in progress during a deletion may have recorded the value
+                    // again.
                     self.forget_deleted_secrets();
                     self.publish_addresses();
                     self.publish_failing_targets();
@@ -230,7 +233,8 @@ impl HealthChecker {
         self.prober.applications.retain_secrets(exists);
     }
 
-    /// Samples the open sessions, and returns whether the set of used targets or their occupancy has changed.
+    /// Samples the open sessions, and returns whether the set of used targets or their occupancy
+    /// has changed.
     fn sample_sessions(&mut self) -> bool {
         let in_use = self.prober.targets.connections.sample();
         if in_use == self.in_use {
@@ -290,7 +294,8 @@ impl HealthChecker {
         });
     }
 
-    /// Reports each busy target for every resource that has it, since they all lead to the same device.
+    /// Reports each busy target for every resource that has it, since they all lead to the same
+    /// device.
     fn publish_busy_targets(&self) {
         let view = self.view.borrow().clone();
         let mut busy = BusyTargets::new();
@@ -305,8 +310,8 @@ impl HealthChecker {
             .send_if_modified(|report| std::mem::replace(&mut report.busy, busy) != report.busy);
     }
 
-    /// Passes changed results on to the gateways and the metrics. `failure` is the cause of a check that has
-    /// just failed.
+    /// Passes changed results on to the gateways and the metrics. `failure` is the cause of a check
+    /// that has just failed.
     fn publish_results(&mut self, failure: Option<(Name, ConditionKind)>) {
         let results = self.prober.results.borrow_and_update();
         if !results.has_changed() {
@@ -410,8 +415,8 @@ impl HealthChecker {
     }
 }
 
-/// After each config change, looks up the new targets that have no health checks. Otherwise gateways would not
-/// know their addresses before the first session.
+/// After each config change, looks up the new targets that have no health checks. Otherwise
+/// gateways would not know their addresses before the first session.
 async fn resolve_unchecked_targets(prober: Prober) {
     let mut views = prober.targets.watch_view();
     let mut revision = None;
@@ -437,7 +442,8 @@ async fn resolve_unchecked_targets(prober: Prober) {
     }
 }
 
-/// Proposes the health results that differ from the replicated state, until the checker or the group stops.
+/// Proposes the health results that differ from the replicated state, until the checker or the
+/// group stops.
 async fn report_health_to_group(group: Group, mut results: watch::Receiver<HealthResults>) {
     let mut views = group.watch_view();
     let mut backoff = Backoff::STANDARD;
@@ -480,7 +486,8 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
     }
 }
 
-/// Truncates an error message. The group would reject a whole report if one of its messages were too long.
+/// Truncates an error message. The group would reject a whole report if one of its messages were
+/// too long.
 fn truncate_message(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(MAX_MESSAGE_LEN));
     reason

@@ -1,4 +1,5 @@
-//! Resolves hostnames to canonical addresses, so that rules are checked against what will really be dialed.
+//! Resolves hostnames to canonical addresses, so that rules are checked against what will really be
+//! dialed.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,8 @@ impl CanonicalResolver {
         Self(warren_net::dial::Resolver::new(max_concurrent))
     }
 
-    /// Resolves a hostname or IP address to one or more distinct canonical addresses, in the system's order.
+    /// Resolves a hostname or IP address to one or more distinct canonical addresses, in the
+    /// system's order.
     pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let mut addresses = self.0.resolve(host).await?;
         let mut seen = BTreeSet::new();
@@ -27,8 +29,8 @@ impl CanonicalResolver {
     }
 }
 
-/// Returns the address that a connection to `address` really reaches: an unspecified address becomes
-/// loopback, and an IPv4-mapped address becomes IPv4.
+/// Returns the address that a connection to `address` really reaches: an unspecified address
+/// becomes loopback, and an IPv4-mapped address becomes IPv4.
 pub(super) fn canonical_destination(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

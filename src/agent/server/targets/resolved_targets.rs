@@ -1,4 +1,5 @@
-//! Remembers what the targets' host names resolve to, so that gateways can match a request for such an address.
+//! Remembers what the targets' host names resolve to, so that gateways can match a request for such
+//! an address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +13,8 @@ use warren_core::{config::MAX_RESOURCES, net::destination::Target};
 /// The addresses of each target that has a host name.
 pub(crate) type TargetAddresses = BTreeMap<Target, BTreeSet<IpAddr>>;
 
-/// The results of the latest successful lookups, for at most [`MAX_RESOURCES`] targets. Cheap to clone.
+/// The results of the latest successful lookups, for at most [`MAX_RESOURCES`] targets. Cheap to
+/// clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResolvedTargets(Arc<Mutex<LatestLookups>>);
 
@@ -45,8 +47,8 @@ impl ResolvedTargets {
         target.host().parse::<IpAddr>().is_err() && !self.0.lock().addresses.contains_key(target)
     }
 
-    /// If anything was recorded since the last call, returns the addresses of the `configured` targets and
-    /// forgets all others.
+    /// If anything was recorded since the last call, returns the addresses of the `configured`
+    /// targets and forgets all others.
     pub(crate) fn take_update(
         &self,
         configured: impl FnOnce() -> BTreeSet<Target>,

@@ -7,8 +7,9 @@ use std::{
 
 use tokio::net::TcpSocket;
 
-/// Creates a socket for connecting to `destination` from one of `sources`, or from any address if there are
-/// none. It fails rather than use another address, so an agent that loses a floating address becomes unhealthy.
+/// Creates a socket for connecting to `destination` from one of `sources`, or from any address if
+/// there are none. It fails rather than use another address, so an agent that loses a floating
+/// address becomes unhealthy.
 pub(super) fn socket_for(destination: SocketAddr, sources: &[IpAddr]) -> io::Result<TcpSocket> {
     let socket = if destination.is_ipv4() {
         TcpSocket::new_v4()

@@ -10,7 +10,8 @@ use std::{
 use parking_lot::Mutex;
 use warren_core::{config::Resource, id::Name, net::destination::Target, status::ConditionKind};
 
-/// How long after a failure one session tries the target again. Health checks normally do so earlier.
+/// How long after a failure one session tries the target again. Health checks normally do so
+/// earlier.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The failure of each failing target, by resource and target.
@@ -43,8 +44,8 @@ struct TargetResult {
 }
 
 impl TargetStates {
-    /// Returns the targets in the order in which a session should try them: by preference, with failing ones
-    /// last. Once per [`RETRY_INTERVAL`], a failing target keeps its place.
+    /// Returns the targets in the order in which a session should try them: by preference, with
+    /// failing ones last. Once per [`RETRY_INTERVAL`], a failing target keeps its place.
     pub(crate) fn session_order<'a>(
         &self,
         name: &Name,
@@ -78,7 +79,8 @@ impl TargetStates {
             .or(resource.target())
     }
 
-    /// Returns whether the target's latest result is a failure. A target without a result is not failing.
+    /// Returns whether the target's latest result is a failure. A target without a result is not
+    /// failing.
     pub(crate) fn is_failing(&self, name: &Name, resource: &Resource, target: &Target) -> bool {
         self.0
             .lock()
@@ -94,8 +96,8 @@ impl TargetStates {
             .is_some_and(|result| result.failure.is_none())
     }
 
-    /// Records a failure, or a pass if `failure` is `None`. Returns whether the target has started or stopped
-    /// failing.
+    /// Records a failure, or a pass if `failure` is `None`. Returns whether the target has started
+    /// or stopped failing.
     pub(crate) fn record(
         &self,
         name: &Name,
@@ -121,8 +123,8 @@ impl TargetStates {
         is_transition
     }
 
-    /// If a result has changed since the last call, returns the failing targets. Forgets the results that do not
-    /// belong to the resources that `find_resource` returns.
+    /// If a result has changed since the last call, returns the failing targets. Forgets the
+    /// results that do not belong to the resources that `find_resource` returns.
     pub(crate) fn take_update<'a>(
         &self,
         find_resource: impl Fn(&Name) -> Option<&'a Resource>,
@@ -142,7 +144,8 @@ impl TargetStates {
         )
     }
 
-    /// Makes the next [`Self::take_update`] forget the results that a config change has made obsolete.
+    /// Makes the next [`Self::take_update`] forget the results that a config change has made
+    /// obsolete.
     pub(crate) fn mark_changed(&self) {
         self.0.lock().has_changed = true;
     }
@@ -160,7 +163,8 @@ impl LatestResults {
     }
 }
 
-/// Identifies the settings under which a result holds. A check that finishes after they have changed does not count.
+/// Identifies the settings under which a result holds. A check that finishes after they have
+/// changed does not count.
 fn hash_settings(resource: &Resource) -> u64 {
     let mut hasher = DefaultHasher::new();
     (

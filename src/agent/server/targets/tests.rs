@@ -342,7 +342,8 @@ async fn probe_is_invisible_to_target_application() {
     );
     let target = address.to_string().parse().unwrap();
     let time_limit = TEST_TIMEOUT;
-    // The kernel sends the final ACK if this thread is descheduled until the delayed ACK timer fires.
+    // The kernel sends the final ACK if this thread is descheduled until the delayed ACK timer
+    // fires.
     let min_ack_delay = Duration::from_millis(40);
     let mut stalled = 0;
     let mut noticed = 0;

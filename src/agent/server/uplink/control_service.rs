@@ -1,5 +1,5 @@
-//! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the group,
-//! install configs, read logs and run health checks.
+//! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the
+//! group, install configs, read logs and run health checks.
 
 use std::{
     sync::Arc,
@@ -73,8 +73,8 @@ pub(crate) struct ControlContext {
     /// The number of agents that the group should have, as a gateway last reported it.
     expected_agents: watch::Sender<u32>,
     started_at: Instant,
-    /// The agent's current config, which provides the site key to report to gateways and the `remote_logs`
-    /// setting.
+    /// The agent's current config, which provides the site key to report to gateways and the
+    /// `remote_logs` setting.
     config: watch::Receiver<Arc<ReloadableConfig>>,
     prober: Option<Prober>,
     tunnels: Option<Bundles>,
@@ -176,8 +176,8 @@ impl ControlContext {
         }
     }
 
-    /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
-    /// `Watch`, because it has then carried data in both directions.
+    /// Starts serving one gateway's control session. The tunnel is marked as verified when the
+    /// gateway calls `Watch`, because it has then carried data in both directions.
     pub(crate) async fn serve<S>(self, session: S, verification: TunnelVerification)
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
@@ -192,7 +192,8 @@ impl ControlContext {
             other_agents,
         })
         .max_decoding_message_size(MAX_CONFIG_BYTES + (1 << 20));
-        // The server starts a task for each connection, and returns when there are no more connections.
+        // The server starts a task for each connection, and returns when there are no more
+        // connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
         if let Err(error) = Server::builder()
             .add_service(service)
@@ -263,7 +264,8 @@ impl ControlContext {
             HEARTBEAT_INTERVAL,
         );
         loop {
-            // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
+            // Reserve capacity first, so that a slow gateway gets the latest view rather than a
+            // backlog.
             let Ok(permit) = snapshots.reserve().await else {
                 return;
             };
@@ -489,7 +491,8 @@ impl Control for ControlService {
     }
 }
 
-/// Converts a trust update. Malformed IDs and grants are skipped, so that the valid ones still take effect.
+/// Converts a trust update. Malformed IDs and grants are skipped, so that the valid ones still take
+/// effect.
 fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
     let parse_ids = |ids: &[String]| {
         ids.iter()

@@ -1,5 +1,5 @@
-//! The gateway URLs that the agent knows, and the file in which it remembers the learned ones. The uplink's state
-//! machine decides on the list, and everything else reads it here.
+//! The gateway URLs that the agent knows, and the file in which it remembers the learned ones. The
+//! uplink's state machine decides on the list, and everything else reads it here.
 
 use std::{
     fs, io,
@@ -35,8 +35,8 @@ pub(crate) struct GatewayList {
 }
 
 impl GatewayList {
-    /// Returns the configured URLs and the remembered ones. The latter are ignored if the site has pinned or changed
-    /// its list.
+    /// Returns the configured URLs and the remembered ones. The latter are ignored if the site has
+    /// pinned or changed its list.
     pub(crate) fn load(config: &AgentConfig) -> Self {
         let path = config.data_dir.join(FILE);
         let stored = if config.pin_gateways {
@@ -70,7 +70,8 @@ impl GatewayList {
         self.addresses.borrow().clone()
     }
 
-    /// Returns the URLs that are configured or have carried a tunnel, the most promising first. There is at least one.
+    /// Returns the URLs that are configured or have carried a tunnel, the most promising first.
+    /// There is at least one.
     pub(crate) fn proven_urls(&self) -> Vec<GatewayUrl> {
         let in_use = self.urls_in_use();
         let mut addresses = self.addresses();
@@ -79,7 +80,8 @@ impl GatewayList {
         addresses.into_iter().map(|address| address.url).collect()
     }
 
-    /// Like [`Self::proven_urls`], without those that gateways no longer advertise, unless that leaves none.
+    /// Like [`Self::proven_urls`], without those that gateways no longer advertise, unless that
+    /// leaves none.
     pub(crate) fn preferred_urls(&self) -> Vec<GatewayUrl> {
         let preferred = self
             .addresses()
@@ -102,7 +104,8 @@ impl GatewayList {
         self.in_use.subscribe()
     }
 
-    /// Passes a gateway's advertisement to the uplink, unless the list is pinned. Invalid URLs are skipped.
+    /// Passes a gateway's advertisement to the uplink, unless the list is pinned. Invalid URLs are
+    /// skipped.
     pub(crate) fn receive_advertisement(&self, urls: &[String]) {
         if self.is_pinned || urls.is_empty() {
             return;
@@ -153,7 +156,8 @@ impl GatewayList {
     }
 }
 
-/// A site that needs the WebSocket transport, as with TLS inspection, needs it for learned URLs too.
+/// A site that needs the WebSocket transport, as with TLS inspection, needs it for learned URLs
+/// too.
 fn with_site_transport(url: GatewayUrl, configured: &[GatewayAddress<GatewayUrl>]) -> GatewayUrl {
     match configured
         .iter()

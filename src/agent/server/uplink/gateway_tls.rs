@@ -1,8 +1,8 @@
 //! The TLS client configuration for gateway connections, with detection of TLS termination.
 //!
-//! A proxy or load balancer that terminates TLS cannot present the agent's client certificate to the gateway, so
-//! tunnels cannot work even if the agent trusts it. The agent recognizes one during the handshake and
-//! aborts it, so such a server receives neither a token nor a tunnel.
+//! A proxy or load balancer that terminates TLS cannot present the agent's client certificate to
+//! the gateway, so tunnels cannot work even if the agent trusts it. The agent recognizes one during
+//! the handshake and aborts it, so such a server receives neither a token nor a tunnel.
 
 use std::sync::Arc;
 
@@ -40,7 +40,8 @@ pub(crate) struct GatewayTls {
     extra_cas: Option<Arc<TrustStore>>,
 }
 
-/// Records what the server does during one handshake. For a `wss://` URL, that is the inner handshake.
+/// Records what the server does during one handshake. For a `wss://` URL, that is the inner
+/// handshake.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HandshakeObserver(Arc<Mutex<ObservedHandshake>>);
 
@@ -56,7 +57,8 @@ struct ObservedHandshake {
 }
 
 impl GatewayTls {
-    /// Creates the configuration. `client_cert` is the agent's certificate, or `None` before enrollment.
+    /// Creates the configuration. `client_cert` is the agent's certificate, or `None` before
+    /// enrollment.
     pub(crate) fn new(
         gateway_cas: Arc<TrustStore>,
         extra_cas: Option<Arc<TrustStore>>,
@@ -70,7 +72,8 @@ impl GatewayTls {
         })
     }
 
-    /// Creates a configuration that accepts any gateway. Use it only to download the CA certificate.
+    /// Creates a configuration that accepts any gateway. Use it only to download the CA
+    /// certificate.
     pub(crate) fn unverified(
         extra_cas: Option<Arc<TrustStore>>,
         alpn: &[&str],
@@ -139,7 +142,8 @@ impl HandshakeObserver {
         self.0.lock().chain.clone()
     }
 
-    /// Returns whether the server had a trusted certificate but is not a gateway. The handshake has then failed.
+    /// Returns whether the server had a trusted certificate but is not a gateway. The handshake has
+    /// then failed.
     pub(crate) fn is_terminated(&self) -> bool {
         let observed = self.0.lock();
         observed.is_trusted
@@ -155,7 +159,8 @@ impl HandshakeObserver {
         })
     }
 
-    /// Describes `error` with the issuer's name and a remedy, if it is about an untrusted certificate.
+    /// Describes `error` with the issuer's name and a remedy, if it is about an untrusted
+    /// certificate.
     pub(crate) fn describe_untrusted(
         &self,
         gateway: &GatewayUrl,
@@ -192,7 +197,8 @@ pub(crate) fn termination_hint(gateway: &GatewayUrl) -> String {
     )
 }
 
-/// Returns the hint for a gateway that received no client certificate although the agent presented one.
+/// Returns the hint for a gateway that received no client certificate although the agent presented
+/// one.
 pub(crate) fn missing_client_cert_hint(gateway: &GatewayUrl) -> String {
     format!(
         "the gateway did not receive this agent's client certificate, probably because a proxy or load \
@@ -201,8 +207,8 @@ pub(crate) fn missing_client_cert_hint(gateway: &GatewayUrl) -> String {
     )
 }
 
-/// Verifies against the gateway CAs, and fails the handshake if TLS is terminated. `extra_ca` only tells a known
-/// middlebox from an untrusted server.
+/// Verifies against the gateway CAs, and fails the handshake if TLS is terminated. `extra_ca` only
+/// tells a known middlebox from an untrusted server.
 #[derive(Debug)]
 struct RecordingVerifier {
     gateway_cas: Arc<dyn ServerCertVerifier>,
@@ -256,7 +262,8 @@ impl ServerCertVerifier for RecordingVerifier {
     warren_core::forward_signature_checks!(|this| this.gateway_cas);
 }
 
-/// Records the server's CertificateRequest, which precedes its certificate (RFC 8446, section 4.3.2).
+/// Records the server's CertificateRequest, which precedes its certificate (RFC 8446, section
+/// 4.3.2).
 #[derive(Debug)]
 struct RecordingResolver {
     inner: Arc<dyn ResolvesClientCert>,

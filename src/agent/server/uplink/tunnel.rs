@@ -30,7 +30,8 @@ const FORBIDDEN: u16 = 403;
 const CONFLICT: u16 = 409;
 /// If a tunnel that breaks has received a session this recently, another may have been on its way.
 const RECENT_SESSION_WINDOW: Duration = Duration::from_secs(60);
-/// Pause in resuming sessions after a proxy has rejected the agent, so that retries do not lock its account.
+/// Pause in resuming sessions after a proxy has rejected the agent, so that retries do not lock its
+/// account.
 const PROXY_REJECTED_DELAY: Duration = Duration::from_secs(10);
 
 /// An event from a tunnel, with the indexes that identify the tunnel and its connection attempt.
@@ -49,7 +50,8 @@ pub(super) enum TunnelEvent {
     /// The dial reached a gateway that its selectors exclude.
     Declined,
     Verified,
-    /// The gateway refused the tunnel because another process is connected with this agent's identity.
+    /// The gateway refused the tunnel because another process is connected with this agent's
+    /// identity.
     Displaced,
     /// The gateway wants no new sessions on this tunnel.
     Draining,
@@ -83,7 +85,8 @@ pub(super) struct TunnelTask {
 }
 
 impl TunnelTask {
-    /// Dials, serves until the tunnel ends, reports how it ended, and resumes the sessions that it stranded.
+    /// Dials, serves until the tunnel ends, reports how it ended, and resumes the sessions that it
+    /// stranded.
     pub(super) async fn run(self) {
         let (tls, observer) = self.context.tls.client_config(&self.gateway);
         let mut usage = TunnelUsage::default();
@@ -200,7 +203,8 @@ impl TunnelTask {
             identity,
             ..
         } = &self.context;
-        // A gateway takes an outdated certificate for a sign of a restored or copied data directory.
+        // A gateway takes an outdated certificate for a sign of a restored or copied data
+        // directory.
         if bundles.has_handed_over()
             && let Err(error) = identity.reload_certificate()
         {

@@ -2,8 +2,8 @@
 
 use tokio::sync::watch;
 
-/// Records that a tunnel is verified, meaning that it has carried data in both directions. The flag is shared
-/// by the tunnel and its sessions, and is never cleared.
+/// Records that a tunnel is verified, meaning that it has carried data in both directions. The flag
+/// is shared by the tunnel and its sessions, and is never cleared.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TunnelVerification(watch::Sender<bool>);
 

@@ -29,8 +29,8 @@ pub fn reported_conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::Report
     conditions.iter().map(encode).collect()
 }
 
-/// Decodes the conditions in an agent's self-report. An agent speaks only for itself, so conditions of other
-/// scopes are dropped, as are unknown codes.
+/// Decodes the conditions in an agent's self-report. An agent speaks only for itself, so conditions
+/// of other scopes are dropped, as are unknown codes.
 pub fn reported_conditions_from_proto(reported: &[v1::ReportedCondition]) -> ConditionSet {
     let decode = |reported: &v1::ReportedCondition| {
         let kind = ConditionKind::from_code(&reported.code)?;

@@ -29,12 +29,13 @@ use super::{
 };
 use crate::v1;
 
-/// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a gateway
-/// use.
+/// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a
+/// gateway use.
 pub const MAX_MEMBERS: usize = 1_000;
 /// Maximum size of all members, in bytes on the wire. Gateways store them.
 const MAX_MEMBERS_BYTES: usize = 256 << 10;
-/// Maximum number of resource health entries in one snapshot. The sending agent's entries come first.
+/// Maximum number of resource health entries in one snapshot. The sending agent's entries come
+/// first.
 const MAX_HEALTH_ENTRIES: usize = 32_768;
 /// Maximum length in bytes of a member's name, address or version.
 const MAX_FIELD_LEN: usize = 300;
@@ -52,7 +53,8 @@ pub struct Snapshot {
     /// The config in the agent's Raft state machine.
     pub replicated_config: ConfigVersion,
     pub feature_level: FeatureLevel,
-    /// The latest voters that a gateway has announced to the agent. The signature has not been verified.
+    /// The latest voters that a gateway has announced to the agent. The signature has not been
+    /// verified.
     pub known_voters: Option<Signed<VoterStatement>>,
     pub leader: Option<AgentId>,
     pub term: u64,
@@ -80,8 +82,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
-        // This runs for every member on every session open, and the map is usually empty. Avoid cloning the
-        // name.
+        // This runs for every member on every session open, and the map is usually empty. Avoid
+        // cloning the name.
         if self.resource_health.is_empty() {
             return HealthState::Up;
         }
@@ -91,7 +93,8 @@ impl Snapshot {
     }
 }
 
-/// Encodes an agent's view of its group, and its report about itself (`own`), as a protobuf snapshot.
+/// Encodes an agent's view of its group, and its report about itself (`own`), as a protobuf
+/// snapshot.
 pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
     let state = &view.state;
     let members = state.members.iter().map(|(id, member)| v1::Member {
@@ -544,7 +547,8 @@ mod tests {
         }
     }
 
-    /// A malicious agent can invent health entries for other members, but they must not displace its own.
+    /// A malicious agent can invent health entries for other members, but they must not displace
+    /// its own.
     #[test]
     fn health_entries_are_capped_and_the_senders_own_come_first() {
         let me = AgentId::from_random(7);

@@ -37,7 +37,8 @@ pub fn auth(resource: &Resource) -> v1::Auth {
     }
 }
 
-/// Defines the functions that convert an enum to and from protobuf. The unspecified value decodes as `None`.
+/// Defines the functions that convert an enum to and from protobuf. The unspecified value decodes
+/// as `None`.
 macro_rules! enumeration {
     ($write:ident, $read:ident, $core:ident, $wire:ident, $field:literal, [$($variant:ident),+]) => {
         pub fn $write(value: $core) -> v1::$wire {
@@ -139,8 +140,8 @@ impl<T> Scalar<T> for Option<T> {
     }
 }
 
-/// Implements [`ResourceMessage`] for one message. This is a macro because protobuf cannot share a `oneof`
-/// between messages, so each has its own `Settings` enum.
+/// Implements [`ResourceMessage`] for one message. This is a macro because protobuf cannot share a
+/// `oneof` between messages, so each has its own `Settings` enum.
 macro_rules! resource_message {
     ($message:ident, $module:ident, $protocol:ident { $($variant:ident = $name:literal,)+ }) => {
         impl ResourceMessage for v1::$message {

@@ -60,8 +60,8 @@ pub enum Exclusion {
     Down,
     /// The member's circuit breaker is open, or is half-open with a trial session in progress.
     Ejected,
-    /// This gateway's sessions failed to reach the resource through this member, but succeeded through
-    /// others.
+    /// This gateway's sessions failed to reach the resource through this member, but succeeded
+    /// through others.
     Unreachable,
     /// The target fails after the member has connected to it, but works through other members.
     Outlier,
@@ -78,8 +78,8 @@ pub enum Exclusion {
 }
 
 impl Exclusion {
-    /// Whether this exclusion is ignored when every member is excluded (panic mode). Health signals can be
-    /// wrong and are ignored, but an operator's decision or a missing tunnel still applies.
+    /// Whether this exclusion is ignored when every member is excluded (panic mode). Health signals
+    /// can be wrong and are ignored, but an operator's decision or a missing tunnel still applies.
     pub(super) const fn is_ignored_in_panic_mode(self) -> bool {
         match self {
             Self::Suspect

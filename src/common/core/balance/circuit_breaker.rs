@@ -1,7 +1,8 @@
 //! A circuit breaker. Each member has one, and so does each path from a member to a target.
 //!
-//! The breaker opens after too many consecutive failures. When its timeout expires, it is half-open and
-//! admits one trial session at a time. A success closes it, and a failure opens it again for longer.
+//! The breaker opens after too many consecutive failures. When its timeout expires, it is half-open
+//! and admits one trial session at a time. A success closes it, and a failure opens it again for
+//! longer.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use super::{BASE_EJECTION_TIME, MAX_EJECTION_TIME};
 
 /// How long after a breaker's last open period its trip count resets.
 const TRIP_RESET_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a half-open breaker blocks other sessions while it waits for the result of its trial session.
+/// How long a half-open breaker blocks other sessions while it waits for the result of its trial
+/// session.
 pub(super) const TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Default)]
@@ -57,8 +59,8 @@ impl CircuitBreaker {
         passed
     }
 
-    /// Records a failure, and returns whether it opened the breaker. If `can_open`, the breaker opens after
-    /// `limit` consecutive failures, or after one while half-open.
+    /// Records a failure, and returns whether it opened the breaker. If `can_open`, the breaker
+    /// opens after `limit` consecutive failures, or after one while half-open.
     pub(super) fn record_failure(&mut self, limit: u32, can_open: bool, now: Instant) -> bool {
         self.trial_started = None;
         self.failures = self.failures.saturating_add(1);
@@ -70,7 +72,8 @@ impl CircuitBreaker {
         true
     }
 
-    /// Opens the breaker for one base period more than the last time, and for at least `min_trips` of them.
+    /// Opens the breaker for one base period more than the last time, and for at least `min_trips`
+    /// of them.
     pub(super) fn open(&mut self, min_trips: u32, now: Instant) {
         if self.is_trip_count_expired(now) {
             self.trips = 0;
@@ -95,8 +98,8 @@ impl CircuitBreaker {
         self.tripped
     }
 
-    /// Whether the breaker is open, or has only just become half-open. Without a session for the trial, nothing
-    /// is known about the member after that.
+    /// Whether the breaker is open, or has only just become half-open. Without a session for the
+    /// trial, nothing is known about the member after that.
     pub(super) fn is_ejecting(&self, now: Instant) -> bool {
         self.tripped
             && self

@@ -1,12 +1,12 @@
 //! Decides whether a member's failures are its own, by a randomized comparison with its peers.
 //!
-//! A run of failures proves nothing: a caller may be sending bad requests, or the target may be down for
-//! everyone. While a member is suspected, chance therefore decides whether a session goes to it (a probe) or to
-//! another member (a control). If the member is not the cause, the outcomes are independent of that draw,
-//! whatever the callers and the target do.
+//! A run of failures proves nothing: a caller may be sending bad requests, or the target may be
+//! down for everyone. While a member is suspected, chance therefore decides whether a session goes
+//! to it (a probe) or to another member (a control). If the member is not the cause, the outcomes
+//! are independent of that draw, whatever the callers and the target do.
 //!
-//! Each outcome multiplies a likelihood ratio whose expected factor is then 1. By Ville's inequality, the
-//! ratio ever reaches 2^n with a probability of at most 2^-n.
+//! Each outcome multiplies a likelihood ratio whose expected factor is then 1. By Ville's
+//! inequality, the ratio ever reaches 2^n with a probability of at most 2^-n.
 
 use std::time::{Duration, Instant};
 
@@ -96,8 +96,9 @@ impl Comparison {
         now.saturating_duration_since(self.last_outcome) > OUTCOME_TIMEOUT
     }
 
-    /// Decides whether a session is a probe. `draw` is uniform in `[0, 1)`. If the session `is_pinned` to the
-    /// suspect by its policy, probes are never rare, so that a false suspicion moves few sessions.
+    /// Decides whether a session is a probe. `draw` is uniform in `[0, 1)`. If the session
+    /// `is_pinned` to the suspect by its policy, probes are never rare, so that a false suspicion
+    /// moves few sessions.
     pub(super) fn assign(&mut self, is_pinned: bool, draw: f64, now: Instant) -> Assignment {
         let gap = now.saturating_duration_since(self.last_assignment);
         self.last_assignment = now;
@@ -154,7 +155,8 @@ impl Comparison {
         }
     }
 
-    /// How much likelier the session's draw is, given its outcome, if the suspect is faulty than if it is not.
+    /// How much likelier the session's draw is, given its outcome, if the suspect is faulty than if
+    /// it is not.
     fn likelihood_ratio(&self, assignment: Assignment, has_failed: bool) -> f64 {
         let (probe_rate, control_rate) = if has_failed {
             (1.0, self.failure_rate)

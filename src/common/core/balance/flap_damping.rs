@@ -1,17 +1,19 @@
-//! Flap damping for members that disconnect repeatedly, modeled on BGP route flap damping (RFC 2439).
+//! Flap damping for members that disconnect repeatedly, modeled on BGP route flap damping (RFC
+//! 2439).
 //!
-//! Each disconnect adds 1 to a penalty that halves every [`HALF_LIFE`]. A member that reconnects with a
-//! penalty of at least [`SUPPRESS_THRESHOLD`] gets no sessions until it has decayed to [`REUSE_THRESHOLD`].
-//! One or two restarts have no effect.
+//! Each disconnect adds 1 to a penalty that halves every [`HALF_LIFE`]. A member that reconnects
+//! with a penalty of at least [`SUPPRESS_THRESHOLD`] gets no sessions until it has decayed to
+//! [`REUSE_THRESHOLD`]. One or two restarts have no effect.
 
 use std::time::{Duration, Instant};
 
 const HALF_LIFE: Duration = Duration::from_secs(30);
-/// The penalty at which a flapping member is excluded from routing. Three disconnects within about 15 s reach
-/// it, as does one every 20 s for a long time.
+/// The penalty at which a flapping member is excluded from routing. Three disconnects within about
+/// 15 s reach it, as does one every 20 s for a long time.
 const SUPPRESS_THRESHOLD: f64 = 2.5;
 const REUSE_THRESHOLD: f64 = 1.25;
-/// The highest flap penalty, chosen so that a member is excluded from routing for at most one minute.
+/// The highest flap penalty, chosen so that a member is excluded from routing for at most one
+/// minute.
 const MAX_PENALTY: f64 = 5.0;
 /// A penalty below this is treated as zero.
 const NEGLIGIBLE_PENALTY: f64 = 0.05;
@@ -37,8 +39,8 @@ impl FlapPenalty {
         };
     }
 
-    /// Returns until when a flapping member that connects at `now` is excluded from routing, or `None` if its
-    /// penalty is below the threshold.
+    /// Returns until when a flapping member that connects at `now` is excluded from routing, or
+    /// `None` if its penalty is below the threshold.
     pub(super) fn suppressed_until(&self, now: Instant) -> Option<Instant> {
         let penalty = self.penalty_at(now);
         (penalty >= SUPPRESS_THRESHOLD)

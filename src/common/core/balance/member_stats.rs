@@ -105,11 +105,12 @@ impl MemberStats {
     }
 }
 
-/// A moving average of latency that rises quickly and decays over time, so a slow member is eventually
-/// retried.
+/// A moving average of latency that rises quickly and decays over time, so a slow member is
+/// eventually retried.
 ///
-/// One slow sample is usually an outlier, such as a lost packet. After two in a row, the average jumps to the
-/// faster of the two. Reacting to each outlier would move long-lived sessions to other members.
+/// One slow sample is usually an outlier, such as a lost packet. After two in a row, the average
+/// jumps to the faster of the two. Reacting to each outlier would move long-lived sessions to other
+/// members.
 #[derive(Debug)]
 struct PeakEwma {
     /// The average in seconds.

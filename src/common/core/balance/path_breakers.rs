@@ -1,10 +1,11 @@
 //! Outlier detection: a circuit breaker for each pair of member and resource.
 //!
-//! A target can work through one member and not through another. The failing member is then excluded for that
-//! resource only. The outcomes of real sessions take precedence over the member's health checks.
+//! A target can work through one member and not through another. The failing member is then
+//! excluded for that resource only. The outcomes of real sessions take precedence over the member's
+//! health checks.
 //!
-//! A breaker opens only on evidence that another member does better: either the same session succeeded when it
-//! was retried, or a [comparison](super::comparison) has shown it.
+//! A breaker opens only on evidence that another member does better: either the same session
+//! succeeded when it was retried, or a [comparison](super::comparison) has shown it.
 
 use std::{
     collections::BTreeMap,
@@ -20,17 +21,18 @@ use super::{
 };
 use crate::{group::state::Revision, id::AgentId};
 
-/// A member's circuit breaker for a resource opens after this many consecutive sessions fail through that
-/// member but succeed through another.
+/// A member's circuit breaker for a resource opens after this many consecutive sessions fail
+/// through that member but succeed through another.
 pub const MAX_CONSECUTIVE_MISSES: u32 = 3;
-/// A run of failures starts a comparison once it is less likely than this at the usual failure rate.
+/// A run of failures starts a comparison once it is less likely than this at the usual failure
+/// rate.
 const MAX_RUN_PROBABILITY: f64 = 1e-3;
 /// A run of this length always starts one.
 const MAX_RUN: u32 = 32;
 /// The shortest run that starts one for a member to which sessions are pinned.
 const MIN_PINNED_RUN: u32 = 5;
-/// The weight of a session in a failure rate, the rate before the first session, and the range in which a
-/// comparison trusts it.
+/// The weight of a session in a failure rate, the rate before the first session, and the range in
+/// which a comparison trusts it.
 const FAILURE_RATE_WEIGHT: f64 = 1.0 / 64.0;
 const INITIAL_FAILURE_RATE: f64 = 0.05;
 const MIN_FAILURE_RATE: f64 = 0.01;
@@ -39,8 +41,8 @@ const MAX_FAILURE_RATE: f64 = 0.5;
 const MAX_UNANSWERED: u32 = 64;
 /// An answer within this multiple of the deadline shows a hiccup, not a hang.
 const LATE_ANSWER_FACTOR: u32 = 3;
-/// The first ejection of a member that does not answer lasts this many base periods, because each trial costs
-/// a caller its whole timeout.
+/// The first ejection of a member that does not answer lasts this many base periods, because each
+/// trial costs a caller its whole timeout.
 const UNRESPONSIVE_TRIPS: u32 = 3;
 
 /// Why a member was ejected for a resource.
@@ -166,7 +168,8 @@ impl PathBreakers {
         }
     }
 
-    /// Returns the member among `choices` that is being compared with its peers, or should be from now on.
+    /// Returns the member among `choices` that is being compared with its peers, or should be from
+    /// now on.
     pub(super) fn find_suspect(&self, choices: &[AgentId], is_pinned: bool) -> Option<AgentId> {
         let is_suspect = |agent: &AgentId| match &self.comparison {
             Some(comparison) => comparison.suspect == *agent,
@@ -239,8 +242,8 @@ impl PathBreakers {
         }
     }
 
-    /// Records that a session failed through `agent`, and then succeeded through another member. Returns the
-    /// evidence if that ejects `agent`.
+    /// Records that a session failed through `agent`, and then succeeded through another member.
+    /// Returns the evidence if that ejects `agent`.
     pub(super) fn record_miss(
         &mut self,
         agent: AgentId,
@@ -270,7 +273,8 @@ impl PathBreakers {
         path.evidence
     }
 
-    /// Records how the target responded through `agent`. Returns the member that this ejects, if any.
+    /// Records how the target responded through `agent`. Returns the member that this ejects, if
+    /// any.
     pub(super) fn record_response(
         &mut self,
         agent: AgentId,
@@ -294,7 +298,8 @@ impl PathBreakers {
         };
         let path = self.paths.entry(agent).or_default();
         if fault.is_none() && assignment.is_some_and(|assignment| !assignment.is_probe) {
-            // An ejected member is a control only if the suspect is the last one, which must then not be ejected too.
+            // An ejected member is a control only if the suspect is the last one, which must then
+            // not be ejected too.
             path.breaker.close();
         }
         let failed_trial = path.record(fault, self.failure_rate, now);
@@ -388,7 +393,8 @@ impl PathBreakers {
 }
 
 impl Path {
-    /// Whether the member was last ejected for a fault that a successful connection does not disprove.
+    /// Whether the member was last ejected for a fault that a successful connection does not
+    /// disprove.
     fn fails_after_connecting(&self) -> bool {
         self.evidence
             .is_some_and(|evidence| evidence.fault != PathFault::Unreachable)
@@ -408,7 +414,8 @@ impl Path {
         run.length >= MAX_RUN || run.length >= min_length && is_unlikely
     }
 
-    /// Records a session's fault, or `None` if it was served. Returns the evidence if it was a trial and failed.
+    /// Records a session's fault, or `None` if it was served. Returns the evidence if it was a
+    /// trial and failed.
     fn record(
         &mut self,
         fault: Option<PathFault>,

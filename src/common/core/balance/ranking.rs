@@ -12,12 +12,14 @@ use crate::{
     id::{AgentId, Name},
 };
 
-/// Added to every latency estimate, in seconds, so that tiny differences do not outweigh session counts.
+/// Added to every latency estimate, in seconds, so that tiny differences do not outweigh session
+/// counts.
 const LATENCY_FLOOR: f64 = 0.01;
-/// In power of two choices, the second random pick is preferred only if its score is better than the first
-/// pick's by this fraction.
+/// In power of two choices, the second random pick is preferred only if its score is better than
+/// the first pick's by this fraction.
 const SCORE_TOLERANCE: f64 = 0.2;
-/// With unequal weights, a member that is passed over because it is busy keeps up to this many of its turns.
+/// With unequal weights, a member that is passed over because it is busy keeps up to this many of
+/// its turns.
 const MAX_SAVED_TURNS: f64 = 8.0;
 /// With unequal weights, a member counts as slower than the fastest only beyond this factor.
 const WEIGHTED_LATENCY_FACTOR: f64 = 3.0;
@@ -131,9 +133,9 @@ pub(super) fn record_exclusions(
 
 /// Sorts the eligible members, best first.
 ///
-/// A few sessions cannot be split in proportion to unequal weights, so comparing loads would favor the lighter
-/// member whenever it is idle. Such members take turns by weight instead, and lose a turn only for exceeding
-/// their share of the sessions, or for being slow.
+/// A few sessions cannot be split in proportion to unequal weights, so comparing loads would favor
+/// the lighter member whenever it is idle. Such members take turns by weight instead, and lose a
+/// turn only for exceeding their share of the sessions, or for being slow.
 fn sort_by_policy(
     balancer: &mut Balancer,
     request: RoutingRequest<'_>,
@@ -312,8 +314,8 @@ fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
     (count > 0).then(|| sum / f64::from(count))
 }
 
-/// Power of two choices: compares the first candidate with another, drawn by weight, and puts the better one
-/// first. The rest are sorted by score, for retries.
+/// Power of two choices: compares the first candidate with another, drawn by weight, and puts the
+/// better one first. The rest are sorted by score, for retries.
 fn sort_by_p2c(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
     if scored.len() < 2 {
         return;
@@ -346,8 +348,8 @@ fn sort_by_affinity(caller: u64, scored: &mut [ScoredCandidate]) {
 }
 
 impl Balancer {
-    /// Sorts the candidates by whose turn it is. A member that has missed turns catches up on at most
-    /// `saved_turns` of them.
+    /// Sorts the candidates by whose turn it is. A member that has missed turns catches up on at
+    /// most `saved_turns` of them.
     fn sort_by_turn(&mut self, resource: &Name, scored: &mut [ScoredCandidate], saved_turns: f64) {
         let turns = self.turns.entry(resource.clone()).or_default();
         turns.set_shares(

@@ -1,12 +1,13 @@
-//! What a caller experiences once its session is open, and how to tell that from a target's first bytes.
+//! What a caller experiences once its session is open, and how to tell that from a target's first
+//! bytes.
 
 use std::time::Duration;
 
 /// How the target responded to a session, or to one HTTP request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
-    /// The first bytes arrived this long after the attempt began. `is_greeting` is set if they show a protocol
-    /// in which the server speaks first.
+    /// The first bytes arrived this long after the attempt began. `is_greeting` is set if they show
+    /// a protocol in which the server speaks first.
     Answered {
         after: Duration,
         is_greeting: bool,
@@ -14,10 +15,11 @@ pub enum Response {
     Failed(PathFault),
     /// Nothing arrived before the deadline. That is a fault only if the target usually answers.
     Silent,
-    /// The target closed without a byte, after the caller had finished sending. That is a fault only if the
-    /// target usually answers.
+    /// The target closed without a byte, after the caller had finished sending. That is a fault
+    /// only if the target usually answers.
     Unanswered,
-    /// A session that was reported as [`Self::Silent`] got its answer this long after the attempt began.
+    /// A session that was reported as [`Self::Silent`] got its answer this long after the attempt
+    /// began.
     Late(Duration),
 }
 
@@ -54,8 +56,8 @@ impl PathFault {
 }
 
 impl Response {
-    /// Classifies a target's first bytes, which arrived `after` the attempt began. An unknown protocol counts
-    /// as an answer.
+    /// Classifies a target's first bytes, which arrived `after` the attempt began. An unknown
+    /// protocol counts as an answer.
     pub fn from_first_bytes(bytes: &[u8], after: Duration) -> Self {
         if is_refusal(bytes) {
             Self::Failed(PathFault::Refused)
@@ -70,15 +72,15 @@ impl Response {
     }
 }
 
-/// Whether the bytes start the greeting of SSH (RFC 4253, section 4.2), SMTP (RFC 5321, section 3.1), FTP
-/// (RFC 959, section 5.4) or IMAP (RFC 9051, section 7.1).
+/// Whether the bytes start the greeting of SSH (RFC 4253, section 4.2), SMTP (RFC 5321, section
+/// 3.1), FTP (RFC 959, section 5.4) or IMAP (RFC 9051, section 7.1).
 fn is_greeting(bytes: &[u8]) -> bool {
     let prefixes: [&[u8]; 5] = [b"SSH-", b"220 ", b"220-", b"* OK", b"* PREAUTH"];
     prefixes.iter().any(|prefix| bytes.starts_with(prefix))
 }
 
-/// Whether the bytes are what such a server sends instead of its greeting to turn a connection away. The two
-/// sentences are OpenSSH's.
+/// Whether the bytes are what such a server sends instead of its greeting to turn a connection
+/// away. The two sentences are OpenSSH's.
 fn is_refusal(bytes: &[u8]) -> bool {
     let prefixes: [&[u8]; 3] = [
         b"Not allowed at this time",
@@ -92,8 +94,8 @@ fn is_refusal(bytes: &[u8]) -> bool {
     is_error_reply || prefixes.iter().any(|prefix| bytes.starts_with(prefix))
 }
 
-/// Whether the bytes are exactly an SSH identification line (RFC 4253, section 4.2). A client may send it before
-/// the server's greeting, and it has no effect on the server.
+/// Whether the bytes are exactly an SSH identification line (RFC 4253, section 4.2). A client may
+/// send it before the server's greeting, and it has no effect on the server.
 pub fn is_ssh_identification(bytes: &[u8]) -> bool {
     const MAX_LEN: usize = 255;
     let has_version = bytes.starts_with(b"SSH-2.0-") || bytes.starts_with(b"SSH-1.99-");

@@ -12,10 +12,12 @@ use crate::id::AgentId;
 /// [`MIN_RESPONSE_DEADLINE`].
 const DEADLINE_FACTOR: f64 = 5.0;
 const MIN_RESPONSE_DEADLINE: Duration = Duration::from_millis(500);
-/// A response is slow if it takes this multiple of the fastest peer's median time, and [`MIN_SLOW_DELAY`] more.
+/// A response is slow if it takes this multiple of the fastest peer's median time, and
+/// [`MIN_SLOW_DELAY`] more.
 const SLOW_FACTOR: f64 = 3.0;
 const MIN_SLOW_DELAY: f64 = 0.1;
-/// A member is slow after at least this many slow responses in a row, over at least [`MIN_SLOW_PERIOD`].
+/// A member is slow after at least this many slow responses in a row, over at least
+/// [`MIN_SLOW_PERIOD`].
 const MIN_SLOW_RESPONSES: u32 = 5;
 const MIN_SLOW_PERIOD: Duration = Duration::from_secs(5);
 /// A run of slow responses must also be less likely than this at the peer's rate of them.
@@ -167,7 +169,8 @@ impl MemberTimes {
     }
 }
 
-/// Updates a running estimate of a median. A long poll moves it no more than any other slower response.
+/// Updates a running estimate of a median. A long poll moves it no more than any other slower
+/// response.
 fn step_toward(median: f64, sample: f64) -> f64 {
     sample.clamp(median / MEDIAN_STEP, median * MEDIAN_STEP)
 }

@@ -1,13 +1,15 @@
 //! Decides when to retire a database session, that is, to close it between two transactions.
 //!
-//! Each session has its own `jitter`, a random number from 0 to 1, so that clients do not all reconnect at once.
+//! Each session has its own `jitter`, a random number from 0 to 1, so that clients do not all
+//! reconnect at once.
 
 use std::time::{Duration, Instant};
 
-/// A drain retires no session while its deadline is further away than this. An idle session can hold state, so
-/// a process that can linger leaves it alone.
+/// A drain retires no session while its deadline is further away than this. An idle session can
+/// hold state, so a process that can linger leaves it alone.
 const DRAIN_HORIZON: Duration = Duration::from_secs(300);
-/// The part of a drain's remaining time over which sessions are retired. The rest is left for transactions.
+/// The part of a drain's remaining time over which sessions are retired. The rest is left for
+/// transactions.
 const DRAIN_SPREAD: f64 = 0.1;
 /// The time over which sessions are retired at an operator's request, which has no deadline.
 const REQUEST_SPREAD: Duration = Duration::from_secs(3);
@@ -26,8 +28,8 @@ pub fn delay_for_request(jitter: f64) -> Duration {
     REQUEST_SPREAD.mul_f64(jitter)
 }
 
-/// Returns when to retire a session whose resource has a maximum session age. The limit may be newer than the
-/// session.
+/// Returns when to retire a session whose resource has a maximum session age. The limit may be
+/// newer than the session.
 pub fn time_for_age(now: Instant, opened: Instant, max_age: Duration, jitter: f64) -> Instant {
     let due = opened + max_age.mul_f64(1.0 - AGE_SPREAD * jitter);
     if due < now {

@@ -22,14 +22,16 @@ pub struct RoutingInputs {
     pub config: Arc<SignedConfig>,
     /// The latest revision that a majority of the voters has had.
     pub installed_revision: Revision,
-    /// The resources that admit no caller, because a merge that is not committed yet will change their access.
+    /// The resources that admit no caller, because a merge that is not committed yet will change
+    /// their access.
     pub suspended: BTreeSet<Name>,
     /// The members to route to, and their epoch. A minority may have reported them.
     pub members: Arc<Members>,
     pub epoch: u64,
     /// The agreed voters, without revoked ones.
     pub voters: VoterSet,
-    /// The connected agents that may get sessions, if they are members, each with its latest arrival.
+    /// The connected agents that may get sessions, if they are members, each with its latest
+    /// arrival.
     pub routable: BTreeMap<AgentId, u64>,
     /// For every agent to keep.
     pub signed_voters: Option<Signed<VoterStatement>>,

@@ -84,8 +84,8 @@ impl Fixture {
         self.balancer.on_connect(agent(number), self.now);
     }
 
-    /// How often each candidate came first in `rounds` opens. Each open takes a millisecond, and its session
-    /// ends at once.
+    /// How often each candidate came first in `rounds` opens. Each open takes a millisecond, and
+    /// its session ends at once.
     fn count_first_choices(
         &mut self,
         policy: Policy,
@@ -324,8 +324,8 @@ fn idle_members_get_sessions_by_weight() {
     }
 }
 
-/// Returns each member's share of 10,000 sessions, of which `concurrency` are open at a time. A random one ends
-/// before each new one.
+/// Returns each member's share of 10,000 sessions, of which `concurrency` are open at a time. A
+/// random one ends before each new one.
 fn shares_under_load(
     fixture: &mut Fixture,
     policy: Policy,
@@ -519,7 +519,8 @@ fn busy_and_slow_members_are_avoided() {
 
 #[test]
 fn traffic_shifts_after_two_slow_opens_but_not_one() {
-    // Of 100 new sessions, both members get a fair share after one slow open. After two, one gets nearly all.
+    // Of 100 new sessions, both members get a fair share after one slow open. After two, one gets
+    // nearly all.
     for (slow, uneven) in [(1, 0..45), (2, 80..101)] {
         let mut fixture = Fixture::with_members(2);
         fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100);

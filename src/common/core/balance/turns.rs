@@ -1,7 +1,7 @@
 //! Weighted round robin by stride scheduling (Waldspurger and Weihl, MIT/LCS/TM-528).
 //!
-//! Each member has a counter, its pass value, which advances by the inverse of its weight with each turn. The
-//! member with the lowest one is next.
+//! Each member has a counter, its pass value, which advances by the inverse of its weight with each
+//! turn. The member with the lowest one is next.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ use crate::id::AgentId;
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     members: BTreeMap<AgentId, MemberPass>,
-    /// The pass value of a member that has had exactly its share of the turns. New members start from it.
+    /// The pass value of a member that has had exactly its share of the turns. New members start
+    /// from it.
     global_pass: f64,
     /// The inverse of the total weight of the members that compete for the next turn.
     global_stride: f64,
@@ -24,8 +25,8 @@ struct MemberPass {
 }
 
 impl Turns {
-    /// Sets the members that compete for the next turn, with their effective weights. None stays more than
-    /// `max_lag` of its own turns behind or ahead.
+    /// Sets the members that compete for the next turn, with their effective weights. None stays
+    /// more than `max_lag` of its own turns behind or ahead.
     pub(super) fn set_shares(
         &mut self,
         shares: impl Iterator<Item = (AgentId, f64)>,

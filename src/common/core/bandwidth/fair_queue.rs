@@ -7,7 +7,8 @@ use std::{
 
 use super::{CHUNK_OVERHEAD, PACKET_OVERHEAD, SEGMENT_PAYLOAD, wire_len};
 
-/// A flow sends this much of the rate in one turn. It is the delay that a turn adds to the link's queue.
+/// A flow sends this much of the rate in one turn. It is the delay that a turn adds to the link's
+/// queue.
 const QUANTUM_TIME: Duration = Duration::from_millis(2);
 /// Maximum number of packets in one turn, which fill one tunnel frame.
 const MAX_QUANTUM_PACKETS: u64 = 44;
@@ -17,10 +18,11 @@ const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
 /// Limits the total rate of many flows, and shares it equally among those that have data.
 ///
-/// Each flow requests one chunk at a time. Requests are served in the order of their virtual finish times,
-/// and a flow that has been idle starts one quantum in the past, so that small requests overtake bulk
-/// transfers. This is the promptness rule in section 2.2 of Demers, Keshav and Shenker, "Analysis and
-/// simulation of a fair queueing algorithm" (SIGCOMM 1989). `T` is the value that a waiting request holds.
+/// Each flow requests one chunk at a time. Requests are served in the order of their virtual finish
+/// times, and a flow that has been idle starts one quantum in the past, so that small requests
+/// overtake bulk transfers. This is the promptness rule in section 2.2 of Demers, Keshav and
+/// Shenker, "Analysis and simulation of a fair queueing algorithm" (SIGCOMM 1989). `T` is the value
+/// that a waiting request holds.
 #[derive(Debug)]
 pub struct FairQueue<T> {
     /// Wire bytes per second. `None` serves every request at once.
@@ -75,7 +77,8 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Sets the rate in wire bytes per second, or removes the limit. It applies to waiting requests too.
+    /// Sets the rate in wire bytes per second, or removes the limit. It applies to waiting requests
+    /// too.
     pub fn set_rate(&mut self, rate: Option<u64>, now: Instant) {
         self.advance(now);
         self.rate = rate.map(|rate| rate.max(1));
@@ -93,8 +96,8 @@ impl<T> FairQueue<T> {
         self.bytes_in(BURST_TIME).max(2 * self.quantum_cost())
     }
 
-    /// Queues a flow's request to send `payload` bytes, of which at most [`Self::quantum`] are granted. The
-    /// flow must have no other request in the queue.
+    /// Queues a flow's request to send `payload` bytes, of which at most [`Self::quantum`] are
+    /// granted. The flow must have no other request in the queue.
     pub fn enqueue(&mut self, flow: &mut FlowTag, payload: u64, value: T, now: Instant) -> Ticket {
         self.advance(now);
         let cost = wire_len(payload.min(self.quantum()));

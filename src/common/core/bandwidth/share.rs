@@ -1,9 +1,9 @@
 //! Divides a limit among the agents of a group, without a leader.
 //!
-//! Each agent tells the others what it needs, and computes its own share from their reports. An agent that
-//! is idle reserves nothing, yet can start sending at once. The group therefore exceeds its limit briefly,
-//! until the others have received that agent's report. Compare Raghavan et al., "Cloud control with
-//! distributed rate limiting" (SIGCOMM 2007).
+//! Each agent tells the others what it needs, and computes its own share from their reports. An
+//! agent that is idle reserves nothing, yet can start sending at once. The group therefore exceeds
+//! its limit briefly, until the others have received that agent's report. Compare Raghavan et al.,
+//! "Cloud control with distributed rate limiting" (SIGCOMM 2007).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -36,8 +36,8 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// Derives an agent's demand from its `usage` during `period`. `ceiling` is the highest rate that the
-    /// agent could use, in wire bytes per second.
+    /// Derives an agent's demand from its `usage` during `period`. `ceiling` is the highest rate
+    /// that the agent could use, in wire bytes per second.
     pub fn from_usage(usage: QueueUsage, period: Duration, ceiling: u64) -> Self {
         let seconds = period.as_secs_f64().max(1e-3);
         let sessions = ((usage.waited.as_secs_f64() / seconds).round() as u32).min(MAX_WEIGHT);
@@ -63,8 +63,8 @@ impl Demand {
     }
 }
 
-/// Returns the part of `limit` that an agent may use: its max-min fair share, weighted by waiting sessions,
-/// if it used as much as it could. Rates are in wire bytes per second.
+/// Returns the part of `limit` that an agent may use: its max-min fair share, weighted by waiting
+/// sessions, if it used as much as it could. Rates are in wire bytes per second.
 pub fn fair_share(limit: u64, own: Demand, others: impl IntoIterator<Item = Demand>) -> u64 {
     let mut others: Vec<_> = others
         .into_iter()

@@ -1,7 +1,7 @@
 //! Which agents serve a resource.
 //!
-//! An agent reports its own name and [`AgentAttributes`], so a compromised agent can match any selector that
-//! relies on them. Only its ID is verified.
+//! An agent reports its own name and [`AgentAttributes`], so a compromised agent can match any
+//! selector that relies on them. Only its ID is verified.
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
@@ -18,15 +18,17 @@ pub const MAX_LABELS: usize = 16;
 /// Maximum number of agents that a selector lists.
 pub const MAX_SELECTED_AGENTS: usize = 32;
 
-/// Restricts a resource to the agents that match every field that is set. The default matches all agents.
+/// Restricts a resource to the agents that match every field that is set. The default matches all
+/// agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct AgentSelector {
     /// The agents, in order of preference.
     pub names: Vec<AgentRef>,
     /// The labels that an agent must have.
     pub labels: BTreeSet<AgentLabel>,
-    /// The target with which an agent must have declared the resource in quick-start mode. It is separate
-    /// from the resource's target, so that an operator can change that without changing the agents.
+    /// The target with which an agent must have declared the resource in quick-start mode. It is
+    /// separate from the resource's target, so that an operator can change that without changing
+    /// the agents.
     pub quick_start: Option<Target>,
 }
 
@@ -77,8 +79,8 @@ impl AgentSelector {
         self.names.is_empty() && self.labels.is_empty() && self.quick_start.is_none()
     }
 
-    /// Returns the agent's position in [`Self::names`], or 0 if that list is empty. Returns `None` if the
-    /// agent does not match this selector, which belongs to `resource`.
+    /// Returns the agent's position in [`Self::names`], or 0 if that list is empty. Returns `None`
+    /// if the agent does not match this selector, which belongs to `resource`.
     pub fn rank(
         &self,
         resource: &Name,
@@ -97,7 +99,8 @@ impl AgentSelector {
             .position(|listed| listed.matches(id, name))
     }
 
-    /// Whether an agent with these attributes matches this selector of `resource`, ignoring [`Self::names`].
+    /// Whether an agent with these attributes matches this selector of `resource`, ignoring
+    /// [`Self::names`].
     pub fn matches_attributes(&self, resource: &Name, attributes: &AgentAttributes) -> bool {
         self.labels.is_subset(&attributes.labels)
             && self
@@ -154,7 +157,8 @@ impl fmt::Display for AgentSelector {
 impl FromStr for AgentRef {
     type Err = NameError;
 
-    /// Text in the form of an ID never matches a name, so an agent cannot name itself after another's ID.
+    /// Text in the form of an ID never matches a name, so an agent cannot name itself after
+    /// another's ID.
     fn from_str(text: &str) -> Result<Self, NameError> {
         match text.parse() {
             Ok(id) => Ok(Self::Id(id)),

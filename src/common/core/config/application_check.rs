@@ -37,7 +37,8 @@ pub struct SendExpectCheck {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CheckPath(String);
 
-/// An inclusive range of final HTTP statuses, written as `200` or `200-299`. The default is `200-399`.
+/// An inclusive range of final HTTP statuses, written as `200` or `200-299`. The default is
+/// `200-399`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StatusRange {
     first: u16,

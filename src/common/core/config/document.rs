@@ -56,8 +56,8 @@ impl GroupDocument {
     ///
     /// # Errors
     ///
-    /// Fails if the document is invalid or empty. An empty file is more likely an accident than a request to
-    /// delete everything.
+    /// Fails if the document is invalid or empty. An empty file is more likely an accident than a
+    /// request to delete everything.
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
         // Serializers write `null` for an empty value.
         if is_blank(text) || parse_yaml(origin, text)?.is_null() {
@@ -69,8 +69,8 @@ impl GroupDocument {
         Ok(Self { config, listen })
     }
 
-    /// Reads a stored document from the remaining keys of `section`. Invalid resources are reported to its
-    /// collector and left out.
+    /// Reads a stored document from the remaining keys of `section`. Invalid resources are reported
+    /// to its collector and left out.
     pub fn read(section: SectionReader<'_>) -> Self {
         let mut listen = BTreeMap::new();
         let config = super::read_section(
@@ -82,8 +82,8 @@ impl GroupDocument {
         Self { config, listen }
     }
 
-    /// Like [`Self::read`], for an operator's document. Calls `read_extra_keys` with the name and the keys of
-    /// each resource.
+    /// Like [`Self::read`], for an operator's document. Calls `read_extra_keys` with the name and
+    /// the keys of each resource.
     pub fn read_with(
         section: SectionReader<'_>,
         read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
@@ -125,8 +125,9 @@ impl ListenAddress {
         SocketAddr::new(self.host.unwrap_or(host), self.port)
     }
 
-    /// Converts an address on a gateway whose default listen host is `host`. If it is on that host, the result
-    /// refers to each gateway's own default. An IPv4-mapped address becomes the IPv4 address.
+    /// Converts an address on a gateway whose default listen host is `host`. If it is on that host,
+    /// the result refers to each gateway's own default. An IPv4-mapped address becomes the IPv4
+    /// address.
     pub fn from_local(address: SocketAddr, host: IpAddr) -> Self {
         Self {
             host: Some(address.ip().to_canonical()).filter(|ip| *ip != host),

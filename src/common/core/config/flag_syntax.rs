@@ -1,4 +1,5 @@
-//! The `key=value,...` syntax of `--http`, `--health-check` and the login protocols' flags, such as `--postgres`.
+//! The `key=value,...` syntax of `--http`, `--health-check` and the login protocols' flags, such as
+//! `--postgres`.
 //!
 //! Only the command line uses this syntax. It is parsed into the same specs as YAML and the API.
 
@@ -104,8 +105,8 @@ impl LoginConfig {
     }
 }
 
-/// Whether `next`, the text after a comma, continues the user name `user`, as in `cn=app,dc=corp`. It does if
-/// the comma is escaped or `next` is a known attribute.
+/// Whether `next`, the text after a comma, continues the user name `user`, as in `cn=app,dc=corp`.
+/// It does if the comma is escaped or `next` is a known attribute.
 fn is_user_name_continuation(protocol: LoginProtocol, user: &str, next: &str) -> bool {
     let attributes = protocol.info().user_attributes;
     let is_attribute = |pair: KeyValue<'_>| {
@@ -167,8 +168,8 @@ impl FromStr for HttpConfig {
 impl FromStr for HealthCheckSpec {
     type Err = SettingsError;
 
-    /// Parses `off`, `default`, or an interval and settings such as `5s,path=/healthz`. Whether the settings
-    /// are valid depends on the resource's type, so they are validated with the resource.
+    /// Parses `off`, `default`, or an interval and settings such as `5s,path=/healthz`. Whether the
+    /// settings are valid depends on the resource's type, so they are validated with the resource.
     fn from_str(text: &str) -> Result<Self, SettingsError> {
         let mut segments = text.split(',').peekable();
         let mut spec = match segments.next_if(|first| !first.contains('=') && *first != "writable")
@@ -248,7 +249,8 @@ impl<'a> KeyValue<'a> {
         }
     }
 
-    /// Parses a `tls=` value: `ca:SECRET`, `pin:DIGEST`, or one of `modes` by its flag or YAML spelling.
+    /// Parses a `tls=` value: `ca:SECRET`, `pin:DIGEST`, or one of `modes` by its flag or YAML
+    /// spelling.
     fn parse_tls(
         &self,
         modes: &[(&str, TlsMode)],

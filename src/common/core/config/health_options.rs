@@ -42,8 +42,8 @@ keywords! {
 pub struct HealthCheckModeError;
 
 impl HealthCheckMode {
-    /// Returns the mode that checks every `interval`, or `None` if it is out of range or not a whole number
-    /// of seconds.
+    /// Returns the mode that checks every `interval`, or `None` if it is out of range or not a
+    /// whole number of seconds.
     pub(super) fn with_interval(interval: Duration) -> Option<Self> {
         (HEALTH_CHECK_INTERVALS.contains(&interval) && interval.subsec_nanos() == 0)
             .then_some(Self::Interval(interval))

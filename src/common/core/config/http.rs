@@ -108,14 +108,15 @@ impl HttpConfig {
         matches!(self.credentials, Some(HttpCredentials::Ntlm { .. }))
     }
 
-    /// Returns the `HOST[:PORT]` for the `Host` header: the configured name if there is one, and otherwise
-    /// the target's.
+    /// Returns the `HOST[:PORT]` for the `Host` header: the configured name if there is one, and
+    /// otherwise the target's.
     pub fn authority_for(&self, target: &Target) -> String {
         let is_default_port = match self.tls_for(target) {
             HttpTls::Off => target.port() == 80,
             _ => target.port() == 443,
         };
-        // Many servers do not match their virtual host if the name has a final dot or the default port.
+        // Many servers do not match their virtual host if the name has a final dot or the default
+        // port.
         let host = target.server_name();
         let host = if host.contains(':') {
             format!("[{host}]")

@@ -1,7 +1,7 @@
 //! The site's account on the target of a login protocol.
 //!
-//! Callers authenticate with their tokens, and the agent logs in to the target with this account. The config
-//! only names the secret that holds the password, which only the site's agents can read.
+//! Callers authenticate with their tokens, and the agent logs in to the target with this account.
+//! The config only names the secret that holds the password, which only the site's agents can read.
 
 use std::str::FromStr;
 
@@ -23,7 +23,8 @@ pub struct LoginConfig {
     /// The database to use if the caller names none.
     pub database: Option<AccountName>,
     pub tls: TargetTls,
-    /// Whether connections start with a TLS handshake. If `None`, the target's port determines this.
+    /// Whether connections start with a TLS handshake. If `None`, the target's port determines
+    /// this.
     pub implicit_tls: Option<bool>,
 }
 

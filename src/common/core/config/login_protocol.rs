@@ -1,12 +1,15 @@
-//! The table of login protocols: those in which callers log in with a token and agents with the site's account.
+//! The table of login protocols: those in which callers log in with a token and agents with the
+//! site's account.
 //!
-//! Config keys, CLI flags, API conversions, endpoint URLs and feature levels are all derived from this file.
-//! The wire protocols themselves are in `warren-protocols`. See "Adding a protocol" in `CONTRIBUTING.md`.
+//! Config keys, CLI flags, API conversions, endpoint URLs and feature levels are all derived from
+//! this file. The wire protocols themselves are in `warren-protocols`. See "Adding a protocol" in
+//! `CONTRIBUTING.md`.
 
 use super::keyword_enum::keywords;
 use crate::id::{GroupId, Name};
 
-/// Invokes `$callback!` with its arguments followed by the login protocols, as `{ Variant = "name", .. }`.
+/// Invokes `$callback!` with its arguments followed by the login protocols, as
+/// `{ Variant = "name", .. }`.
 ///
 /// The variants have the same names as in `proto/resource.proto`.
 #[macro_export]
@@ -24,15 +27,16 @@ macro_rules! with_login_protocols {
 }
 
 with_login_protocols!(keywords! {
-    /// A protocol in which the gateway authenticates the caller, and the agent logs in to the target.
+    /// A protocol in which the gateway authenticates the caller, and the agent logs in to the
+    /// target.
     LoginProtocol
 });
 
 /// Makes a user name valid where it must be a list of attributes.
 const COMMON_NAME_PREFIX: &str = "cn=";
 
-/// Returns the resource that a client's user name names, if it has the form of [`LoginProtocol::user_for`]. It may
-/// follow any text and an `@`.
+/// Returns the resource that a client's user name names, if it has the form of
+/// [`LoginProtocol::user_for`]. It may follow any text and an `@`.
 pub fn resource_in_user(user: &str) -> Option<(GroupId, Name)> {
     let name = user.rsplit('@').next()?;
     let (group, resource) = name
@@ -45,8 +49,9 @@ pub fn resource_in_user(user: &str) -> Option<(GroupId, Name)> {
 impl LoginProtocol {
     /// Returns the user name that ties a login to one resource, such as `grp-0k3v9m2xqd.orders`.
     ///
-    /// The gateway's certificate is valid on all of its ports, so TLS alone does not tell a client which resource it has
-    /// reached. The name is at most 81 bytes long, which every client library accepts.
+    /// The gateway's certificate is valid on all of its ports, so TLS alone does not tell a client
+    /// which resource it has reached. The name is at most 81 bytes long, which every client library
+    /// accepts.
     pub fn user_for(self, group: GroupId, resource: &Name) -> String {
         let prefix = if self.info().user_attributes.is_empty() {
             ""
@@ -82,7 +87,8 @@ impl LoginProtocol {
                 database: DatabaseUse::Optional,
                 user_attributes: &[],
                 implicit_tls_ports: &[],
-                // MySQL Reference Manual, "Connecting to the Server Using URI-Like Strings or Key-Value Pairs".
+                // MySQL Reference Manual, "Connecting to the Server Using URI-Like Strings or
+                // Key-Value Pairs".
                 url_template: "mysql://{user}:{token}@{address}/{database}?ssl-mode=VERIFY_IDENTITY",
             },
             Self::Sqlserver => ProtocolInfo {
@@ -120,22 +126,25 @@ impl LoginProtocol {
 pub struct ProtocolInfo {
     /// The help text of the protocol's flag in `warren resources create`.
     pub flag_help: &'static str,
-    /// The feature level that a group needs to have a resource of this type. Each new protocol adds a level.
+    /// The feature level that a group needs to have a resource of this type. Each new protocol adds
+    /// a level.
     pub feature_level: u32,
     /// Whether a health check can require that the server accepts writes.
     pub has_writable_check: bool,
-    /// Whether the frontend tracks transactions, so that a session can be closed between two of them.
+    /// Whether the frontend tracks transactions, so that a session can be closed between two of
+    /// them.
     pub tracks_transactions: bool,
     /// Whether clients can reach a resource at the gateway's main port, by its TLS server name.
     pub routes_by_host_name: bool,
     pub database: DatabaseUse,
-    /// The lowercase attribute names, such as `dc`, that may follow a comma within a user name such as
-    /// `cn=app,dc=corp`. Empty if user names cannot contain commas.
+    /// The lowercase attribute names, such as `dc`, that may follow a comma within a user name such
+    /// as `cn=app,dc=corp`. Empty if user names cannot contain commas.
     pub user_attributes: &'static [&'static str],
-    /// The target ports at which connections start with a TLS handshake, unless `implicit_tls` is set. If this
-    /// is empty, the protocol has no such setting.
+    /// The target ports at which connections start with a TLS handshake, unless `implicit_tls` is
+    /// set. If this is empty, the protocol has no such setting.
     pub implicit_tls_ports: &'static [u16],
-    /// A caller's connection URL, with placeholders for `{user}`, `{token}`, `{address}` and `{database}`.
+    /// A caller's connection URL, with placeholders for `{user}`, `{token}`, `{address}` and
+    /// `{database}`.
     pub url_template: &'static str,
 }
 
@@ -145,7 +154,8 @@ pub enum DatabaseUse {
     /// The protocol has no databases, and the `database` setting is rejected.
     Unsupported,
     Optional,
-    /// Every session has a database. By default, it has the same name as the user that agents log in as.
+    /// Every session has a database. By default, it has the same name as the user that agents log
+    /// in as.
     DefaultsToUser,
 }
 

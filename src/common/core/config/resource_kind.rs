@@ -112,7 +112,8 @@ impl ResourceKind {
 }
 
 impl fmt::Display for ResourceKind {
-    /// Formats the target, such as `db.corp:5432`, or the folder or command set, such as `folder invoices`.
+    /// Formats the target, such as `db.corp:5432`, or the folder or command set, such as
+    /// `folder invoices`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(target) | Self::Http(target, _) => target.fmt(f),
@@ -143,7 +144,8 @@ impl ResourceType {
         }
     }
 
-    /// The protocol between callers and the gateway. `None` if bytes are forwarded without inspection.
+    /// The protocol between callers and the gateway. `None` if bytes are forwarded without
+    /// inspection.
     pub const fn protocol(self) -> Option<Protocol> {
         match self {
             Self::Tcp => None,
@@ -152,8 +154,8 @@ impl ResourceType {
         }
     }
 
-    /// The load balancing policy of a resource that names none. Each agent's mount has its own cache, so requests to
-    /// a folder stay with one agent.
+    /// The load balancing policy of a resource that names none. Each agent's mount has its own
+    /// cache, so requests to a folder stay with one agent.
     pub fn default_policy(self) -> Policy {
         if self == Self::Folder {
             Policy::ActiveStandby

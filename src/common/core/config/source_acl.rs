@@ -5,10 +5,12 @@ use std::{fmt, net::IpAddr, str::FromStr};
 use ipnet::IpNet;
 use thiserror::Error;
 
-/// Whether callers need a token, and where they may connect from. The networks apply at every entry point.
+/// Whether callers need a token, and where they may connect from. The networks apply at every entry
+/// point.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum SourceAcl {
-    /// Like [`Self::Open`], except that a port that needs no token is closed unless it is on a loopback address.
+    /// Like [`Self::Open`], except that a port that needs no token is closed unless it is on a
+    /// loopback address.
     #[default]
     Auto,
     /// Every caller that can reach the port.
@@ -98,8 +100,8 @@ impl fmt::Display for SourceAcl {
     }
 }
 
-/// Parses a CIDR range or a single address. Leading zeros in an IPv4 address are refused, because other
-/// software reads them as octal.
+/// Parses a CIDR range or a single address. Leading zeros in an IPv4 address are refused, because
+/// other software reads them as octal.
 pub fn parse_network(text: &str) -> Option<IpNet> {
     let Some((address, _)) = text.split_once('/') else {
         return text.parse::<IpAddr>().ok().map(IpNet::from);
@@ -108,8 +110,8 @@ pub fn parse_network(text: &str) -> Option<IpNet> {
     text.parse().ok()
 }
 
-/// Converts a network of IPv4-mapped addresses to IPv4. `::ffff:0:0/96` itself is unchanged and so matches
-/// nothing: SSRF blocklists use it to forbid the notation, not all of IPv4.
+/// Converts a network of IPv4-mapped addresses to IPv4. `::ffff:0:0/96` itself is unchanged and so
+/// matches nothing: SSRF blocklists use it to forbid the notation, not all of IPv4.
 ///
 /// Call it to match, not to parse: all versions in a group must serialize a config identically.
 pub(crate) fn canonical_network(network: &IpNet) -> IpNet {

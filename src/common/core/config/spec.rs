@@ -1,6 +1,7 @@
 //! A resource as it is written in YAML, in the API and on disk, before validation.
 //!
-//! Every format is converted to a [`ResourceSpec`] first, so all of them share one set of rules and field names.
+//! Every format is converted to a [`ResourceSpec`] first, so all of them share one set of rules and
+//! field names.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -40,7 +41,8 @@ keywords! {
     }
 }
 
-/// Defines structs whose fields are all optional, and are left out of the output when they are not set.
+/// Defines structs whose fields are all optional, and are left out of the output when they are not
+/// set.
 macro_rules! specs {
     ($($(#[$meta:meta])* $name:ident { $($field:ident: $type:ty,)+ })+) => {$(
         $(#[$meta])*
@@ -62,8 +64,8 @@ pub struct ResourceSpec {
     pub target: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub fallback_targets: Vec<String>,
-    /// The settings block of each login protocol. Because this field is flattened, it also rejects unknown
-    /// keys.
+    /// The settings block of each login protocol. Because this field is flattened, it also rejects
+    /// unknown keys.
     #[serde(flatten)]
     pub logins: BTreeMap<LoginProtocol, LoginSpec>,
     #[serde(skip_serializing_if = "is_default")]
@@ -219,9 +221,10 @@ impl ResourceSpec {
 
     /// Treats `self` as a partial update, and fills in the fields that it omits from `current`.
     ///
-    /// A settings block replaces the current one as a whole. A new type drops the settings of the old type, and
-    /// the target too if the new type has none. A default policy becomes the new type's default. `callers`
-    /// and `allowed_networks` are replaced together, and a new `target` replaces the fallback targets too.
+    /// A settings block replaces the current one as a whole. A new type drops the settings of the
+    /// old type, and the target too if the new type has none. A default policy becomes the new
+    /// type's default. `callers` and `allowed_networks` are replaced together, and a new `target`
+    /// replaces the fallback targets too.
     #[must_use]
     pub fn merged_with(self, current: &Resource) -> Self {
         let old_type = current.resource_type();
@@ -294,8 +297,8 @@ impl ResourceSpec {
 }
 
 impl From<&Resource> for ResourceSpec {
-    /// Converts a resource to its serialized form. Fields with default values are omitted, except `type` and
-    /// `policy`.
+    /// Converts a resource to its serialized form. Fields with default values are omitted, except
+    /// `type` and `policy`.
     fn from(resource: &Resource) -> Self {
         let mut spec = Self {
             r#type: Some(resource.resource_type()),

@@ -1,7 +1,9 @@
-//! Epoch grants: a gateway's permission for one agent, the seed, to start a new Raft log as its only voter.
+//! Epoch grants: a gateway's permission for one agent, the seed, to start a new Raft log as its
+//! only voter.
 //!
-//! The seed carries its state machine over. The other members discard their logs and rejoin as learners. A poor
-//! choice of seed costs an election but no config, because the gateway installs the config again.
+//! The seed carries its state machine over. The other members discard their logs and rejoin as
+//! learners. A poor choice of seed costs an election but no config, because the gateway installs
+//! the config again.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +14,8 @@ use crate::{
     id::{AgentId, GroupId},
 };
 
-/// Number of epoch values reserved for each recovery. The last digits differ between grants that were issued
-/// without knowledge of each other, so that the higher one can win.
+/// Number of epoch values reserved for each recovery. The last digits differ between grants that
+/// were issued without knowledge of each other, so that the higher one can win.
 pub const EPOCHS_PER_RECOVERY: u64 = 1_000_000;
 
 /// Why a gateway issued a grant.
@@ -62,7 +64,8 @@ pub struct RaftReport {
     pub log_id: u64,
     pub last_log_term: u64,
     pub last_log_index: u64,
-    /// The voters in the log's last membership. During joint consensus, those of the new configuration.
+    /// The voters in the log's last membership. During joint consensus, those of the new
+    /// configuration.
     pub voters: BTreeSet<AgentId>,
     /// The member cannot vote or append entries, for example because its disk is full.
     pub failed: bool,

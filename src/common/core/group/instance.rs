@@ -1,7 +1,7 @@
 //! Identifies one agent process, and the processes that used its data directory before it.
 //!
-//! A gateway compares this history with the last process that it saw. A data directory that was restored from
-//! a backup, or copied, does not know that process.
+//! A gateway compares this history with the last process that it saw. A data directory that was
+//! restored from a backup, or copied, does not know that process.
 
 use std::{fmt, str::FromStr};
 
@@ -33,8 +33,9 @@ pub struct InstanceParseError;
 impl AgentInstance {
     /// Returns the process that follows `last` in a data directory.
     ///
-    /// The high bits of the boot ID are `now_ms`, in milliseconds since the Unix epoch, so the ID increases
-    /// even if the directory was restored. `last` guards against a clock that was set back.
+    /// The high bits of the boot ID are `now_ms`, in milliseconds since the Unix epoch, so the ID
+    /// increases even if the directory was restored. `last` guards against a clock that was set
+    /// back.
     pub fn after(last: Option<Self>, now_ms: u64, random: u64) -> Self {
         let earliest_ms = last.as_ref().map_or(0, |last| last.boot_id >> RANDOM_BITS) + 1;
         let boot_id =

@@ -37,15 +37,16 @@ pub struct VoterSet {
     pub voters: BTreeSet<AgentId>,
 }
 
-/// A gateway's statement of a group's voters. Members keep the latest one, from which a gateway whose store was
-/// restored learns whom to trust.
+/// A gateway's statement of a group's voters. Members keep the latest one, from which a gateway
+/// whose store was restored learns whom to trust.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterStatement {
     pub group: GroupId,
     pub set: VoterSet,
 }
 
-/// A gateway's request to remove an agent from its group. Removals are permanent, so a replay does no harm.
+/// A gateway's request to remove an agent from its group. Removals are permanent, so a replay does
+/// no harm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRemoval {
     pub group: GroupId,
@@ -58,8 +59,8 @@ impl VoterSet {
         (self.epoch, self.applied)
     }
 
-    /// Returns whether `agent`, at `position`, was restored from the time when it was the only voter. It elects
-    /// itself, but its quorum is not the group's.
+    /// Returns whether `agent`, at `position`, was restored from the time when it was the only
+    /// voter. It elects itself, but its quorum is not the group's.
     pub fn is_outdated_sole_voter(
         &self,
         agent: AgentId,

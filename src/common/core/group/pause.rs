@@ -1,8 +1,9 @@
 //! Lets a site stop all access through its agents, in a way that the cloud cannot undo.
 //!
-//! A gateway can enroll a member, make it the leader or replace the group's state, so that state cannot be trusted to
-//! keep a pause. It only carries notices. Each agent keeps the pauses that it has seen in its own [`PauseLedger`], and
-//! publishes them again. A pause carries the digest of a key, and ends only when an agent publishes that key.
+//! A gateway can enroll a member, make it the leader or replace the group's state, so that state
+//! cannot be trusted to keep a pause. It only carries notices. Each agent keeps the pauses that it
+//! has seen in its own [`PauseLedger`], and publishes them again. A pause carries the digest of a
+//! key, and ends only when an agent publishes that key.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -86,8 +87,8 @@ impl PauseLedger {
         &self.notice
     }
 
-    /// Begins a pause that only `key` ends, even if others apply: their keys may be the cloud's or already published, and
-    /// another agent may have dismissed them.
+    /// Begins a pause that only `key` ends, even if others apply: their keys may be the cloud's or
+    /// already published, and another agent may have dismissed them.
     pub fn pause(&mut self, agent: &str, nonce: String, key: String) {
         if self.own_keys.len() == MAX_OWN {
             let oldest = self.own_keys.remove(0);
@@ -105,8 +106,8 @@ impl PauseLedger {
         self.own_keys.push(key);
     }
 
-    /// Ends every pause for this agent, and for the group if its key is known. `derive_key` takes a nonce, and returns
-    /// `None` without a site key.
+    /// Ends every pause for this agent, and for the group if its key is known. `derive_key` takes a
+    /// nonce, and returns `None` without a site key.
     pub fn resume(&mut self, derive_key: impl Fn(&str) -> Option<String>) {
         let own_keys = std::mem::take(&mut self.own_keys);
         let dismissed = std::mem::take(&mut self.dismissed);

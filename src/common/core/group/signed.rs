@@ -12,7 +12,8 @@ const MAX_SIGNED_BYTES: usize = 16 << 10;
 
 /// Something that a gateway says about one group.
 pub trait Statement: Serialize + DeserializeOwned {
-    /// Part of the signed bytes, so that a signature of one kind of statement is no good for another.
+    /// Part of the signed bytes, so that a signature of one kind of statement is no good for
+    /// another.
     const PURPOSE: &'static str;
 
     fn group(&self) -> GroupId;

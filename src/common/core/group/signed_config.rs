@@ -1,11 +1,12 @@
 //! A group's config as gateways sign it, and as the store and every agent keep it.
 //!
-//! The config is a set of [entries](Entry). A gateway signs a [head](ConfigHead), which has the revision and a
-//! digest of all entries. Any one holder can therefore supply the config without being trusted, and an
-//! [update](ConfigUpdate) needs only the entries that the receiver lacks.
+//! The config is a set of [entries](Entry). A gateway signs a [head](ConfigHead), which has the
+//! revision and a digest of all entries. Any one holder can therefore supply the config without
+//! being trusted, and an [update](ConfigUpdate) needs only the entries that the receiver lacks.
 //!
-//! Every holder follows one rule: it replaces its config only with one that [includes](SignedConfig::includes) it.
-//! If neither of two configs includes the other, a gateway [merges](SignedConfig::merge) them.
+//! Every holder follows one rule: it replaces its config only with one that
+//! [includes](SignedConfig::includes) it. If neither of two configs includes the other, a gateway
+//! [merges](SignedConfig::merge) them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -110,8 +111,8 @@ pub struct RevisionInput<'a> {
     pub now_ms: u64,
     /// A fresh random number.
     pub id: u64,
-    /// Whether the changes lose every conflict. That suits what an agent declares, which must not replace what an
-    /// operator has set.
+    /// Whether the changes lose every conflict. That suits what an agent declares, which must not
+    /// replace what an operator has set.
     pub is_low_priority: bool,
     pub key: &'a dyn SigningKey,
 }
@@ -185,7 +186,8 @@ impl SignedConfig {
             .map(|known| known.resource.resource_type())
     }
 
-    /// Returns the address for new settings of a resource that name none. A change of type keeps only the host.
+    /// Returns the address for new settings of a resource that name none. A change of type keeps
+    /// only the host.
     pub fn kept_address(&self, name: &Name, resource: &Resource) -> ListenAddress {
         let Some(known) = self.resource(name) else {
             return ListenAddress::default();
@@ -245,7 +247,8 @@ impl SignedConfig {
             .map(|(_, entry)| entry)
     }
 
-    /// Returns the entries of `older` that this config has deleted, and whose tombstones it has pruned.
+    /// Returns the entries of `older` that this config has deleted, and whose tombstones it has
+    /// pruned.
     pub fn pruned_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
         let has_pruned = !self.horizon().is_unset();
         let candidates = older.entries.iter().take_while(move |_| has_pruned);
@@ -271,7 +274,8 @@ impl SignedConfig {
             .collect()
     }
 
-    /// Returns the resources that a merge with `other` would delete, or give another port or access rule.
+    /// Returns the resources that a merge with `other` would delete, or give another port or access
+    /// rule.
     pub fn access_outdated_by<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Name> {
         self.entries.iter().filter_map(|(key, ours)| {
             let (name, known) = ours.setting.as_resource()?;
@@ -288,14 +292,15 @@ impl SignedConfig {
         })
     }
 
-    /// Returns whether the head alone shows that this config includes `version`. If it does not, only
-    /// [`Self::includes`] can tell.
+    /// Returns whether the head alone shows that this config includes `version`. If it does not,
+    /// only [`Self::includes`] can tell.
     pub fn follows(&self, version: ConfigVersion) -> bool {
         version == ConfigVersion::default()
             || self.head.as_ref().is_some_and(|head| head.follows(version))
     }
 
-    /// Returns whether this config is `other`, or a later one that was made with knowledge of all its changes.
+    /// Returns whether this config is `other`, or a later one that was made with knowledge of all
+    /// its changes.
     pub fn includes(&self, other: &Self) -> bool {
         let horizon = self.horizon();
         let is_superseded = |(key, old): (&SettingKey, &Arc<Entry>)| match self.entries.get(key) {
@@ -309,7 +314,8 @@ impl SignedConfig {
                 && other.entries.iter().all(is_superseded)
     }
 
-    /// Returns the update for a holder of an included config at `revision`, or `None` for the empty config.
+    /// Returns the update for a holder of an included config at `revision`, or `None` for the empty
+    /// config.
     pub fn update_since(&self, revision: Revision) -> Option<ConfigUpdate> {
         let revision = if revision < self.pruned_revision() {
             0
@@ -343,7 +349,8 @@ impl SignedConfig {
             update.head.horizon.prune(&mut entries);
             (digest(&entries) == update.head.digest).then_some(entries)
         };
-        // This config may have entries whose deletion is forgotten. Only an update with all entries replaces those.
+        // This config may have entries whose deletion is forgotten. Only an update with all entries
+        // replaces those.
         let entries = apply(self.entries.clone())
             .or_else(|| apply(BTreeMap::new()))
             .ok_or(UpdateMismatch)?;
@@ -358,11 +365,12 @@ impl SignedConfig {
         }
     }
 
-    /// Returns the next revision, or `None` if `settings` change nothing. Setting an entry that is in conflict
-    /// counts as a change, because it resolves the conflict.
+    /// Returns the next revision, or `None` if `settings` change nothing. Setting an entry that is
+    /// in conflict counts as a change, because it resolves the conflict.
     pub fn edit(&self, settings: Vec<Setting>, input: RevisionInput<'_>) -> Option<Self> {
         let revision = self.revision() + 1;
-        // A hybrid logical clock (Kulkarni et al., 2014): stamps increase even if the gateways' clocks disagree.
+        // A hybrid logical clock (Kulkarni et al., 2014): stamps increase even if the gateways'
+        // clocks disagree.
         let latest_ms = self
             .entries()
             .map(|entry| entry.stamp.at_ms)
@@ -412,8 +420,8 @@ impl SignedConfig {
         ))
     }
 
-    /// Returns a config that includes both, at a revision above both. Each entry comes from the side that changed
-    /// it last. Deletions count as changes.
+    /// Returns a config that includes both, at a revision above both. Each entry comes from the
+    /// side that changed it last. Deletions count as changes.
     pub fn merge(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
         let revision = self.revision().max(other.revision()) + 1;
         let horizon = self.horizon().join(other.horizon());

@@ -1,7 +1,7 @@
 //! A group's replicated state machine.
 //!
-//! [`GroupState::apply`] is deterministic, so members that apply the same log have identical state. It reads
-//! no clock: each proposal carries the leader's time.
+//! [`GroupState::apply`] is deterministic, so members that apply the same log have identical state.
+//! It reads no clock: each proposal carries the leader's time.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,7 +40,8 @@ pub type Revision = u64;
 pub const MAX_CACHED_RESULTS: usize = 1_024;
 /// Maximum number of members in a group. It limits what a leaked registration token can enroll.
 pub const MAX_GROUP_MEMBERS: usize = 500;
-/// How many permanently removed agents are remembered. Agents removed before those have expired certificates.
+/// How many permanently removed agents are remembered. Agents removed before those have expired
+/// certificates.
 pub const MAX_DEPARTED_AGENTS: usize = 4_096;
 /// The weight of a new member.
 pub const DEFAULT_WEIGHT: u16 = 100;
@@ -57,7 +58,8 @@ pub struct GroupState {
     #[serde(default, skip_serializing_if = "FeatureLevel::is_oldest")]
     pub level: FeatureLevel,
     pub signed_config: Arc<SignedConfig>,
-    /// This and the next two fields are read from `signed_config`, so that no leader can forge them.
+    /// This and the next two fields are read from `signed_config`, so that no leader can forge
+    /// them.
     #[serde(skip)]
     pub revision: Revision,
     #[serde(skip)]
@@ -65,8 +67,8 @@ pub struct GroupState {
     #[serde(skip)]
     pub secrets: BTreeMap<Name, Arc<StoredSecret>>,
     pub members: BTreeMap<AgentId, MemberRecord>,
-    /// Permanently removed agents, oldest first, at most [`MAX_DEPARTED_AGENTS`]. This keeps a revoked agent
-    /// from joining through a member that has not received the revocation yet.
+    /// Permanently removed agents, oldest first, at most [`MAX_DEPARTED_AGENTS`]. This keeps a
+    /// revoked agent from joining through a member that has not received the revocation yet.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub departed: VecDeque<AgentId>,
     /// The health of each resource as seen from each member. A missing entry means up.
@@ -170,8 +172,9 @@ pub struct HealthRecord {
     pub password: Option<PasswordResult>,
 }
 
-/// What a resource's servers have answered to a password that the member sent itself. It identifies the password by
-/// its version in the group's config, and has nothing that is derived from the value.
+/// What a resource's servers have answered to a password that the member sent itself. It identifies
+/// the password by its version in the group's config, and has nothing that is derived from the
+/// value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PasswordResult {
@@ -227,8 +230,8 @@ impl GroupState {
         selector.is_all() || self.members.get(&agent).is_some_and(matches)
     }
 
-    /// Returns a digest of the IDs of the latest requests. Members that have applied the same log have the
-    /// same digest, whichever version they run.
+    /// Returns a digest of the IDs of the latest requests. Members that have applied the same log
+    /// have the same digest, whichever version they run.
     pub fn request_digest(&self) -> u64 {
         self.requests.iter().fold(0, |digest, (id, _)| {
             digest.rotate_left(1) ^ (id.0 ^ (id.0 >> 64)) as u64

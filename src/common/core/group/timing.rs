@@ -1,7 +1,8 @@
 //! The control plane's waiting periods, in one value.
 //!
-//! These are the periods that pass by design before something is decided, such as a tie-break or an alert.
-//! Timeouts of requests are not here: they bound how long a machine may take, which a test must not shorten.
+//! These are the periods that pass by design before something is decided, such as a tie-break or an
+//! alert. Timeouts of requests are not here: they bound how long a machine may take, which a test
+//! must not shorten.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -12,19 +13,20 @@ static CURRENT: OnceLock<Timing> = OnceLock::new();
 pub struct Timing {
     /// The longest delay between two of an agent's attempts to reach a gateway that is unavailable.
     pub max_redial_delay: Duration,
-    /// How long the same survivor must qualify before it gets an epoch grant. An election or the restart of an
-    /// agent takes less.
+    /// How long the same survivor must qualify before it gets an epoch grant. An election or the
+    /// restart of an agent takes less.
     pub grant_delay: Duration,
-    /// How long a survivor must have been connected before it gets a grant. If it has only just arrived, the
-    /// outage may have been the gateway's, and the other voter is about to reconnect too.
+    /// How long a survivor must have been connected before it gets a grant. If it has only just
+    /// arrived, the outage may have been the gateway's, and the other voter is about to reconnect
+    /// too.
     pub grant_reconnect_grace: Duration,
-    /// How long a replacement waits for an ephemeral agent that has just lost its tunnels. If that agent is
-    /// running, it redials at least every four seconds.
+    /// How long a replacement waits for an ephemeral agent that has just lost its tunnels. If that
+    /// agent is running, it redials at least every four seconds.
     pub sweep_wait_while_redialing: Duration,
     /// How long a replacement waits for an ephemeral agent after a longer outage.
     pub sweep_wait_after_outage: Duration,
-    /// How long a forgotten agent waits for the known agents of its group to connect. They know whether it is
-    /// a member, or was revoked.
+    /// How long a forgotten agent waits for the known agents of its group to connect. They know
+    /// whether it is a member, or was revoked.
     pub witness_wait: Duration,
     /// How long an agent whose record was recreated may take to connect and report.
     pub adoption_timeout: Duration,
@@ -34,11 +36,13 @@ pub struct Timing {
     pub slow_start_window: Duration,
     /// Time constant with which the balancer forgets that a member was slow.
     pub latency_decay: Duration,
-    /// How long agents have to reconnect after a gateway has started or disappeared, before that is reported.
+    /// How long agents have to reconnect after a gateway has started or disappeared, before that is
+    /// reported.
     pub reconnect_grace: Duration,
     /// How long a condition must be absent before its alert resolves. Doubles with each recurrence.
     pub alert_resolve_delay: Duration,
-    /// How long to wait for more alerts before a notification is sent, like Alertmanager's `group_wait`.
+    /// How long to wait for more alerts before a notification is sent, like Alertmanager's
+    /// `group_wait`.
     pub alert_batch_delay: Duration,
     /// Maximum delay before a change to the CA takes effect.
     pub ca_reload_interval: Duration,
@@ -66,7 +70,8 @@ impl Timing {
         min_certificate_lifetime: Duration::from_secs(60),
     };
 
-    /// The values for tests with real processes. All gateways and agents of a deployment must use the same.
+    /// The values for tests with real processes. All gateways and agents of a deployment must use
+    /// the same.
     pub const SHORT: Self = Self {
         max_redial_delay: Duration::from_secs(1),
         grant_delay: Duration::from_secs(3),
@@ -85,12 +90,14 @@ impl Timing {
         min_certificate_lifetime: Duration::from_secs(20),
     };
 
-    /// Returns the values of this process: [`Self::DEFAULT`], unless it has called [`Self::install`].
+    /// Returns the values of this process: [`Self::DEFAULT`], unless it has called
+    /// [`Self::install`].
     pub fn current() -> &'static Self {
         CURRENT.get().unwrap_or(&Self::DEFAULT)
     }
 
-    /// Makes these the values of this process. Call this at startup. Only the first call has an effect.
+    /// Makes these the values of this process. Call this at startup. Only the first call has an
+    /// effect.
     pub fn install(self) {
         CURRENT.get_or_init(|| self);
     }

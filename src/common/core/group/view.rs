@@ -25,7 +25,8 @@ use crate::{
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum MembershipRole {
     Voter,
-    /// Replicates the log but does not vote, because it is catching up or the group already has five voters.
+    /// Replicates the log but does not vote, because it is catching up or the group already has
+    /// five voters.
     Learner,
 }
 
@@ -34,10 +35,11 @@ pub enum MembershipRole {
 pub struct GroupView {
     /// The member that has this view.
     pub me: AgentId,
-    /// The group's epoch, which increases when the group is bootstrapped or recovered. 0 until this member
-    /// has a log.
+    /// The group's epoch, which increases when the group is bootstrapped or recovered. 0 until this
+    /// member has a log.
     pub epoch: u64,
-    /// The state that the member serves from. Its config never goes back in time, even if the Raft log does.
+    /// The state that the member serves from. Its config never goes back in time, even if the Raft
+    /// log does.
     pub state: Arc<GroupState>,
     /// The config in the Raft state machine. It is that of `state`, unless the log lacks changes.
     pub replicated_config: Arc<SignedConfig>,
@@ -46,8 +48,8 @@ pub struct GroupView {
     /// Leader that this member knows of.
     pub leader: Option<AgentId>,
     pub term: u64,
-    /// Whether this member believes that the group has quorum. A leader infers this from acknowledgments, and
-    /// a follower from the leader's messages.
+    /// Whether this member believes that the group has quorum. A leader infers this from
+    /// acknowledgments, and a follower from the leader's messages.
     pub quorum: bool,
     pub roles: BTreeMap<AgentId, MembershipRole>,
     /// The peers that this member can currently reach.
@@ -98,7 +100,8 @@ impl GroupView {
 
     /// Returns whether one of `peers` can take over each resource that this member is assigned to.
     ///
-    /// A target that is down for this member still needs a peer, because it can recover during the drain.
+    /// A target that is down for this member still needs a peer, because it can recover during the
+    /// drain.
     pub fn can_hand_over_to(&self, peers: &BTreeSet<AgentId>) -> bool {
         self.state.config.resources.keys().all(|name| {
             let is_assigned = |id: AgentId| {

@@ -1,7 +1,7 @@
 //! Exponential backoff with full jitter.
 //!
-//! Each delay is uniform between zero and a ceiling that doubles with every attempt. This avoids a thundering
-//! herd when many agents lose the same gateway.
+//! Each delay is uniform between zero and a ceiling that doubles with every attempt. This avoids a
+//! thundering herd when many agents lose the same gateway.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::group::timing::Timing;
 /// A connection that stays up for this long resets the attempt counter.
 const STABLE_UPTIME: Duration = Duration::from_secs(15);
 
-/// The settings and attempt counter of an exponential backoff. Start from one of the constants, unless there is a
-/// reason for other numbers.
+/// The settings and attempt counter of an exponential backoff. Start from one of the constants,
+/// unless there is a reason for other numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     /// The lower bound of any delay.
@@ -64,9 +64,9 @@ impl Backoff {
         Duration::from_nanos(((u128::from(nanos) * u128::from(random)) >> 64) as u64).max(self.min)
     }
 
-    /// Records the uptime of a connection that just closed. An uptime of at least 15 seconds resets the
-    /// backoff. Otherwise the next delay is at most four times `base`, because sessions are waiting to
-    /// resume.
+    /// Records the uptime of a connection that just closed. An uptime of at least 15 seconds resets
+    /// the backoff. Otherwise the next delay is at most four times `base`, because sessions are
+    /// waiting to resume.
     pub fn record_uptime(&mut self, uptime: Duration) {
         self.attempt = if uptime >= STABLE_UPTIME {
             0

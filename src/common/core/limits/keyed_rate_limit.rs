@@ -10,8 +10,8 @@ const MAX_KEYS: usize = 16_384;
 
 /// Allows each key a burst of events, and then one event per interval.
 ///
-/// Memory is bounded by forgetting keys, never by refusing a new one: a flood of keys must not lock out the others.
-/// To bound the total rate as well, add a second limit with a coarser key.
+/// Memory is bounded by forgetting keys, never by refusing a new one: a flood of keys must not lock
+/// out the others. To bound the total rate as well, add a second limit with a coarser key.
 #[derive(Debug)]
 pub struct RateLimit<K> {
     interval: Duration,
@@ -53,7 +53,8 @@ impl<K: Ord> RateLimit<K> {
             .is_some_and(|bucket| bucket.full_at + self.interval > now + self.interval * self.burst)
     }
 
-    /// Counts an event. If it is within the limit, returns how many events of this key were suppressed before it.
+    /// Counts an event. If it is within the limit, returns how many events of this key were
+    /// suppressed before it.
     pub fn sample(&mut self, key: K, now: Instant) -> Option<u64> {
         if self.buckets.len() >= MAX_KEYS && !self.buckets.contains_key(&key) {
             self.buckets.retain(|_, bucket| bucket.full_at > now);

@@ -1,11 +1,13 @@
 //! Admission control for clients that have not authenticated yet.
 //!
-//! A full pool never refuses a newcomer, because it cannot tell an attacker from a valid client. It evicts the
-//! oldest entry of the heaviest source instead. An attacker therefore displaces its own entries first, and a client
-//! that shares the attacker's address keeps its entry until all older entries of that address are gone.
+//! A full pool never refuses a newcomer, because it cannot tell an attacker from a valid client. It
+//! evicts the oldest entry of the heaviest source instead. An attacker therefore displaces its own
+//! entries first, and a client that shares the attacker's address keeps its entry until all older
+//! entries of that address are gone.
 //!
-//! Sources are compared from the widest network to the narrowest: /16, /24 and /32 for IPv4, and /32, /48 and /64
-//! for IPv6. An attacker that spreads over the 65,536 /64s of one /48 still counts as one heavy source.
+//! Sources are compared from the widest network to the narrowest: /16, /24 and /32 for IPv4, and
+//! /32, /48 and /64 for IPv6. An attacker that spreads over the 65,536 /64s of one /48 still counts
+//! as one heavy source.
 
 use std::{
     cmp::Reverse,
@@ -19,7 +21,8 @@ const LEVELS: usize = 3;
 const IPV4_PREFIXES: [u8; LEVELS] = [16, 24, 32];
 const IPV6_PREFIXES: [u8; LEVELS] = [32, 48, 64];
 
-/// Normalizes an address to identify one client: IPv4 (also when IPv4-mapped) as is, and IPv6 as its /64.
+/// Normalizes an address to identify one client: IPv4 (also when IPv4-mapped) as is, and IPv6 as
+/// its /64.
 pub fn client_source_address(address: IpAddr) -> IpAddr {
     enclosing_networks(address)[LEVELS - 1].network()
 }
@@ -28,15 +31,17 @@ pub fn client_source_address(address: IpAddr) -> IpAddr {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId(u64);
 
-/// A bounded set of entries, each with a source address and a value. Every operation takes logarithmic time.
+/// A bounded set of entries, each with a source address and a value. Every operation takes
+/// logarithmic time.
 #[derive(Debug)]
 pub struct Admission<T> {
     capacity: usize,
     next_id: u64,
     entries: BTreeMap<EntryId, ([IpNet; LEVELS], T)>,
     by_network: BTreeMap<IpNet, BTreeSet<EntryId>>,
-    /// The eviction order of the networks that have entries, as (parent network, entry count, oldest entry).
-    /// Within a parent, the network with the most entries sorts first, and the oldest entry breaks ties.
+    /// The eviction order of the networks that have entries, as (parent network, entry count,
+    /// oldest entry). Within a parent, the network with the most entries sorts first, and the
+    /// oldest entry breaks ties.
     ranking: BTreeSet<(Option<IpNet>, Reverse<usize>, EntryId)>,
 }
 
@@ -61,7 +66,8 @@ impl<T> Admission<T> {
         self.capacity
     }
 
-    /// Adds an entry. Returns its ID and, if the set was full, the value of the entry that was evicted for it.
+    /// Adds an entry. Returns its ID and, if the set was full, the value of the entry that was
+    /// evicted for it.
     pub fn admit(&mut self, source: IpAddr, value: T) -> (EntryId, Option<T>) {
         let victim = if self.entries.len() >= self.capacity {
             self.choose_victim()

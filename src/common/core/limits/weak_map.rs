@@ -9,7 +9,8 @@ use std::{
 #[derive(Debug)]
 pub struct WeakMap<K, V> {
     entries: BTreeMap<K, Weak<V>>,
-    /// The size at which unused entries are next removed. Doubling it keeps the cost per call constant.
+    /// The size at which unused entries are next removed. Doubling it keeps the cost per call
+    /// constant.
     sweep_at: usize,
 }
 

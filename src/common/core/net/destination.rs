@@ -1,7 +1,8 @@
 //! Target addresses and the egress policy that decides which of them an agent may connect to.
 //!
-//! A connection must be allowed by both the group's replicated rules and the site's own config file. The
-//! site's policy also denies the addresses of denied host names, and cloud metadata endpoints.
+//! A connection must be allowed by both the group's replicated rules and the site's own config
+//! file. The site's policy also denies the addresses of denied host names, and cloud metadata
+//! endpoints.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
@@ -179,8 +180,9 @@ enum HostPattern {
 }
 
 impl DestinationPattern {
-    /// Whether the pattern matches a connection. `address` is what the host resolved to, once known. An IPv4
-    /// address written as an IPv6 one is matched as IPv4. A final dot is ignored on both sides.
+    /// Whether the pattern matches a connection. `address` is what the host resolved to, once
+    /// known. An IPv4 address written as an IPv6 one is matched as IPv4. A final dot is ignored on
+    /// both sides.
     pub fn matches(&self, host: &str, address: Option<IpAddr>, port: u16) -> bool {
         if !self.covers_port(port) {
             return false;
@@ -212,14 +214,15 @@ impl DestinationPattern {
         }
     }
 
-    /// An absolute name does not allow the relative one, which the search list may resolve to another host.
+    /// An absolute name does not allow the relative one, which the search list may resolve to
+    /// another host.
     fn allows(&self, target: &Target, ip: IpAddr) -> bool {
         self.matches(&target.host, Some(ip), target.port)
             && (self.has_final_dot() != Some(true) || target.host.ends_with('.'))
     }
 
-    /// Whether this deny pattern matches a connection to `ip`. A host name also matches the addresses that it
-    /// resolves to, and a network also matches IPv4 addresses embedded in IPv6.
+    /// Whether this deny pattern matches a connection to `ip`. A host name also matches the
+    /// addresses that it resolves to, and a network also matches IPv4 addresses embedded in IPv6.
     fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
         let matches_indirectly = || match &self.host {
             HostPattern::Net(net) => embedded_ipv4::equivalent_addresses(ip)
@@ -295,7 +298,8 @@ impl fmt::Debug for DestinationPattern {
     }
 }
 
-/// Allow and deny lists. Deny takes precedence. Without an allow list, everything that is not denied is allowed.
+/// Allow and deny lists. Deny takes precedence. Without an allow list, everything that is not
+/// denied is allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EgressRules {
@@ -324,8 +328,8 @@ impl EgressRules {
     /// What to write instead of an empty allow list.
     pub const EMPTY_ALLOW_ADVICE: &str = "to allow nothing, set `deny: ['*']`; to allow everything that is not denied, remove the key";
 
-    /// Checks a connection against the group's rules. Call this for every resolved address, because an
-    /// allowed name may resolve to a denied address.
+    /// Checks a connection against the group's rules. Call this for every resolved address, because
+    /// an allowed name may resolve to a denied address.
     ///
     /// # Errors
     ///
@@ -335,8 +339,8 @@ impl EgressRules {
         self.check_allow_list(target, address)
     }
 
-    /// Checks a connection against the site's egress policy. `names` holds the addresses of the denied host
-    /// names.
+    /// Checks a connection against the site's egress policy. `names` holds the addresses of the
+    /// denied host names.
     ///
     /// Cloud metadata endpoints are denied unless an allow entry covers only such addresses.
     ///
@@ -367,8 +371,8 @@ impl EgressRules {
 
     /// Returns the egress rules for connections to peer agents.
     ///
-    /// If `peers` is not empty, it is the allow list and there is no deny list. Otherwise these rules apply,
-    /// with the agent's peer port `port` added to the allow list.
+    /// If `peers` is not empty, it is the allow list and there is no deny list. Otherwise these
+    /// rules apply, with the agent's peer port `port` added to the allow list.
     #[must_use]
     pub fn for_peers(&self, peers: &[DestinationPattern], port: u16) -> Self {
         if !peers.is_empty() {
@@ -387,11 +391,12 @@ impl EgressRules {
         rules
     }
 
-    /// Whether the site's egress policy allows a connection to a gateway URL that the site has not configured.
+    /// Whether the site's egress policy allows a connection to a gateway URL that the site has not
+    /// configured.
     ///
-    /// It does if `target` would be allowed as a target. A public address also needs no entry in the allow list if
-    /// its port is 443 or one of `configured_ports`. `address` is `None` for a host name that a proxy resolves, which
-    /// counts as public.
+    /// It does if `target` would be allowed as a target. A public address also needs no entry in
+    /// the allow list if its port is 443 or one of `configured_ports`. `address` is `None` for a
+    /// host name that a proxy resolves, which counts as public.
     pub fn allows_learned_gateway(
         &self,
         target: &Target,
@@ -450,8 +455,8 @@ impl EgressRules {
     }
 }
 
-/// Returns the port in a URL's `authority`, or `default` if it has none. Returns `None` if the port is invalid,
-/// which the `http` crate reports as no port.
+/// Returns the port in a URL's `authority`, or `default` if it has none. Returns `None` if the port
+/// is invalid, which the `http` crate reports as no port.
 pub fn url_port(authority: &str, default: u16) -> Option<u16> {
     let after_host = authority.rsplit(['@', ']']).next()?;
     after_host
@@ -490,7 +495,8 @@ fn is_host_name(text: &str) -> bool {
         && !text.bytes().all(|b| b.is_ascii_digit() || b == b'.')
 }
 
-/// Splits `host`, `host:port`, `host:low-high`, `[v6]:port`; a bare IPv6 address or net has no ports.
+/// Splits `host`, `host:port`, `host:low-high`, `[v6]:port`; a bare IPv6 address or net has no
+/// ports.
 fn split_ports(text: &str) -> Option<(&str, (u16, u16))> {
     if let Some(rest) = text.strip_prefix('[') {
         let (host, tail) = rest.split_once(']')?;
@@ -760,7 +766,8 @@ mod tests {
             assert!(group_allows(&allow, "db.corp:80", address), "{address}");
         }
         assert!(!group_allows(&deny, "10.2.0.1:80", "10.2.0.1"));
-        // A rule for an address also denies the IPv6 addresses that lead to it, but does not allow them.
+        // A rule for an address also denies the IPv6 addresses that lead to it, but does not allow
+        // them.
         assert!(!group_allows(&deny, "db.corp:80", "2002:a01:1::1"));
         assert!(!group_allows(&allow, "db.corp:80", "2002:a01:1::1"));
         let nat64 = rules(&[], &["64:ff9b::/96"]);

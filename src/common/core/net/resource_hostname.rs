@@ -1,7 +1,7 @@
 //! Resource host names, which the gateway serves on its main port.
 //!
-//! Every resource has exactly one host name. It is a single label under the domain, so that one wildcard
-//! certificate covers all of them.
+//! Every resource has exactly one host name. It is a single label under the domain, so that one
+//! wildcard certificate covers all of them.
 //!
 //! | Form | Label | Used when |
 //! |---|---|---|
@@ -9,12 +9,13 @@
 //! | Generated | `web-v2-1c9e04d7---0k3v9m2xqd` | Otherwise. It ends with a checksum of the resource name and the group's ID |
 //! | TCP | `tcp--cache-5d41402a---0k3v9m2xqd` | The resource has the type `tcp` |
 //!
-//! The gateway passes everything that arrives at a TCP resource's host name to the site. That name therefore differs
-//! from the one to which clients would send tokens if the resource had another type.
+//! The gateway passes everything that arrives at a TCP resource's host name to the site. That name
+//! therefore differs from the one to which clients would send tokens if the resource had another
+//! type.
 //!
-//! A readable label splits in only one way, a generated label contains its group's ID, and only generated
-//! labels contain three hyphens in a row. No choice of names can therefore produce the host name of a
-//! resource in another group.
+//! A readable label splits in only one way, a generated label contains its group's ID, and only
+//! generated labels contain three hyphens in a row. No choice of names can therefore produce the
+//! host name of a resource in another group.
 
 use std::{fmt, str::FromStr};
 
@@ -44,8 +45,8 @@ pub struct Domain(String);
 #[error("invalid domain `{0}`: expected a name such as apps.example.com, without a leading `*.`")]
 pub struct DomainError(String);
 
-/// The resource or group that a host name refers to. To confirm a match, compare the host name with the
-/// result of [`Domain::resource_host`].
+/// The resource or group that a host name refers to. To confirm a match, compare the host name with
+/// the result of [`Domain::resource_host`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostLabel {
     /// A label that names the resource and its group. `group` is `GROUP` or `CUSTOMER/GROUP`.
@@ -59,8 +60,8 @@ impl Domain {
         &self.0
     }
 
-    /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`, and `id` is
-    /// that group's ID.
+    /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`,
+    /// and `id` is that group's ID.
     pub fn resource_host(
         &self,
         id: GroupId,
@@ -81,7 +82,8 @@ impl Domain {
         format!("{label}.{}", self.0)
     }
 
-    /// Parses a lowercase host name. Returns `None` if it does not have the form of a resource's host name.
+    /// Parses a lowercase host name. Returns `None` if it does not have the form of a resource's
+    /// host name.
     pub fn parse_host(&self, host: &str) -> Option<HostLabel> {
         let label = self.strip_domain(host)?;
         if let Some((_, id)) = label.rsplit_once(ID_SEPARATOR) {
@@ -98,8 +100,9 @@ impl Domain {
         })
     }
 
-    /// Returns whether `host` is in the part of the domain that is reserved for resources, even if no
-    /// resource uses it. A single label without `--`, such as the gateway's own name, is not reserved.
+    /// Returns whether `host` is in the part of the domain that is reserved for resources, even if
+    /// no resource uses it. A single label without `--`, such as the gateway's own name, is not
+    /// reserved.
     pub fn is_reserved(&self, host: &str) -> bool {
         self.strip_domain(host.trim_end_matches('.'))
             .is_some_and(|label| label.contains('.') || label.contains(NAME_SEPARATOR))
@@ -135,8 +138,8 @@ fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> Stri
         .collect();
     let mut slug = words.join("-");
     slug.truncate(max_slug_len);
-    // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose
-    // both names.
+    // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator
+    // chose both names.
     let checksum = resource
         .as_str()
         .bytes()

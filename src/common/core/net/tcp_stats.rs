@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// What this side has sent on one tunnel, or on all bulk connections together, since they were opened.
+/// What this side has sent on one tunnel, or on all bulk connections together, since they were
+/// opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TunnelTcpStats {
     /// The tunnel's slot number, or `bulk`.

@@ -1,7 +1,8 @@
-//! Boilerplate for rustls certificate verifiers. It is a macro so that this crate need not depend on rustls.
+//! Boilerplate for rustls certificate verifiers. It is a macro so that this crate need not depend
+//! on rustls.
 
-/// Implements the three signature methods of `ServerCertVerifier` or `ClientCertVerifier` by forwarding them to
-/// another verifier: `forward_signature_checks!(|this| this.inner);`.
+/// Implements the three signature methods of `ServerCertVerifier` or `ClientCertVerifier` by
+/// forwarding them to another verifier: `forward_signature_checks!(|this| this.inner);`.
 #[macro_export]
 macro_rules! forward_signature_checks {
     (|$this:ident| $verifier:expr) => {

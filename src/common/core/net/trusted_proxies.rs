@@ -46,11 +46,11 @@ impl TrustedProxies {
             .any(|network| network_contains(&network.0, address))
     }
 
-    /// Returns the client of a request that `sender` sent with these `X-Forwarded-For` lines. The port is 0
-    /// unless the header has one.
+    /// Returns the client of a request that `sender` sent with these `X-Forwarded-For` lines. The
+    /// port is 0 unless the header has one.
     ///
-    /// Each proxy appends the address that it saw, so the list is read from the right, and only as far as
-    /// trusted proxies have written it. An invalid entry ends it.
+    /// Each proxy appends the address that it saw, so the list is read from the right, and only as
+    /// far as trusted proxies have written it. An invalid entry ends it.
     pub fn client_address<'a>(
         &self,
         sender: SocketAddr,

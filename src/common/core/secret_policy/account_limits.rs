@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{MAX_POLICY_LIST_LEN, PolicyError, PolicyRefusal};
 
-/// Headers that make some servers use another method or path than the request line has, with `_` written as `-`.
+/// Headers that make some servers use another method or path than the request line has, with `_`
+/// written as `-`.
 const OVERRIDE_HEADERS: [&str; 5] = [
     "x-http-method",
     "x-http-method-override",
@@ -26,7 +27,8 @@ pub struct AccountLimits {
     /// The paths that HTTP requests may have or be below, such as `/api/orders`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<String>,
-    /// Allows only LDAP operations that do not change the directory. No other protocol may use such a secret.
+    /// Allows only LDAP operations that do not change the directory. No other protocol may use such
+    /// a secret.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
 }
@@ -69,8 +71,9 @@ impl AccountLimits {
         }
     }
 
-    /// Decides whether the secret may be used to log in as `user`, which is `None` if the login names nobody, or the
-    /// site has chosen the name. `enforces_read_only` says whether the protocol can refuse writes.
+    /// Decides whether the secret may be used to log in as `user`, which is `None` if the login
+    /// names nobody, or the site has chosen the name. `enforces_read_only` says whether the
+    /// protocol can refuse writes.
     ///
     /// # Errors
     ///
@@ -90,8 +93,8 @@ impl AccountLimits {
         }
     }
 
-    /// Decides whether a request with these header names may be sent with the secret. Anything that a server might
-    /// read as another method or path is refused.
+    /// Decides whether a request with these header names may be sent with the secret. Anything that
+    /// a server might read as another method or path is refused.
     ///
     /// # Errors
     ///
@@ -104,7 +107,8 @@ impl AccountLimits {
         if self.methods.is_empty() && self.paths.is_empty() {
             return Ok(());
         }
-        // Rails, Laravel and Symfony take the method of a `POST` from this parameter. PHP reads `.` as `_`.
+        // Rails, Laravel and Symfony take the method of a `POST` from this parameter. PHP reads `.`
+        // as `_`.
         let has_method_parameter = request.query.split(['&', ';']).any(|pair| {
             let name = pair.split('=').next().unwrap_or_default();
             request.method == "POST"
@@ -163,8 +167,8 @@ fn is_below(path: &str, prefix: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/'))
 }
 
-/// Returns whether no server can resolve `path` to one that is higher up (RFC 3986, section 5.2.4). Servers differ in
-/// what they decode and ignore first, so this errs on the side of refusing.
+/// Returns whether no server can resolve `path` to one that is higher up (RFC 3986, section 5.2.4).
+/// Servers differ in what they decode and ignore first, so this errs on the side of refusing.
 fn is_plain_path(path: &str) -> bool {
     let decoded = percent_decode(path);
     let Ok(decoded) = std::str::from_utf8(&decoded) else {

@@ -5,13 +5,14 @@ use thiserror::Error;
 use super::{MinTls, SecretPolicy, SecretUse, ValueKind, VirtualHost};
 use crate::{config::TokenUrl, net::destination::Target};
 
-/// Describes how the agent is about to use a secret, so that it can be checked against the secret's policy.
+/// Describes how the agent is about to use a secret, so that it can be checked against the secret's
+/// policy.
 #[derive(Debug, Clone, Copy)]
 pub struct IntendedUse<'a> {
     pub recipient: Recipient<'a>,
     pub usage: &'a SecretUse,
-    /// Every `Host` header and TLS server name that will be sent to the server. Unless the policy lists
-    /// virtual hosts, each must match the target's host, and its port if one is given.
+    /// Every `Host` header and TLS server name that will be sent to the server. Unless the policy
+    /// lists virtual hosts, each must match the target's host, and its port if one is given.
     pub virtual_hosts: &'a [&'a str],
     pub method: AuthMethod,
     pub transport: Transport,
@@ -20,7 +21,8 @@ pub struct IntendedUse<'a> {
 /// Who receives the secret, or something derived from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recipient<'a> {
-    /// A resource's target. With [`SecretUse::OAuthClient`], it receives an access token, never the secret.
+    /// A resource's target. With [`SecretUse::OAuthClient`], it receives an access token, never the
+    /// secret.
     Server(&'a Target),
     /// An OAuth token endpoint, which receives the client secret.
     TokenEndpoint(&'a TokenUrl),
@@ -42,14 +44,15 @@ pub enum AuthMethod {
 pub enum Transport {
     /// No TLS.
     Plain,
-    /// TLS that was not verified against the policy's trust anchors. A resource's own CA or pin does not count.
+    /// TLS that was not verified against the policy's trust anchors. A resource's own CA or pin
+    /// does not count.
     UnverifiedTls,
     /// TLS that was verified against the policy's trust anchors.
     VerifiedTls,
 }
 
-/// Why a secret's policy refused a use of the secret. Each message is fixed text that names the setting to
-/// change.
+/// Why a secret's policy refused a use of the secret. Each message is fixed text that names the
+/// setting to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PolicyRefusal {
     #[error("its policy does not list this server; the site can add the server to `for`")]
@@ -91,7 +94,8 @@ pub enum PolicyRefusal {
 }
 
 impl SecretPolicy {
-    /// Decides whether a secret with this policy and a value of kind `value` may be used as `intended`.
+    /// Decides whether a secret with this policy and a value of kind `value` may be used as
+    /// `intended`.
     ///
     /// # Errors
     ///
@@ -142,8 +146,8 @@ impl SecretPolicy {
         }
     }
 
-    /// The transport security that `method` needs: `min_tls` if it is set. Otherwise cleartext methods need
-    /// verified TLS, and the others need none.
+    /// The transport security that `method` needs: `min_tls` if it is set. Otherwise cleartext
+    /// methods need verified TLS, and the others need none.
     pub fn required_tls(&self, method: AuthMethod) -> MinTls {
         self.min_tls.unwrap_or(match method {
             AuthMethod::Cleartext => MinTls::Verify,

@@ -90,10 +90,12 @@ impl ValueKind {
 }
 
 impl VirtualHost {
-    /// The host of a `Host` header or TLS server name, with or without a port. `None` if it is malformed.
+    /// The host of a `Host` header or TLS server name, with or without a port. `None` if it is
+    /// malformed.
     ///
-    /// Spellings such as `erp.corp.` and `[erp.corp]:443` count as malformed. They are sent as written, and a
-    /// server that does not normalize them routes the request to its default virtual host.
+    /// Spellings such as `erp.corp.` and `[erp.corp]:443` count as malformed. They are sent as
+    /// written, and a server that does not normalize them routes the request to its default virtual
+    /// host.
     pub fn from_authority(authority: &str) -> Option<Self> {
         Self::split_authority(authority).map(|(host, _)| host)
     }

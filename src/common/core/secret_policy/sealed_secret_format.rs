@@ -1,8 +1,9 @@
 //! The text form of a sealed secret: `warren-secret-1.KEY.POLICY.BODY`.
 //!
-//! Parsing needs no key, so gateways and Raft leaders can reject anything else before it is stored. It does not
-//! authenticate: only an agent with the site key can do that. `docs/reference/sealed-secrets.md` is the
-//! specification, and `warren_identity::site_key` does the encryption.
+//! Parsing needs no key, so gateways and Raft leaders can reject anything else before it is stored.
+//! It does not authenticate: only an agent with the site key can do that.
+//! `docs/reference/sealed-secrets.md` is the specification, and `warren_identity::site_key` does
+//! the encryption.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use thiserror::Error;
@@ -11,9 +12,11 @@ use crate::secret_policy::{MAX_POLICY_JSON_LEN, PolicyError, SecretPolicy};
 
 /// Maximum size of a secret's value, in bytes.
 pub const MAX_SEALED_VALUE_LEN: usize = 16 * 1024;
-/// Maximum length of a sealed secret, in bytes. The largest value fits together with the largest policy.
+/// Maximum length of a sealed secret, in bytes. The largest value fits together with the largest
+/// policy.
 pub const MAX_SEALED_TEXT_LEN: usize = 44 * 1024;
-/// Size of the encapsulated key at the start of the body, in bytes (`Nenc` in RFC 9180, section 7.1).
+/// Size of the encapsulated key at the start of the body, in bytes (`Nenc` in RFC 9180, section
+/// 7.1).
 pub const ENCAPSULATED_KEY_BYTES: usize = 32;
 
 const FORMAT: &str = "warren-secret-1";

@@ -1,8 +1,9 @@
 //! Reads configuration files and reports all of their errors at once.
 //!
 //! A [`SectionReader`] reads one section. Its methods record errors instead of stopping, and
-//! [`SectionReader::finish`] records unknown keys. [`ProblemCollector::into_result`] then returns all errors,
-//! with suggestions for the unknown keys, and [`ConfigError::with_line_numbers`] adds line numbers.
+//! [`SectionReader::finish`] records unknown keys. [`ProblemCollector::into_result`] then returns
+//! all errors, with suggestions for the unknown keys, and [`ConfigError::with_line_numbers`] adds
+//! line numbers.
 
 use std::{
     cell::{Cell, RefCell},
@@ -87,8 +88,9 @@ impl ConfigError {
         self.with_line_numbers_in(&[(origin.as_str(), text)], &[])
     }
 
-    /// Like [`Self::with_line_numbers`], for a configuration merged from `files` (name and text, highest precedence
-    /// first) and from flags that set the `overridden` paths. Replaces any earlier line numbers.
+    /// Like [`Self::with_line_numbers`], for a configuration merged from `files` (name and text,
+    /// highest precedence first) and from flags that set the `overridden` paths. Replaces any
+    /// earlier line numbers.
     #[must_use]
     pub fn with_line_numbers_in(mut self, files: &[(&str, &str)], overridden: &[String]) -> Self {
         let paths: HashSet<_> = self
@@ -219,7 +221,8 @@ impl ProblemCollector {
     /// Returns `value` if there are no errors.
     ///
     /// # Errors
-    /// The first 1,000 errors in the order of reading, without line numbers: see [`ConfigError::with_line_numbers`].
+    /// The first 1,000 errors in the order of reading, without line numbers: see
+    /// [`ConfigError::with_line_numbers`].
     pub fn into_result<T>(self, origin: &str, value: T) -> Result<T, ConfigError> {
         let mut problems = self.found.into_inner();
         let unknown = self.unknown.into_inner();
@@ -244,7 +247,8 @@ impl ProblemCollector {
     }
 }
 
-/// Whether `path` is listed in `overridden`, or is an element of a list that is, such as `gateways[1]`.
+/// Whether `path` is listed in `overridden`, or is an element of a list that is, such as
+/// `gateways[1]`.
 fn is_overridden(path: &str, overridden: &[String]) -> bool {
     overridden.iter().any(|key| {
         path.strip_prefix(key.as_str())
@@ -268,12 +272,14 @@ pub(crate) fn is_blank(text: &str) -> bool {
 
 /// Parses YAML or JSON into a tree. An empty document is an empty mapping.
 ///
-/// Every scalar keeps its text: `42` is a number and `true` a boolean, but `0042`, `1.10` and `no` are strings.
+/// Every scalar keeps its text: `42` is a number and `true` a boolean, but `0042`, `1.10` and `no`
+/// are strings.
 ///
 /// # Errors
 ///
-/// Fails on a syntax error, a duplicate key, an unknown tag, a key of more than 256 bytes, more than 250,000
-/// nodes, or aliases that add more than 4 MiB. The message omits the source lines, which may contain secrets.
+/// Fails on a syntax error, a duplicate key, an unknown tag, a key of more than 256 bytes, more
+/// than 250,000 nodes, or aliases that add more than 4 MiB. The message omits the source lines,
+/// which may contain secrets.
 pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     if is_blank(text) {
         return Ok(Value::Object(Map::new()));
@@ -290,8 +296,8 @@ pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     })
 }
 
-/// Reads the keys of one mapping. Each getter returns `None` if its key is absent or invalid, and records the
-/// error in the latter case.
+/// Reads the keys of one mapping. Each getter returns `None` if its key is absent or invalid, and
+/// records the error in the latter case.
 #[derive(Debug)]
 pub struct SectionReader<'p> {
     path: String,
@@ -359,8 +365,9 @@ impl<'p> SectionReader<'p> {
         Self::at_path(self.path_of(key), value, self.problems)
     }
 
-    /// Returns a copy of the value of `key`, which is `null` if it is absent. The key may be dotted, such as
-    /// `log.format`. Unlike [`Self::take`], this leaves the key for [`Self::has`] to find.
+    /// Returns a copy of the value of `key`, which is `null` if it is absent. The key may be
+    /// dotted, such as `log.format`. Unlike [`Self::take`], this leaves the key for [`Self::has`]
+    /// to find.
     pub fn value(&mut self, key: &'static str) -> ValueReader<'p> {
         let Some((name, rest)) = key.split_once('.') else {
             self.known.push(key);
@@ -422,8 +429,8 @@ impl<'p> SectionReader<'p> {
         self.take_reader(key)?.list()
     }
 
-    /// Like [`Self::list`], with each item's path for later errors. Invalid items are left out, so an item's
-    /// position is not its index in the document.
+    /// Like [`Self::list`], with each item's path for later errors. Invalid items are left out, so
+    /// an item's position is not its index in the document.
     pub fn list_with_paths<T: FromStr<Err: fmt::Display>>(
         &mut self,
         key: &'static str,
@@ -460,7 +467,8 @@ impl<'p> SectionReader<'p> {
         self.get(key).is_some_and(|value| !value.is_null())
     }
 
-    /// Records an error if `key` is present without a value. Use it where the default would be unsafe.
+    /// Records an error if `key` is present without a value. Use it where the default would be
+    /// unsafe.
     pub fn reject_null(&self, key: &str) {
         if self.get(key).is_some_and(Value::is_null) {
             self.report(key, "must not be empty; set a value or remove the key");
@@ -473,8 +481,9 @@ impl<'p> SectionReader<'p> {
             .is_some_and(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
     }
 
-    /// Records an error if the list `key` is present but empty. Use it for a restriction that is lifted when
-    /// the key is absent, because an empty list looks like "allow nothing". `advice` says what to write instead.
+    /// Records an error if the list `key` is present but empty. Use it for a restriction that is
+    /// lifted when the key is absent, because an empty list looks like "allow nothing". `advice`
+    /// says what to write instead.
     pub fn reject_empty_list(&self, key: &str, advice: &str) {
         if self.has_empty_list(key) {
             self.report(key, format_args!("must not be empty; {advice}"));
@@ -580,7 +589,8 @@ pub(crate) const SIZE_UNITS: [(&str, u64); 5] = [
     ("B", 1),
 ];
 
-/// Formats a size in the largest unit that is exact, in the form that [`crate::settings::config_schema::ByteSize`] reads.
+/// Formats a size in the largest unit that is exact, in the form that
+/// [`crate::settings::config_schema::ByteSize`] reads.
 pub fn format_size(size: u64) -> String {
     let (unit, bytes) = SIZE_UNITS
         .into_iter()

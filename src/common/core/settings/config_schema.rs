@@ -1,7 +1,8 @@
 //! Declares the keys of the gateway's and the agent's config files.
 //!
-//! [`crate::config_section!`] declares each key once, as a field. The reader, `--dump-config`, the tables in
-//! `docs/reference/configuration.md` and the Helm charts' values schemas are all derived from that declaration.
+//! [`crate::config_section!`] declares each key once, as a field. The reader, `--dump-config`, the
+//! tables in `docs/reference/configuration.md` and the Helm charts' values schemas are all derived
+//! from that declaration.
 //!
 //! ```text
 //! config_section! {
@@ -17,8 +18,8 @@
 //! }
 //! ```
 //!
-//! The doc comment is the key's description in the reference. A final `Default: TEXT.` describes a default that
-//! is not a constant. The options in `#[key]` are the methods of [`Key`].
+//! The doc comment is the key's description in the reference. A final `Default: TEXT.` describes a
+//! default that is not a constant. The options in `#[key]` are the methods of [`Key`].
 
 use std::ops::RangeInclusive;
 
@@ -38,8 +39,8 @@ pub use values::ByteSize;
 
 /// A type that a key can have.
 pub trait ConfigValue: Sized {
-    /// Reads the value, which is `null` if the key is absent and has no default. Records all errors, and returns
-    /// `None` if they leave nothing usable.
+    /// Reads the value, which is `null` if the key is absent and has no default. Records all
+    /// errors, and returns `None` if they leave nothing usable.
     fn read(reader: ValueReader<'_>) -> Option<Self>;
 
     /// Returns the value as the config file has it, or `null` if it is a secret.
@@ -93,12 +94,14 @@ impl Key {
         }
     }
 
-    /// Sets a name other than the field's. A name such as `log.format` puts the key in a nested mapping.
+    /// Sets a name other than the field's. A name such as `log.format` puts the key in a nested
+    /// mapping.
     pub fn name(self, name: &'static str) -> Self {
         Self { name, ..self }
     }
 
-    /// Sets the default, written as in the config file. Options, collections and sections need none.
+    /// Sets the default, written as in the config file. Options, collections and sections need
+    /// none.
     pub fn default(self, value: impl Serialize) -> Self {
         Self {
             default: json!(value),
@@ -130,8 +133,9 @@ impl Key {
         }
     }
 
-    /// Reads this key from `section`, and records its errors. An invalid value is replaced with the default, so
-    /// that the rest of the section can still be validated. Returns `None` if there is no default.
+    /// Reads this key from `section`, and records its errors. An invalid value is replaced with the
+    /// default, so that the rest of the section can still be validated. Returns `None` if there is
+    /// no default.
     pub fn read<T: ConfigValue>(self, section: &mut SectionReader<'_>) -> Option<T> {
         let reader = section.value(self.name);
         if reader.value.is_null() && self.required.is_none() {
@@ -195,7 +199,8 @@ pub trait ConfigSection: Sized {
     /// Returns the keys, in the order of their declaration.
     fn keys() -> Vec<Key>;
 
-    /// Reads and validates the keys, and records all errors. Returns `None` if a required key has no valid value.
+    /// Reads and validates the keys, and records all errors. Returns `None` if a required key has
+    /// no valid value.
     fn read_keys(section: &mut SectionReader<'_>) -> Option<Self>;
 
     /// Returns the value of each key, in the order of [`Self::keys`].
@@ -253,7 +258,8 @@ impl<T: ConfigSection> ConfigValue for T {
     }
 }
 
-/// Sets the key at the dotted `path`. Leaves an enclosing value that is not a mapping for the reader to report.
+/// Sets the key at the dotted `path`. Leaves an enclosing value that is not a mapping for the
+/// reader to report.
 fn insert_at(mapping: &mut Value, path: &str, value: Value) {
     if mapping.is_object() || mapping.is_null() {
         match path.split_once('.') {
@@ -263,19 +269,21 @@ fn insert_at(mapping: &mut Value, path: &str, value: Value) {
     }
 }
 
-/// Returns `config` as YAML with sorted keys, or a YAML comment that says why it cannot be serialized.
+/// Returns `config` as YAML with sorted keys, or a YAML comment that says why it cannot be
+/// serialized.
 pub fn to_yaml(config: &Value) -> String {
     serde_saphyr::to_string(config)
         .unwrap_or_else(|error| format!("# failed to serialize the configuration: {error}\n"))
 }
 
-/// Declares a struct whose fields are the keys of a section. See the [module's example](crate::settings::config_schema).
+/// Declares a struct whose fields are the keys of a section. See the [module's
+/// example](crate::settings::config_schema).
 ///
 /// Two optional parts may follow the struct:
 ///
 /// - `computed { FIELDS }` adds fields that are not keys. They start with their type's default.
-/// - `validate: FUNCTION` names a `fn(&mut Self, &SectionReader)` that checks combinations of keys and fills in
-///   computed fields.
+/// - `validate: FUNCTION` names a `fn(&mut Self, &SectionReader)` that checks combinations of keys
+///   and fills in computed fields.
 #[macro_export]
 macro_rules! config_section {
     (
@@ -334,8 +342,8 @@ macro_rules! config_section {
 
 /// Implements [`ConfigValue`] for types that are read with `FromStr` and written with `Display`.
 ///
-/// `text_value!(TYPE => |value| EXPRESSION)` writes something else. A type that may hold a secret must use it to
-/// return `None`.
+/// `text_value!(TYPE => |value| EXPRESSION)` writes something else. A type that may hold a secret
+/// must use it to return `None`.
 #[macro_export]
 macro_rules! text_value {
     ($($type:ty),+) => {

@@ -1,5 +1,6 @@
-//! Finds repeated keys in a JSON document. serde_json silently keeps the last value, and RFC 8259, section 4
-//! leaves the choice open, so a proxy or a reviewer may see a different request than Warren does.
+//! Finds repeated keys in a JSON document. serde_json silently keeps the last value, and RFC 8259,
+//! section 4 leaves the choice open, so a proxy or a reviewer may see a different request than
+//! Warren does.
 
 use std::{collections::BTreeSet, fmt};
 

@@ -30,12 +30,13 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     String::from_utf8(decode_secret(bytes)?).map_err(|_| EncodingError::Utf8.into())
 }
 
-/// Like [`decode`], but returns content that is not valid UTF-8 unchanged, because a password may use a
-/// legacy encoding. Content without a BOM is never copied.
+/// Like [`decode`], but returns content that is not valid UTF-8 unchanged, because a password may
+/// use a legacy encoding. Content without a BOM is never copied.
 ///
 /// # Errors
 ///
-/// Returns [`io::ErrorKind::InvalidData`] with an [`EncodingError`] for invalid UTF-16 or a NUL byte.
+/// Returns [`io::ErrorKind::InvalidData`] with an [`EncodingError`] for invalid UTF-16 or a NUL
+/// byte.
 pub fn decode_secret(mut bytes: Vec<u8>) -> io::Result<Vec<u8>> {
     match bytes.as_slice() {
         [0xef, 0xbb, 0xbf, ..] => drop(bytes.drain(..3)),
@@ -46,7 +47,8 @@ pub fn decode_secret(mut bytes: Vec<u8>) -> io::Result<Vec<u8>> {
     if bytes.contains(&0) {
         return Err(EncodingError::Nul.into());
     }
-    // Concatenating PEM files leaves BOMs in the middle, where a parser would skip the next certificate.
+    // Concatenating PEM files leaves BOMs in the middle, where a parser would skip the next
+    // certificate.
     Ok(match str::from_utf8(&bytes) {
         Ok(text) if text.contains(PEM_BEGIN_AFTER_BOM) => {
             text.replace(PEM_BEGIN_AFTER_BOM, "-----BEGIN ").into()

@@ -19,8 +19,8 @@ pub struct ThreadCountError(String);
 impl ThreadCount {
     /// Returns the default: half of the CPUs, and at least one.
     ///
-    /// The kernel accounts for more than half of a tunnel's CPU time. On two CPUs, a second thread costs 20%
-    /// more CPU per byte and improves neither throughput nor latency.
+    /// The kernel accounts for more than half of a tunnel's CPU time. On two CPUs, a second thread
+    /// costs 20% more CPU per byte and improves neither throughput nor latency.
     pub fn for_cpus(cpus: usize) -> Self {
         Self((cpus / 2).clamp(1, MAX_THREADS))
     }

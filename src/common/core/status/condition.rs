@@ -1,7 +1,7 @@
 //! Conditions: the reasons why an agent, group, resource or gateway cannot serve or is degraded.
 //!
-//! Status commands, `/readyz`, `doctor`, metrics and alerts all render this one list. Each kind has a row in
-//! `docs/reference/conditions.md`, which a test generates from the table below.
+//! Status commands, `/readyz`, `doctor`, metrics and alerts all render this one list. Each kind has
+//! a row in `docs/reference/conditions.md`, which a test generates from the table below.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -38,8 +38,8 @@ macro_rules! condition_kinds {
     ($($scope:ident {
         $($name:ident: $severity:ident $code:literal, $summary:literal, $advice:literal $(, $command:literal)?;)+
     })+) => {
-        /// A reason why something cannot serve or is degraded. Within a scope, causes come before their
-        /// symptoms.
+        /// A reason why something cannot serve or is degraded. Within a scope, causes come before
+        /// their symptoms.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ConditionKind {
             $($(#[doc = $summary] $name,)+)+
@@ -74,15 +74,16 @@ macro_rules! condition_kinds {
                 }
             }
 
-            /// What to do about it. The text names no CLI command, so the API and the console can show it.
+            /// What to do about it. The text names no CLI command, so the API and the console can
+            /// show it.
             pub const fn advice(self) -> &'static str {
                 match self {
                     $($(Self::$name => $advice,)+)+
                 }
             }
 
-            /// The command that repairs or diagnoses the condition, if there is one. It may contain the
-            /// placeholders `{group}`, `{agent}` (an ID) and `{resource}`.
+            /// The command that repairs or diagnoses the condition, if there is one. It may contain
+            /// the placeholders `{group}`, `{agent}` (an ID) and `{resource}`.
             pub const fn command(self) -> Option<&'static str> {
                 match self {
                     $($(Self::$name => condition_kinds!(@command $($command)?),)+)+
@@ -311,7 +312,8 @@ impl ConditionKind {
         }
     }
 
-    /// Returns the advice and the command for one subject. `subject` is an agent's ID or a resource's name.
+    /// Returns the advice and the command for one subject. `subject` is an agent's ID or a
+    /// resource's name.
     pub fn advice_with_command(self, group: &str, subject: &str) -> String {
         let Some(command) = self.command() else {
             return self.advice().to_owned();
@@ -376,7 +378,8 @@ impl ConditionSet {
         self.0.remove(&kind).is_some()
     }
 
-    /// Raises the condition if there is a `detail`, and clears it otherwise. Returns whether the set changed.
+    /// Raises the condition if there is a `detail`, and clears it otherwise. Returns whether the
+    /// set changed.
     pub fn set(&mut self, kind: ConditionKind, detail: Option<&str>) -> bool {
         match detail {
             Some(detail) => self.raise(kind, detail),
@@ -401,7 +404,8 @@ impl ConditionSet {
         self.0.values()
     }
 
-    /// Returns the conditions that no other one in the set causes. The worst severity stays the same.
+    /// Returns the conditions that no other one in the set causes. The worst severity stays the
+    /// same.
     #[must_use]
     pub fn without_symptoms(&self) -> Self {
         let is_symptom = |kind| self.0.keys().any(|cause| cause.causes(kind));
@@ -431,8 +435,8 @@ impl ConditionSet {
 
 /// The text that `/readyz` serves, which `doctor` reads back.
 impl ConditionSet {
-    /// Returns `ready` unless there is a critical condition, then each condition with its code and advice,
-    /// worst first.
+    /// Returns `ready` unless there is a critical condition, then each condition with its code and
+    /// advice, worst first.
     pub fn to_readiness_text(&self) -> String {
         let mut conditions: Vec<_> = self.iter().collect();
         conditions.sort_by_key(|condition| std::cmp::Reverse(condition.kind.severity()));

@@ -168,14 +168,14 @@ pub struct GroupObservations {
     pub unavailable_ports: u32,
     /// The conditions of the group that the gateway's tasks have raised.
     pub raised: ConditionSet,
-    /// The number of agents that the group should have, or 0 if that is not set. With 1, the group needs no
-    /// failover and is never at risk.
+    /// The number of agents that the group should have, or 0 if that is not set. With 1, the group
+    /// needs no failover and is never at risk.
     pub expected_agents: u32,
 }
 
 impl GroupObservations {
-    /// Counts the members that are running. Those that are drained, or connected only to another gateway,
-    /// are included.
+    /// Counts the members that are running. Those that are drained, or connected only to another
+    /// gateway, are included.
     fn online_agents(&self) -> u32 {
         let is_online = |member: &MemberObservations| {
             member.tunnels > 0 || member.reachability.reachable_from > 0

@@ -1,8 +1,8 @@
 //! An agent's CPU, memory, file descriptor and disk usage, and the health status derived from each.
 //!
-//! A status worsens at a threshold and improves only 5 percentage points below it, so it does not flap.
-//! Suspect is informational. A member whose memory or file descriptors are down gets sessions only as a last
-//! resort. A full disk blocks config changes but not sessions.
+//! A status worsens at a threshold and improves only 5 percentage points below it, so it does not
+//! flap. Suspect is informational. A member whose memory or file descriptors are down gets sessions
+//! only as a last resort. A full disk blocks config changes but not sessions.
 
 use crate::group::state::HealthState;
 
@@ -78,8 +78,9 @@ impl UsageSample {
 }
 
 impl HostUsage {
-    /// Records a measurement, and returns the new status if it changed. A `limit` of 0 means that the
-    /// measurement failed. The status then stays the same, because exhaustion may have caused the failure.
+    /// Records a measurement, and returns the new status if it changed. A `limit` of 0 means that
+    /// the measurement failed. The status then stays the same, because exhaustion may have caused
+    /// the failure.
     pub fn record(
         &mut self,
         metric: UsageMetric,
@@ -109,13 +110,14 @@ impl HostUsage {
         }
     }
 
-    /// Whether the member is nearly out of memory or file descriptors, and so should get sessions only as a
-    /// last resort.
+    /// Whether the member is nearly out of memory or file descriptors, and so should get sessions
+    /// only as a last resort.
     pub fn is_exhausted(&self) -> bool {
         self.memory.status == HealthState::Down || self.files.status == HealthState::Down
     }
 
-    /// Returns the metrics that are not up, each with a message such as `file descriptor usage at 96%`.
+    /// Returns the metrics that are not up, each with a message such as
+    /// `file descriptor usage at 96%`.
     pub fn unhealthy_metrics(&self) -> impl Iterator<Item = (UsageMetric, &UsageSample, String)> {
         UsageMetric::ALL.into_iter().filter_map(|metric| {
             let sample = self.get(metric);

@@ -80,8 +80,8 @@ pub struct MemberObservations {
     pub revisions_behind: u64,
     /// Whether the member is a Raft voter.
     pub voter: bool,
-    /// The conditions that the agent reports about itself, or that the gateway's tasks have raised. They
-    /// count only while the agent has a tunnel.
+    /// The conditions that the agent reports about itself, or that the gateway's tasks have raised.
+    /// They count only while the agent has a tunnel.
     pub reported: ConditionSet,
     /// The agent has been revoked, but its group may still list it.
     pub revoked: bool,
@@ -89,7 +89,8 @@ pub struct MemberObservations {
     pub cloned: bool,
     /// A newer agent with the same name enrolled after this one was last seen.
     pub successor: Option<AgentId>,
-    /// The gateway is going to remove this agent by itself, because it and its successor are ephemeral.
+    /// The gateway is going to remove this agent by itself, because it and its successor are
+    /// ephemeral.
     pub is_removal_automatic: bool,
     /// The state of the agent's newest certificate.
     pub certificate: CertificateState,
@@ -135,8 +136,8 @@ impl PeerReachability {
         self.exit_reports * 2 > self.peers_reporting
     }
 
-    /// Explains why a member has no tunnel: it has exited, is isolated, or has lost only its connection to
-    /// the gateway.
+    /// Explains why a member has no tunnel: it has exited, is isolated, or has lost only its
+    /// connection to the gateway.
     fn explain_disconnect(self) -> String {
         let Self {
             reachable_from,
@@ -165,8 +166,8 @@ impl PeerReachability {
 }
 
 impl MemberObservations {
-    /// Whether the member counts toward quorum. Peers' reports decide if there are any, because the member
-    /// may be connected to another gateway.
+    /// Whether the member counts toward quorum. Peers' reports decide if there are any, because the
+    /// member may be connected to another gateway.
     pub(super) fn counts_toward_quorum(&self) -> bool {
         let cannot_vote = [ConditionKind::RaftStopped, ConditionKind::Resynchronizing];
         if self.tunnels > 0
@@ -330,7 +331,8 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
     }
 }
 
-/// Raises the conditions of a serving member that follow from its peers' reports and its own measurements.
+/// Raises the conditions of a serving member that follow from its peers' reports and its own
+/// measurements.
 fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionSet) {
     if observed.reachability.is_unreachable() {
         conditions.raise(

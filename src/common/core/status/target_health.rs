@@ -1,8 +1,9 @@
 //! Derives a target's health from consecutive check results, with hysteresis.
 //!
-//! One failure makes a target suspect, three in a row make it down, and two passes in a row make it up again.
-//! A target with alternating results therefore stays suspect. Each time a target fails soon after recovering,
-//! the number of passes that it needs doubles, until it has passed [`STABLE_THRESHOLD`] checks in a row.
+//! One failure makes a target suspect, three in a row make it down, and two passes in a row make it
+//! up again. A target with alternating results therefore stays suspect. Each time a target fails
+//! soon after recovering, the number of passes that it needs doubles, until it has passed
+//! [`STABLE_THRESHOLD`] checks in a row.
 
 use crate::group::state::HealthState;
 

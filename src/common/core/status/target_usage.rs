@@ -1,12 +1,14 @@
 //! Decides when an open session counts as a passive health check.
 //!
-//! An embedded device may have only one connection slot. While a caller holds it, every check fails although
-//! the device works, and a check of a full device can even evict one of its clients. So:
+//! An embedded device may have only one connection slot. While a caller holds it, every check fails
+//! although the device works, and a check of a full device can even evict one of its clients. So:
 //!
-//! - A target on a [well-known device port](DEVICE_PORTS) is not checked while any agent has a session to it.
-//! - Any other target is still checked, because one agent may be unable to reach a server that another is
-//!   using. If the check fails on an agent that has a working session, the target is full. That counts as a
-//!   pass, and the other agents stop checking until the sessions end or a check passes again.
+//! - A target on a [well-known device port](DEVICE_PORTS) is not checked while any agent has a
+//!   session to it.
+//! - Any other target is still checked, because one agent may be unable to reach a server that
+//!   another is using. If the check fails on an agent that has a working session, the target is
+//!   full. That counts as a pass, and the other agents stop checking until the sessions end or a
+//!   check passes again.
 //! - A database, directory or web server needs stronger evidence: see
 //!   [`TargetUsage::record_protocol_failure`].
 
@@ -133,8 +135,8 @@ impl TargetUsage {
         }
     }
 
-    /// Begins a check, or returns `None` if a session counts as one. `others` is the highest occupancy that
-    /// another agent reports.
+    /// Begins a check, or returns `None` if a session counts as one. `others` is the highest
+    /// occupancy that another agent reports.
     pub fn begin_check(&self, others: Option<Occupancy>) -> Option<CheckStart> {
         let is_covered = if self.sessions > 0 {
             self.is_device
@@ -167,17 +169,18 @@ impl TargetUsage {
             .max(start.sessions.saturating_sub(1));
     }
 
-    /// Records that a protocol check was refused or timed out. Returns whether the target is merely full: it
-    /// has just sent data, and no check has ever passed beside this many sessions.
+    /// Records that a protocol check was refused or timed out. Returns whether the target is merely
+    /// full: it has just sent data, and no check has ever passed beside this many sessions.
     ///
-    /// A server that is shutting down also refuses connections while it serves its open ones, and the idle
-    /// connections of a pool outlive a server's host.
+    /// A server that is shutting down also refuses connections while it serves its open ones, and
+    /// the idle connections of a pool outlive a server's host.
     pub fn record_protocol_failure(&mut self, others: Option<Occupancy>, now: Instant) -> bool {
         self.is_full = self.sessions > self.most_sessions_at_pass && is_recent(self.last_data, now);
         self.is_full || others == Some(Occupancy::Full)
     }
 
-    /// Records that the check that began at `start` was refused or timed out, and returns what that means.
+    /// Records that the check that began at `start` was refused or timed out, and returns what that
+    /// means.
     pub fn record_failure(
         &mut self,
         start: CheckStart,

@@ -55,8 +55,8 @@ impl FromStr for TraceId {
     }
 }
 
-/// The kind of span whose ID is being derived. It is hashed into the ID, so that different kinds get
-/// different IDs.
+/// The kind of span whose ID is being derived. It is hashed into the ID, so that different kinds
+/// get different IDs.
 #[derive(Clone, Copy)]
 enum SpanIdDomain {
     Attempt = 1,
@@ -71,14 +71,15 @@ impl SpanId {
         Self::from_u64(trace.low_half())
     }
 
-    /// Returns the span ID of `gateway`'s attempt to open session `number` on an agent or peer gateway.
-    /// Session numbers are never reused, so every attempt has its own ID.
+    /// Returns the span ID of `gateway`'s attempt to open session `number` on an agent or peer
+    /// gateway. Session numbers are never reused, so every attempt has its own ID.
     pub fn for_attempt(trace: TraceId, gateway: u64, number: u64) -> Self {
         Self::derive(SpanIdDomain::Attempt, trace, [gateway, number])
     }
 
-    /// Returns the span ID of an attempt to open a session that was never sent, because the tunnel had
-    /// closed. `record` identifies the session's routing record, and `position` the attempt within it.
+    /// Returns the span ID of an attempt to open a session that was never sent, because the tunnel
+    /// had closed. `record` identifies the session's routing record, and `position` the attempt
+    /// within it.
     pub fn for_unsent_attempt(trace: TraceId, gateway: u64, record: u64, position: u64) -> Self {
         Self::derive(
             SpanIdDomain::UnsentAttempt,
@@ -87,8 +88,8 @@ impl SpanId {
         )
     }
 
-    /// Given the span ID of an attempt to open a session, returns the ID of the child span on the receiving
-    /// agent or gateway.
+    /// Given the span ID of an attempt to open a session, returns the ID of the child span on the
+    /// receiving agent or gateway.
     pub fn server_span(self, trace: TraceId) -> Self {
         Self::derive(SpanIdDomain::Server, trace, [self.0.get(), 0])
     }
@@ -102,8 +103,8 @@ impl SpanId {
         self.0.get().to_be_bytes()
     }
 
-    /// Hashes the inputs into a span ID. The result must be the same in every process and release, so that
-    /// their spans match.
+    /// Hashes the inputs into a span ID. The result must be the same in every process and release,
+    /// so that their spans match.
     fn derive(role: SpanIdDomain, trace: TraceId, words: [u64; 2]) -> Self {
         let (high, low_half) = trace.halves();
         let all = [role as u64, high, low_half].into_iter().chain(words);

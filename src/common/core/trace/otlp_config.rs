@@ -16,7 +16,8 @@ config_section! {
     /// The settings for exporting spans. Export is off unless `endpoint` is set.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct OtlpConfig {
-        /// URL of an OTLP/gRPC collector for [traces](../guides/monitoring.md). The default port is 4317.
+        /// URL of an OTLP/gRPC collector for [traces](../guides/monitoring.md). The default port
+        /// is 4317.
         pub endpoint: Option<CollectorUrl>,
         /// Fraction of traces to export (0 to 1). Use the same value on gateways and agents.
         #[key(default = 1)]
@@ -32,7 +33,8 @@ text_value!(CollectorUrl);
 text_value!(SampleRatio => |ratio| ratio.ratio());
 text_value!(OtlpHeader => |header| header.file().map(|path| format!("{}=@{}", header.name(), path.display())));
 
-/// Unparsed headers from flags and the environment. Each source has its own syntax, and replaces all of the file's.
+/// Unparsed headers from flags and the environment. Each source has its own syntax, and replaces
+/// all of the file's.
 #[derive(Clone, Default)]
 pub struct OtlpHeaderOverrides {
     /// The value of each `--otlp-header` flag.
@@ -56,8 +58,8 @@ impl fmt::Debug for OtlpHeaderOverrides {
 }
 
 impl OtlpConfig {
-    /// Applies `overrides`, and records errors in the combination of settings. `root` is the top level of the
-    /// file, and `check_ca_file` does the I/O that this crate may not do.
+    /// Applies `overrides`, and records errors in the combination of settings. `root` is the top
+    /// level of the file, and `check_ca_file` does the I/O that this crate may not do.
     pub fn resolve(
         &mut self,
         root: &SectionReader<'_>,
@@ -110,7 +112,8 @@ impl OtlpConfig {
     }
 }
 
-/// Returns the valid headers, and records the errors of the others under the name of their `source`.
+/// Returns the valid headers, and records the errors of the others under the name of their
+/// `source`.
 fn valid_headers(
     root: &SectionReader<'_>,
     source: &str,
@@ -245,7 +248,8 @@ mod tests {
         let error =
             parse_file("{endpoint: ftp, sample_ratio: 2, ca: none, headers: [te=x, a=@none]}")
                 .unwrap_err();
-        // A missing header file is not an error here, because it is read only when spans are exported.
+        // A missing header file is not an error here, because it is read only when spans are
+        // exported.
         assert_eq!(
             error_paths(&error),
             [

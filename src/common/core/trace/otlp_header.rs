@@ -24,7 +24,8 @@ const RESERVED_NAMES: [&str; 10] = [
     "user-agent",
 ];
 
-/// A header name and its value, or the file that contains the value. Values are secret and never printed.
+/// A header name and its value, or the file that contains the value. Values are secret and never
+/// printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct OtlpHeader {
     name: String,
@@ -37,8 +38,8 @@ enum HeaderSource {
     File(PathBuf),
 }
 
-/// Why a header is invalid. Messages never include a value or an invalid name, either of which may be a
-/// secret.
+/// Why a header is invalid. Messages never include a value or an invalid name, either of which may
+/// be a secret.
 #[derive(Debug, Error)]
 pub enum OtlpHeaderError {
     #[error("invalid header: expected NAME=@FILE, where FILE contains the value")]
@@ -83,7 +84,8 @@ impl OtlpHeader {
     ///
     /// # Errors
     ///
-    /// Fails on an invalid name or a literal value, which other users could read in the process list.
+    /// Fails on an invalid name or a literal value, which other users could read in the process
+    /// list.
     pub fn from_command_line(text: &str) -> Result<Self, OtlpHeaderError> {
         let (name, value) = split_name_and_value(text)?;
         match value.strip_prefix('@') {
@@ -92,7 +94,8 @@ impl OtlpHeader {
         }
     }
 
-    /// Reads headers separated by commas, with percent-encoded values, as in OpenTelemetry's own variables.
+    /// Reads headers separated by commas, with percent-encoded values, as in OpenTelemetry's own
+    /// variables.
     pub fn from_environment(text: &str) -> impl Iterator<Item = Result<Self, OtlpHeaderError>> {
         text.split(',')
             .filter(|one| !one.trim().is_empty())
@@ -125,7 +128,8 @@ impl OtlpHeader {
     ///
     /// # Errors
     ///
-    /// Fails if the file is unreadable, or its content is not one line of visible ASCII of at most 8 KiB.
+    /// Fails if the file is unreadable, or its content is not one line of visible ASCII of at most
+    /// 8 KiB.
     pub fn value(
         &self,
         read: impl FnOnce(&Path) -> io::Result<String>,
@@ -213,7 +217,8 @@ fn validate_value(name: &str, text: &str) -> Result<String, OtlpHeaderError> {
     Ok(text.to_owned())
 }
 
-/// Decodes percent-encoded text. Returns `None` if an escape is malformed or the result is not UTF-8.
+/// Decodes percent-encoded text. Returns `None` if an escape is malformed or the result is not
+/// UTF-8.
 fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

@@ -8,8 +8,8 @@ use super::TraceId;
 
 /// The fraction of traces that are sampled, from 0 to 1.
 ///
-/// The decision depends only on the 56 random bits of the trace ID (W3C Trace Context, level 2). Processes
-/// with the same ratio sample the same traces, and a lower ratio samples a subset.
+/// The decision depends only on the 56 random bits of the trace ID (W3C Trace Context, level 2).
+/// Processes with the same ratio sample the same traces, and a lower ratio samples a subset.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SampleRatio(f64);
 
@@ -31,8 +31,8 @@ impl SampleRatio {
         !trace.is_zero() && random >= self.threshold()
     }
 
-    /// Returns OpenTelemetry's rejection threshold (`th`). A trace is sampled if the random 56 bits of its ID
-    /// are at least this value.
+    /// Returns OpenTelemetry's rejection threshold (`th`). A trace is sampled if the random 56 bits
+    /// of its ID are at least this value.
     pub fn threshold(self) -> u64 {
         ((1.0 - self.0) * (1_u64 << RANDOM_BITS) as f64) as u64
     }

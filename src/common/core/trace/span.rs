@@ -33,7 +33,8 @@ pub enum AttributeValue {
     Number(u64),
 }
 
-/// An exporter of finished spans. It never blocks: if its queue is full, the span is dropped and counted.
+/// An exporter of finished spans. It never blocks: if its queue is full, the span is dropped and
+/// counted.
 pub trait SpanSink: Send + Sync {
     fn export(&self, span: Span);
 }

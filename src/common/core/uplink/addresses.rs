@@ -1,4 +1,5 @@
-//! The gateway URLs that an agent knows: the configured ones, and those that gateways have advertised.
+//! The gateway URLs that an agent knows: the configured ones, and those that gateways have
+//! advertised.
 
 use std::time::Instant;
 
@@ -47,8 +48,8 @@ impl<U> GatewayAddress<U> {
 }
 
 impl<U: Clone + PartialEq> Uplink<U> {
-    /// Records the URLs that a gateway advertises. `now_s` is in seconds since the Unix epoch. An empty list
-    /// changes nothing. This may change the indexes of gateways.
+    /// Records the URLs that a gateway advertises. `now_s` is in seconds since the Unix epoch. An
+    /// empty list changes nothing. This may change the indexes of gateways.
     pub fn on_advertised(&mut self, urls: &[U], now: Instant, now_s: u64, random: u64) {
         if urls.is_empty() {
             return;
@@ -102,7 +103,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         gateways.map(|gateway| self.url(gateway).clone()).collect()
     }
 
-    /// Forgets the learned URLs that were withdrawn long ago or exceed the limit, unless the agent depends on them.
+    /// Forgets the learned URLs that were withdrawn long ago or exceed the limit, unless the agent
+    /// depends on them.
     fn forget_withdrawn(&mut self, now_s: u64) {
         while let Some((withdrawn_s, gateway)) = self.oldest_unused() {
             let learned = self

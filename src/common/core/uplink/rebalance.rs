@@ -17,8 +17,9 @@ struct TunnelMove {
 }
 
 impl<U: Clone + PartialEq> Uplink<U> {
-    /// Returns the gateways that a slot without a tunnel dials: the current URLs that are known to work, or else
-    /// the withdrawn ones that are, or else the one that worked last. Required URLs count even while they fail.
+    /// Returns the gateways that a slot without a tunnel dials: the current URLs that are known to
+    /// work, or else the withdrawn ones that are, or else the one that worked last. Required URLs
+    /// count even while they fail.
     fn candidates(&self) -> Vec<usize> {
         let all = 0..self.gateways.len();
         let is_required = |gateway: &usize| self.gateways[*gateway].address.is_required();
@@ -40,7 +41,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         }
     }
 
-    /// While every candidate fails, the last slot tries the other URLs in turn, on every other attempt.
+    /// While every candidate fails, the last slot tries the other URLs in turn, on every other
+    /// attempt.
     pub(super) fn choose_fallback(&self, index: usize) -> Option<usize> {
         let candidates = self.candidates();
         let is_its_turn =
@@ -56,11 +58,11 @@ impl<U: Clone + PartialEq> Uplink<U> {
         others.min_by_key(|gateway| self.gateways[*gateway].last_dial)
     }
 
-    /// Picks the candidate to dial: the one with the fewest tunnels, and then the fewest failures. The tunnel's
-    /// `index` breaks ties.
+    /// Picks the candidate to dial: the one with the fewest tunnels, and then the fewest failures.
+    /// The tunnel's `index` breaks ties.
     ///
-    /// A recently drained gateway is avoided only if there is a healthy alternative, because it may restart
-    /// before the failing gateways recover.
+    /// A recently drained gateway is avoided only if there is a healthy alternative, because it may
+    /// restart before the failing gateways recover.
     pub(super) fn choose_gateway(&self, index: usize, now: Instant) -> usize {
         let candidates = self.candidates();
         let drained =
@@ -86,7 +88,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         (gateway + count - (self.first_gateway + index) % count) % count
     }
 
-    /// Tries the next of the possible moves. They take turns, so that one that always fails does not block the rest.
+    /// Tries the next of the possible moves. They take turns, so that one that always fails does
+    /// not block the rest.
     pub(super) fn rebalance(&mut self, now: Instant) {
         let mut moves = self.moves_to_other_urls();
         moves.extend(self.move_to_candidate(now));
@@ -110,7 +113,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
             .then_some(TunnelMove { slot, gateway })
     }
 
-    /// Returns the moves away from withdrawn URLs, and those of redundant tunnels to URLs that are not candidates.
+    /// Returns the moves away from withdrawn URLs, and those of redundant tunnels to URLs that are
+    /// not candidates.
     fn moves_to_other_urls(&self) -> Vec<TunnelMove> {
         if !self.is_settled() {
             return Vec::new();
@@ -140,8 +144,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
             && self.gateways[gateway].address.is_current()
     }
 
-    /// Whether a move could take a redundant tunnel to one more gateway. A withdrawn URL may be just another name
-    /// for the same gateway, which only the gateway's ID can rule out.
+    /// Whether a move could take a redundant tunnel to one more gateway. A withdrawn URL may be
+    /// just another name for the same gateway, which only the gateway's ID can rule out.
     fn may_add_gateway(&self, TunnelMove { slot, gateway }: TunnelMove) -> bool {
         let address = &self.gateways[gateway].address;
         let is_redundant = match address.is_current() {
@@ -151,8 +155,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
         is_redundant && !self.has_tunnel_to(gateway)
     }
 
-    /// Returns the index of a tunnel that could move to an unused gateway, because another tunnel already
-    /// goes to its current one. The unused gateway has either its own URL, or the same one.
+    /// Returns the index of a tunnel that could move to an unused gateway, because another tunnel
+    /// already goes to its current one. The unused gateway has either its own URL, or the same one.
     fn redundant_slot(&self) -> Option<usize> {
         if !self.is_settled() {
             return None;
@@ -232,8 +236,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
                 .map(|(_, gateway)| gateway.avoid_until.unwrap_or(now))
                 .min()
                 .unwrap_or(now);
-            // All agents saw the drain at the same time. Jitter prevents a thundering herd when the gateway
-            // returns.
+            // All agents saw the drain at the same time. Jitter prevents a thundering herd when the
+            // gateway returns.
             self.rebalance_at = Some(
                 free.max(now)
                     + MIN_REBALANCE_DELAY

@@ -9,20 +9,21 @@ use crate::limits::backoff::Backoff;
 const RESUME_WINDOW: Duration = Duration::from_secs(30);
 /// Maximum dial delay while sessions are waiting to resume.
 const MAX_DELAY_WHILE_RESUMING: Duration = Duration::from_secs(4);
-/// Maximum dial delay while another process has the agent's identity. This agent does not vote meanwhile, and
-/// learns only by dialing that the other process has stopped.
+/// Maximum dial delay while another process has the agent's identity. This agent does not vote
+/// meanwhile, and learns only by dialing that the other process has stopped.
 const MAX_DELAY_WHILE_FENCED: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPhase {
-    /// Waiting to dial at `until`. `refused` is set if the last failure is one that an operator must fix.
+    /// Waiting to dial at `until`. `refused` is set if the last failure is one that an operator
+    /// must fix.
     Waiting {
         until: Instant,
         refused: bool,
     },
     Dialing,
-    /// Connected, but not yet used by the gateway. `until` is the deadline for that first use, or `None` once
-    /// it has passed and the connection is being closed.
+    /// Connected, but not yet used by the gateway. `until` is the deadline for that first use, or
+    /// `None` once it has passed and the connection is being closed.
     Unverified {
         until: Option<Instant>,
     },
@@ -112,7 +113,8 @@ impl TunnelSlot {
         });
     }
 
-    /// Records that the dial that has just started may reach the same gateway as the connection that it replaces.
+    /// Records that the dial that has just started may reach the same gateway as the connection
+    /// that it replaces.
     pub(super) fn start_changing_url(&mut self) {
         self.has_alternate_number = !self.has_alternate_number;
     }
@@ -147,8 +149,8 @@ impl TunnelSlot {
         }
     }
 
-    /// Records that the gateway has used the current connection. Returns the epoch of the connection that it
-    /// replaces, if any, which can now be closed.
+    /// Records that the gateway has used the current connection. Returns the epoch of the
+    /// connection that it replaces, if any, which can now be closed.
     pub(super) fn on_verified(&mut self, now: Instant) -> Option<u64> {
         if matches!(
             self.phase,
@@ -162,7 +164,8 @@ impl TunnelSlot {
             .map(|spare| spare.epoch)
     }
 
-    /// Forgets the connection that is being replaced if it has this `epoch`, and returns its gateway's index.
+    /// Forgets the connection that is being replaced if it has this `epoch`, and returns its
+    /// gateway's index.
     pub(super) fn remove_spare(&mut self, epoch: u64) -> Option<usize> {
         self.spare
             .take_if(|spare| spare.epoch == epoch)

@@ -391,8 +391,8 @@ fn agents_with_the_same_list_start_at_different_gateways() {
     assert_eq!([0, 1, 2].map(|seed| first_dial(3, seed)), [0; 3]);
 }
 
-/// An agent whose dials complete at once. A URL leads to the gateway with the ID that `routes` gives, or is refused
-/// by the site's proxy.
+/// An agent whose dials complete at once. A URL leads to the gateway with the ID that `routes`
+/// gives, or is refused by the site's proxy.
 struct Network {
     fixture: Fixture,
     routes: BTreeMap<usize, u64>,

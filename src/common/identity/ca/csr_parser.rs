@@ -24,8 +24,8 @@ impl AgentCsr {
     ///
     /// # Errors
     ///
-    /// Fails if the CSR exceeds [`MAX_CSR_BYTES`], is malformed, has an invalid signature, or is not for a
-    /// P-256 key.
+    /// Fails if the CSR exceeds [`MAX_CSR_BYTES`], is malformed, has an invalid signature, or is
+    /// not for a P-256 key.
     pub fn parse(csr: &[u8]) -> Result<Self, CaError> {
         if csr.len() > MAX_CSR_BYTES {
             return Err(CaError::RequestTooLarge);
@@ -40,7 +40,8 @@ impl AgentCsr {
         };
         let request = CertificateSigningRequestParams::from_der(&der)
             .map_err(|source| CaError::InvalidRequest { source })?;
-        // rcgen infers the key type from the signature alone. An uncompressed P-256 point has 65 bytes.
+        // rcgen infers the key type from the signature alone. An uncompressed P-256 point has 65
+        // bytes.
         let key = request.public_key;
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
             return Err(CaError::UnsupportedKeyType);
@@ -61,8 +62,8 @@ impl AgentCsr {
         }
     }
 
-    /// Marks the new certificate as one that the store cannot record. Its absence from the store is then no
-    /// sign of a restored backup.
+    /// Marks the new certificate as one that the store cannot record. Its absence from the store is
+    /// then no sign of a restored backup.
     pub fn unrecorded(self) -> Self {
         Self {
             is_unrecorded: true,
@@ -70,7 +71,8 @@ impl AgentCsr {
         }
     }
 
-    /// Adds text that the CA vouches for to the new certificate, as its subject's organizational unit.
+    /// Adds text that the CA vouches for to the new certificate, as its subject's organizational
+    /// unit.
     pub fn with_attributes(self, attributes: String) -> Self {
         Self {
             attributes: Some(attributes),

@@ -31,7 +31,8 @@ impl CaFingerprint {
             .map(|der| Self::of(&der))
     }
 
-    /// Returns the one certificate in the untrusted PEM text `candidates` that has this fingerprint, as PEM.
+    /// Returns the one certificate in the untrusted PEM text `candidates` that has this
+    /// fingerprint, as PEM.
     pub fn find_in(&self, candidates: &str) -> Option<String> {
         let mut certificates =
             CertificateDer::pem_slice_iter(candidates.as_bytes()).map_while(Result::ok);

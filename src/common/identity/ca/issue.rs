@@ -36,8 +36,8 @@ pub struct IssuedCertificate {
     pub validity: Validity,
 }
 
-/// Returns the DNS name in an agent's certificate. The name is never resolved. Peers use it as the TLS server
-/// name, so a connection to the wrong agent fails.
+/// Returns the DNS name in an agent's certificate. The name is never resolved. Peers use it as the
+/// TLS server name, so a connection to the wrong agent fails.
 pub fn agent_dns_name(agent: AgentId) -> String {
     format!("{agent}.{AGENT_DOMAIN}")
 }
@@ -47,8 +47,8 @@ pub fn agent_server_name(agent: AgentId) -> ServerName<'static> {
     ServerName::try_from(agent_dns_name(agent)).expect("IDs are valid DNS labels")
 }
 
-/// Returns the internal DNS name in a gateway's certificate. The name is never resolved. Peer gateways use it
-/// as the TLS server name, regardless of the address that they dial.
+/// Returns the internal DNS name in a gateway's certificate. The name is never resolved. Peer
+/// gateways use it as the TLS server name, regardless of the address that they dial.
 pub fn gateway_dns_name(gateway: GatewayId) -> String {
     format!("{gateway}.{GATEWAY_DOMAIN}")
 }
@@ -61,8 +61,8 @@ pub fn gateway_server_name(gateway: GatewayId) -> ServerName<'static> {
 impl CertificateAuthority {
     /// Issues an agent's certificate, for both client and server authentication.
     ///
-    /// The SANs are the agent's identity URI and [`agent_dns_name`]. The certificate expires after `lifetime`
-    /// or with the root, whichever comes first.
+    /// The SANs are the agent's identity URI and [`agent_dns_name`]. The certificate expires after
+    /// `lifetime` or with the root, whichever comes first.
     ///
     /// # Errors
     ///
@@ -96,8 +96,8 @@ impl CertificateAuthority {
         sign(self, params, &request.public_key, serial, now, lifetime)
     }
 
-    /// Generates a key and issues a gateway certificate for it. `names` are DNS names (optionally with a
-    /// leading `*.`) or IP addresses.
+    /// Generates a key and issues a gateway certificate for it. `names` are DNS names (optionally
+    /// with a leading `*.`) or IP addresses.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! Certificate serial numbers.
 //!
-//! A serial holds a sequence number: the issue time in milliseconds, or one more than its predecessor's if
-//! that is greater. An agent's certificates are therefore ordered even if a gateway's clock was set back, or
-//! its store has forgotten some of them.
+//! A serial holds a sequence number: the issue time in milliseconds, or one more than its
+//! predecessor's if that is greater. An agent's certificates are therefore ordered even if a
+//! gateway's clock was set back, or its store has forgotten some of them.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -17,13 +17,14 @@ const MARKER: u64 = 0x40 << 56;
 /// Set in the first byte if the gateway knew that its store had not recorded the certificate.
 const UNRECORDED: u64 = 0x01 << 56;
 
-/// Returns the sequence number in a hex serial, or `None` if the text is not a serial. Of two certificates of
-/// one agent, the one with the greater number was issued later.
+/// Returns the sequence number in a hex serial, or `None` if the text is not a serial. Of two
+/// certificates of one agent, the one with the greater number was issued later.
 pub fn serial_sequence(serial: &str) -> Option<u64> {
     Some(high_half(serial)? & MAX_SEQUENCE)
 }
 
-/// Returns whether the certificate was issued with [`AgentCsr::unrecorded`](super::AgentCsr::unrecorded).
+/// Returns whether the certificate was issued with
+/// [`AgentCsr::unrecorded`](super::AgentCsr::unrecorded).
 pub fn is_unrecorded_serial(serial: &str) -> bool {
     high_half(serial).is_some_and(|high| high & UNRECORDED != 0)
 }

@@ -30,9 +30,9 @@ pub fn insecure_mode(metadata: &Metadata) -> Option<u32> {
     (mode & GROUP_AND_OTHER_BITS != 0).then_some(mode)
 }
 
-/// Like [`insecure_mode`], but allows for Kubernetes, which shares a volume's files with one of the process's
-/// groups. Such a file is made private again if the process owns it. Otherwise the process needs the group's
-/// access, as with a Secret volume or after a change of user ID.
+/// Like [`insecure_mode`], but allows for Kubernetes, which shares a volume's files with one of the
+/// process's groups. Such a file is made private again if the process owns it. Otherwise the
+/// process needs the group's access, as with a Secret volume or after a change of user ID.
 pub fn insecure_key_mode(file: &File, metadata: &Metadata) -> Option<u32> {
     let mode = insecure_mode(metadata)?;
     if mode & OTHER_BITS != 0 || !is_in_group_of(metadata) {
@@ -49,13 +49,14 @@ pub fn insecure_key_mode(file: &File, metadata: &Metadata) -> Option<u32> {
     None
 }
 
-/// Returns whether this is a private directory that Kubernetes has shared with the pod's `fsGroup`. It belongs
-/// to another user if the pod's user ID has changed.
+/// Returns whether this is a private directory that Kubernetes has shared with the pod's `fsGroup`.
+/// It belongs to another user if the pod's user ID has changed.
 pub fn is_fs_group_dir(metadata: &Metadata) -> bool {
     metadata.permissions().mode() & 0o7777 == FS_GROUP_DIR_MODE && is_in_group_of(metadata)
 }
 
-/// Creates a directory and its parents with owner-only access. Existing directories are not changed.
+/// Creates a directory and its parents with owner-only access. Existing directories are not
+/// changed.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -63,7 +64,8 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-/// Sets a directory's mode to 0700, unless the process depends on its [`fsGroup`](is_fs_group_dir) for access.
+/// Sets a directory's mode to 0700, unless the process depends on its [`fsGroup`](is_fs_group_dir)
+/// for access.
 pub fn restrict_dir_to_owner(path: &Path) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
     let needs_group = metadata.uid() != geteuid().as_raw() && is_fs_group_dir(&metadata);

@@ -41,8 +41,8 @@ pub fn make_world_readable(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Flushes the file under its new name, because Windows cannot sync a directory. NTFS commits metadata
-/// changes in order, so the flush also commits the rename.
+/// Flushes the file under its new name, because Windows cannot sync a directory. NTFS commits
+/// metadata changes in order, so the flush also commits the rename.
 pub fn sync_dir_entry(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.sync_all()
 }

@@ -11,9 +11,9 @@ use super::{SwappableKey, trust_store::is_internal_root};
 
 /// Chooses between the gateway's internal certificate and an optional publicly trusted one.
 ///
-/// Clients that list the gateway's CA in the `certificate_authorities` extension (RFC 8446, section 4.2.4),
-/// such as agents and peer gateways, get the internal certificate. All other clients get the public one if it
-/// is configured.
+/// Clients that list the gateway's CA in the `certificate_authorities` extension (RFC 8446, section
+/// 4.2.4), such as agents and peer gateways, get the internal certificate. All other clients get
+/// the public one if it is configured.
 #[derive(Debug, Clone)]
 pub struct GatewayCertResolver {
     pub internal: Arc<SwappableKey>,
@@ -39,7 +39,8 @@ impl ResolvesServerCert for GatewayCertResolver {
         let internal = self.internal.current();
         Some(match &self.public {
             Some(public) if !trusts_internal_ca() => public.current(),
-            // Cross-certificates are for agents that missed a CA rotation. They could confuse other clients.
+            // Cross-certificates are for agents that missed a CA rotation. They could confuse other
+            // clients.
             None if internal.cert.len() > 1 && !trusts_internal_ca() => Arc::new(
                 CertifiedKey::new(internal.cert[..1].to_vec(), internal.key.clone()),
             ),

@@ -14,16 +14,16 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use super::{TlsError, crypto_provider};
 use crate::peer_identity::{IdentityError, Validity};
 
-/// The certificate and key that a process presents, as a TLS server or client. [`swap`](Self::swap) replaces
-/// them for later handshakes without affecting existing connections.
+/// The certificate and key that a process presents, as a TLS server or client. [`swap`](Self::swap)
+/// replaces them for later handshakes without affecting existing connections.
 #[derive(Debug)]
 pub struct SwappableKey {
     current: ArcSwap<CertifiedKey>,
 }
 
 impl SwappableKey {
-    /// Takes a PEM certificate chain, leaf first, and its key (see [`crate::PrivateKey::to_rustls`] and
-    /// [`key_from_pem`](Self::key_from_pem)).
+    /// Takes a PEM certificate chain, leaf first, and its key (see [`crate::PrivateKey::to_rustls`]
+    /// and [`key_from_pem`](Self::key_from_pem)).
     ///
     /// # Errors
     ///

@@ -126,8 +126,8 @@ fn gateway_key(authority: &CertificateAuthority) -> Arc<SwappableKey> {
     SwappableKey::new(&issued.pem, key.to_rustls()).unwrap()
 }
 
-/// Runs a handshake over an in-memory pipe. The server then sends one byte, because a TLS 1.3 client learns
-/// only on its first read whether its certificate was accepted.
+/// Runs a handshake over an in-memory pipe. The server then sends one byte, because a TLS 1.3
+/// client learns only on its first read whether its certificate was accepted.
 async fn handshake(
     server: &Arc<ServerConfig>,
     client: &Arc<ClientConfig>,
@@ -338,8 +338,8 @@ async fn peer_handshake_requires_same_group() {
     connected.unwrap();
 
     let other = GroupId::from_random(2);
-    // `other` expects its own group and refuses the server. With that check turned off, the server refuses
-    // the client.
+    // `other` expects its own group and refuses the server. With that check turned off, the server
+    // refuses the client.
     let (_, connected) =
         handshake(&server, &pki.peer_client(other, other), server_name.clone()).await;
     assert_eq!(reason(&connected), "group_mismatch");

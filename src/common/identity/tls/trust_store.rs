@@ -26,7 +26,8 @@ use crate::{
     peer_identity::{PeerIdentity, Validity},
 };
 
-/// The roots that may sign a peer's certificate. A [`swap`](Self::swap) takes effect with the next handshake.
+/// The roots that may sign a peer's certificate. A [`swap`](Self::swap) takes effect with the next
+/// handshake.
 #[derive(Debug)]
 pub struct TrustStore {
     current: ArcSwap<Verifiers>,
@@ -69,8 +70,9 @@ impl TrustStore {
         ServerVerifier::new(self.clone(), None)
     }
 
-    /// Like [`Self::server_verifier`], but trusts only the roots of a gateway's internal CA. No public or
-    /// corporate CA, and so no proxy or load balancer, can issue a certificate that it accepts.
+    /// Like [`Self::server_verifier`], but trusts only the roots of a gateway's internal CA. No
+    /// public or corporate CA, and so no proxy or load balancer, can issue a certificate that it
+    /// accepts.
     pub fn internal_server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
         let mut verifier = Arc::unwrap_or_clone(ServerVerifier::new(self.clone(), None));
         verifier.is_internal_only = true;
@@ -92,7 +94,8 @@ impl TrustStore {
         self.current.load().roots.clone()
     }
 
-    /// Returns whether a trusted root signed this DER client certificate, even if it has expired since.
+    /// Returns whether a trusted root signed this DER client certificate, even if it has expired
+    /// since.
     pub fn has_issued(&self, der: &[u8]) -> bool {
         let Ok(validity) = Validity::from_der(der) else {
             return false;
@@ -218,14 +221,15 @@ impl ClientCertVerifier for ClientVerifier {
 pub(super) struct ServerVerifier {
     trust: Arc<TrustStore>,
     group: Option<GroupId>,
-    /// CA names sent in the `ClientHello`, so that a gateway with two certificates presents the trusted one.
+    /// CA names sent in the `ClientHello`, so that a gateway with two certificates presents the
+    /// trusted one.
     hints: Option<Vec<DistinguishedName>>,
     is_internal_only: bool,
 }
 
 impl ServerVerifier {
-    /// Accepts a server whose certificate is valid for the server name. With `group`, it must also be an
-    /// agent of that group.
+    /// Accepts a server whose certificate is valid for the server name. With `group`, it must also
+    /// be an agent of that group.
     pub(super) fn new(trust: Arc<TrustStore>, group: Option<GroupId>) -> Arc<Self> {
         let hints =
             Some(trust.current.load().internal_roots.clone()).filter(|roots| !roots.is_empty());

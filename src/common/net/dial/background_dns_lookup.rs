@@ -1,8 +1,8 @@
 //! A wrapper around the system resolver that tolerates an unresponsive name server.
 //!
-//! The system resolver waits 5 s for its first name server before it tries the second. A caller with a
-//! shorter timeout would restart the lookup each time and never succeed. A lookup therefore continues after
-//! its caller gives up, later callers join it, and a slow result is cached.
+//! The system resolver waits 5 s for its first name server before it tries the second. A caller
+//! with a shorter timeout would restart the lookup each time and never succeed. A lookup therefore
+//! continues after its caller gives up, later callers join it, and a slow result is cached.
 
 use std::{
     collections::HashMap,
@@ -34,7 +34,8 @@ pub struct Resolver {
     permits: Arc<Semaphore>,
 }
 
-/// The lookup in flight and the cached result for one host. It is removed when the host has neither.
+/// The lookup in flight and the cached result for one host. It is removed when the host has
+/// neither.
 #[derive(Debug, Default)]
 struct HostState {
     in_flight: Option<watch::Receiver<Option<LookupResult>>>,
@@ -65,8 +66,8 @@ impl Resolver {
 
     /// Resolves a host name or IP address to at least one address, in the system's order.
     ///
-    /// Has no timeout, and takes 5 s or more while a name server is down. Dropping the future does not cancel
-    /// the lookup.
+    /// Has no timeout, and takes 5 s or more while a name server is down. Dropping the future does
+    /// not cancel the lookup.
     ///
     /// # Errors
     ///

@@ -40,7 +40,8 @@ pub enum DialError {
         describe_handshake_failure(failure)
     )]
     Tls { host: String, failure: TlsFailure },
-    /// The gateway rejected the upgrade request. `reason` is the code in its `warren-reason` header.
+    /// The gateway rejected the upgrade request. `reason` is the code in its `warren-reason`
+    /// header.
     #[error("the gateway returned HTTP {status}: {body}")]
     Rejected {
         status: u16,
@@ -50,8 +51,8 @@ pub enum DialError {
     /// The response has no `warren-reason` header.
     #[error("{0}")]
     Middlebox(MiddleboxResponse),
-    /// The outer connection of a `wss://` URL failed. That connection does not authenticate the gateway, so
-    /// no response on it is the gateway's decision about this client.
+    /// The outer connection of a `wss://` URL failed. That connection does not authenticate the
+    /// gateway, so no response on it is the gateway's decision about this client.
     #[error("failed to open the WebSocket transport: {}", .0.describe_outer_failure())]
     WebSocket(Box<Self>),
     #[error(
@@ -84,8 +85,8 @@ impl DialError {
         }
     }
 
-    /// Whether the proxy will keep rejecting this client until an operator intervenes. Frequent retries could
-    /// lock the proxy account.
+    /// Whether the proxy will keep rejecting this client until an operator intervenes. Frequent
+    /// retries could lock the proxy account.
     pub const fn is_proxy_rejection(&self) -> bool {
         matches!(self, Self::Proxy(error) if error.failure.needs_operator())
     }
@@ -116,8 +117,8 @@ impl DialError {
         }
     }
 
-    /// Wraps an error from the upgrade request. It may be a TLS error, because a TLS 1.3 client learns only
-    /// after the handshake that the server rejected its certificate.
+    /// Wraps an error from the upgrade request. It may be a TLS error, because a TLS 1.3 client
+    /// learns only after the handshake that the server rejected its certificate.
     pub fn from_upgrade_error(host: &str, source: hyper::Error) -> Self {
         match TlsFailure::find(&source) {
             Some(failure) => Self::Tls {

@@ -8,8 +8,8 @@ use tokio::{net::TcpStream, time::sleep};
 /// Delay before the next address is tried in parallel (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Returns the first connection that succeeds. Attempts start in order, 250 ms apart or as soon as an earlier
-/// one fails. There is no overall timeout.
+/// Returns the first connection that succeeds. Attempts start in order, 250 ms apart or as soon as
+/// an earlier one fails. There is no overall timeout.
 ///
 /// # Errors
 ///
@@ -71,7 +71,8 @@ pub(super) fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr>
     }
 }
 
-/// Prefers "connection refused", which proves that the host exists, over errors such as "no route to host".
+/// Prefers "connection refused", which proves that the host exists, over errors such as "no route
+/// to host".
 fn more_specific_error(earlier: Option<io::Error>, later: io::Error) -> io::Error {
     match earlier {
         Some(earlier) if earlier.kind() == io::ErrorKind::ConnectionRefused => earlier,

@@ -1,4 +1,5 @@
-//! A one-line summary of an HTTP response that did not come from a gateway, such as a proxy's block page.
+//! A one-line summary of an HTTP response that did not come from a gateway, such as a proxy's block
+//! page.
 
 use std::fmt;
 
@@ -7,7 +8,8 @@ use hyper::StatusCode;
 /// Maximum length of the quoted text, in characters.
 const MAX_TITLE_CHARS: usize = 100;
 
-/// A response from a proxy, firewall or load balancer. It says nothing about the client's credentials.
+/// A response from a proxy, firewall or load balancer. It says nothing about the client's
+/// credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MiddleboxResponse {
     pub status: StatusCode,

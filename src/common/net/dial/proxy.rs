@@ -1,7 +1,8 @@
 //! Connects through an outbound proxy, with HTTP CONNECT (optionally over TLS) or SOCKS5.
 //!
-//! The proxy resolves the server's host name, because a host behind a firewall may have no public DNS. The
-//! handshake never reads past the proxy's response, since the bytes that follow belong to the server.
+//! The proxy resolves the server's host name, because a host behind a firewall may have no public
+//! DNS. The handshake never reads past the proxy's response, since the bytes that follow belong to
+//! the server.
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
@@ -39,8 +40,8 @@ const MAX_PASSWORD_FILE_SIZE: u64 = 1024;
 
 /// A proxy's address and credentials. `Display` and `Debug` omit the credentials.
 ///
-/// Parsed from `http://[USER[:PASSWORD]@]HOST[:PORT]`, `https://…`, `socks5://…`, or `HOST:PORT` for HTTP. The username
-/// and password may be percent-encoded.
+/// Parsed from `http://[USER[:PASSWORD]@]HOST[:PORT]`, `https://…`, `socks5://…`, or `HOST:PORT`
+/// for HTTP. The username and password may be percent-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
     protocol: ProxyProtocol,
@@ -62,12 +63,13 @@ enum ProxyProtocol {
 #[derive(Clone, PartialEq, Eq)]
 enum PasswordSource {
     Inline(String),
-    /// A password file. It is reread for each connection, so that a changed password applies without a
-    /// restart.
+    /// A password file. It is reread for each connection, so that a changed password applies
+    /// without a restart.
     File(PathBuf),
 }
 
-/// A proxy's username and password. It does not implement `Debug`, so that the password cannot be logged.
+/// A proxy's username and password. It does not implement `Debug`, so that the password cannot be
+/// logged.
 struct ProxyCredentials {
     user: String,
     password: String,
@@ -81,13 +83,14 @@ pub struct ViaProxy {
 }
 
 impl ViaProxy {
-    /// Creates a connector. `bypass` is matched without a DNS lookup, so a CIDR range matches only hosts that
-    /// are given as an IP address.
+    /// Creates a connector. `bypass` is matched without a DNS lookup, so a CIDR range matches only
+    /// hosts that are given as an IP address.
     pub fn new(proxy: Proxy, bypass: Vec<DestinationPattern>) -> Self {
         Self { proxy, bypass }
     }
 
-    /// Trusts `cas`, in addition to the system trust store, for the certificate of an `https://` proxy.
+    /// Trusts `cas`, in addition to the system trust store, for the certificate of an `https://`
+    /// proxy.
     pub fn with_cas(mut self, cas: Vec<TrustAnchor<'static>>) -> Self {
         self.proxy.cas = cas;
         self
@@ -167,8 +170,8 @@ impl Proxy {
         }
     }
 
-    /// Performs a handshake, and returns whether the proxy rejected the credentials. Without credentials,
-    /// returns `false` at once.
+    /// Performs a handshake, and returns whether the proxy rejected the credentials. Without
+    /// credentials, returns `false` at once.
     pub(crate) async fn rejects_credentials(&self, host: &str, port: u16) -> bool {
         self.user.is_some()
             && matches!(

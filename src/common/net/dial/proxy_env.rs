@@ -2,7 +2,8 @@
 
 use warren_core::net::destination::{DestinationError, DestinationPattern};
 
-/// The name and value of the first variable that names a proxy for HTTPS. The value may contain a password.
+/// The name and value of the first variable that names a proxy for HTTPS. The value may contain a
+/// password.
 pub fn proxy_url() -> Option<(&'static str, String)> {
     first_set_variable(&["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"])
 }
@@ -34,8 +35,8 @@ pub fn parse_no_proxy(list: &str) -> (Vec<DestinationPattern>, Vec<String>) {
     (patterns, ignored)
 }
 
-/// Adds the patterns for `entry` that `patterns` lacks. As in curl, `corp` and `.corp` both match that name and
-/// its subdomains. Any other entry is a destination pattern.
+/// Adds the patterns for `entry` that `patterns` lacks. As in curl, `corp` and `.corp` both match
+/// that name and its subdomains. Any other entry is a destination pattern.
 ///
 /// # Errors
 ///
@@ -56,7 +57,8 @@ pub fn add_no_proxy_entry(
     Ok(())
 }
 
-/// Returns the name and value of the first of these environment variables that is set and not blank.
+/// Returns the name and value of the first of these environment variables that is set and not
+/// blank.
 fn first_set_variable(names: &[&'static str]) -> Option<(&'static str, String)> {
     names.iter().find_map(|&name| {
         Some((

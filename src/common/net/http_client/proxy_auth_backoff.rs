@@ -1,4 +1,5 @@
-//! Pauses requests after a proxy rejects their credentials, so that retries do not lock the proxy account.
+//! Pauses requests after a proxy rejects their credentials, so that retries do not lock the proxy
+//! account.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -8,8 +9,8 @@ use warren_core::limits::backoff::Backoff;
 
 /// A hash of a server, a proxy and the proxy's credentials, used as the key for backoff.
 ///
-/// Correcting the password changes the key, so the next request is sent at once. The server is included
-/// because a proxy may require authentication for only some destinations.
+/// Correcting the password changes the key, so the next request is sent at once. The server is
+/// included because a proxy may require authentication for only some destinations.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProxyRoute(Vec<u8>);
 
@@ -46,8 +47,8 @@ impl ProxyBackoff {
         Self(Mutex::new(BTreeMap::new()))
     }
 
-    /// Returns whether a request may be sent. The first request after a pause starts the next pause, so that
-    /// only one request tries the credentials again.
+    /// Returns whether a request may be sent. The first request after a pause starts the next
+    /// pause, so that only one request tries the credentials again.
     pub(super) fn admit(&self, route: &ProxyRoute, now: Instant) -> bool {
         let mut pauses = self.0.lock();
         let Some(pause) = pauses.get_mut(route) else {

@@ -10,8 +10,8 @@ use tokio::{
 
 use super::*;
 
-/// Answers one request with `response`. Returns the server's address, and a task that yields the request
-/// head.
+/// Answers one request with `response`. Returns the server's address, and a task that yields the
+/// request head.
 async fn serve_once(response: &'static str) -> (String, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -111,7 +111,8 @@ async fn proxy_receives_its_credentials_and_errors_omit_them() {
 
 #[tokio::test]
 async fn only_rejected_proxy_credentials_pause_requests() {
-    // Each case has the proxy's replies, whether they are a rejection, and the connections for three requests.
+    // Each case has the proxy's replies, whether they are a rejection, and the connections for
+    // three requests.
     let cases: [(&str, &[&[u8]], bool, usize); 5] = [
         ("http", &[b"HTTP/1.1 407 Denied\r\n\r\n"], true, 1),
         ("http", &[b"HTTP/1.1 401 Denied\r\n\r\n"], true, 2),

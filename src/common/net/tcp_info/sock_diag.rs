@@ -1,4 +1,5 @@
-//! One sock_diag(7) request and its reply. The layouts are those of `linux/inet_diag.h` and `linux/tcp.h`.
+//! One sock_diag(7) request and its reply. The layouts are those of `linux/inet_diag.h` and
+//! `linux/tcp.h`.
 
 use std::{
     io::{self, Read},

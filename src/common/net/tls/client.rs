@@ -26,7 +26,8 @@ use super::{
 ///
 /// # Errors
 ///
-/// Fails if `host` is not a valid server name, the CA certificates are invalid or the handshake fails.
+/// Fails if `host` is not a valid server name, the CA certificates are invalid or the handshake
+/// fails.
 pub async fn connect(
     socket: TcpStream,
     host: &str,
@@ -40,8 +41,8 @@ pub async fn connect(
 ///
 /// # Errors
 ///
-/// Fails like [`connect`], and with [`TargetTlsError::Untrusted`] if the client certificate's policy does not
-/// trust the server.
+/// Fails like [`connect`], and with [`TargetTlsError::Untrusted`] if the client certificate's
+/// policy does not trust the server.
 pub async fn connect_with_client_cert(
     client_cert: Option<ClientCertificate>,
     socket: TcpStream,
@@ -77,8 +78,9 @@ pub async fn connect_with_client_cert(
         })
 }
 
-/// Builds a TLS 1.2 configuration and server name for an [`EmbeddedHandshake`](super::EmbeddedHandshake). SQL
-/// Server does not support TLS 1.3 inside TDS packets.
+/// Builds a TLS 1.2 configuration and server name for an
+/// [`EmbeddedHandshake`](super::EmbeddedHandshake). SQL Server does not support TLS 1.3 inside TDS
+/// packets.
 ///
 /// # Errors
 ///
@@ -111,7 +113,8 @@ pub fn client_config(
     Ok(config)
 }
 
-/// Like [`client_config`] with [`CertVerification::SystemRoots`], but rereads the system trust store.
+/// Like [`client_config`] with [`CertVerification::SystemRoots`], but rereads the system trust
+/// store.
 pub(crate) async fn client_config_with_current_roots(
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
@@ -121,8 +124,8 @@ pub(crate) async fn client_config_with_current_roots(
     config_with_system_roots(roots, alpn)
 }
 
-/// Builds the configuration for an `https://` proxy or a load balancer that terminates TLS. It trusts the
-/// system trust store and `cas`, and offers only HTTP/1.1.
+/// Builds the configuration for an `https://` proxy or a load balancer that terminates TLS. It
+/// trusts the system trust store and `cas`, and offers only HTTP/1.1.
 ///
 /// # Errors
 ///
@@ -172,8 +175,8 @@ fn config_for_versions(
     Ok(config)
 }
 
-/// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4) for a DER server certificate, or
-/// `None` if none is defined for its signature algorithm, as for Ed25519.
+/// Returns the `tls-server-end-point` channel binding (RFC 5929, section 4) for a DER server
+/// certificate, or `None` if none is defined for its signature algorithm, as for Ed25519.
 pub fn channel_binding(leaf: &[u8]) -> Option<Vec<u8>> {
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
     let algorithm = match certificate

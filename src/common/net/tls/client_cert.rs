@@ -18,8 +18,8 @@ pub struct ClientCertificate {
     pub(super) anchors: Option<Arc<SecretPolicy>>,
 }
 
-/// Why a secret is not a valid client certificate and key. Parser errors are omitted because they may quote
-/// the secret.
+/// Why a secret is not a valid client certificate and key. Parser errors are omitted because they
+/// may quote the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ClientCertificateError {
     #[error("no PEM-encoded certificate found")]
@@ -31,8 +31,8 @@ pub enum ClientCertificateError {
 }
 
 impl ClientCertificate {
-    /// Parses a PEM certificate chain and its key. With `anchors`, the certificate is presented only to a
-    /// server that this policy trusts.
+    /// Parses a PEM certificate chain and its key. With `anchors`, the certificate is presented
+    /// only to a server that this policy trusts.
     ///
     /// # Errors
     ///
@@ -50,8 +50,8 @@ impl ClientCertificate {
             .ok()
             .and_then(|key| any_supported_type(&key).ok());
         let certified_key = CertifiedKey::new(chain, key.ok_or(ClientCertificateError::Key)?);
-        // Leave all other validation to the server. Many accept X.509 v1 certificates, which rustls cannot
-        // parse.
+        // Leave all other validation to the server. Many accept X.509 v1 certificates, which rustls
+        // cannot parse.
         if certified_key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
             return Err(ClientCertificateError::Mismatch);
         }

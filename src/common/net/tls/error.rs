@@ -1,5 +1,5 @@
-//! TLS client errors, worded for operators. rustls formats many of its errors with `Debug`, so none of them is
-//! shown as is.
+//! TLS client errors, worded for operators. rustls formats many of its errors with `Debug`, so none
+//! of them is shown as is.
 
 use std::{
     error::Error,
@@ -21,7 +21,8 @@ const MAX_QUOTED_LEN: usize = 120;
 pub enum TargetTlsError {
     #[error("`{0}` is not a valid TLS server name")]
     Name(String),
-    /// The CA certificates are invalid. The PEM parser's error is omitted because it quotes its input.
+    /// The CA certificates are invalid. The PEM parser's error is omitted because it quotes its
+    /// input.
     #[error("invalid CA certificate for the target: expected one or more PEM-encoded certificates")]
     Roots,
     #[error("the target's certificate is not trusted by the client certificate's policy: {0}")]
@@ -77,7 +78,8 @@ pub enum TlsFailure {
     Other(String),
 }
 
-/// Rewords the error of a client's TLS handshake for users. Errors that are not from TLS are returned as is.
+/// Rewords the error of a client's TLS handshake for users. Errors that are not from TLS are
+/// returned as is.
 pub fn describe_tls_error(error: io::Error) -> io::Error {
     match TlsFailure::find(&error) {
         Some(failure) => io::Error::new(error.kind(), failure),
@@ -115,8 +117,8 @@ impl TlsFailure {
         })
     }
 
-    /// Returns advice to append to the message if trusting another CA certificate would help, and otherwise an
-    /// empty string. `setting` is the config key for that certificate.
+    /// Returns advice to append to the message if trusting another CA certificate would help, and
+    /// otherwise an empty string. `setting` is the config key for that certificate.
     pub fn ca_advice(&self, setting: &str) -> String {
         match self {
             Self::UnknownIssuer | Self::UntrustedIssuer(_) => {
@@ -130,8 +132,8 @@ impl TlsFailure {
         }
     }
 
-    /// Like [`Self::ca_advice`], for clients with a verifier of their own, which accepts only standard server
-    /// certificates.
+    /// Like [`Self::ca_advice`], for clients with a verifier of their own, which accepts only
+    /// standard server certificates.
     pub fn strict_ca_advice(&self, setting: &str) -> String {
         match self {
             Self::Version1 | Self::CaCertificate | Self::NoSubjectAltName => {
@@ -209,7 +211,8 @@ impl TlsFailure {
         let time = |time: &UnixTime| SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs());
         let invalid = |reason: String| Self::Other(format!("invalid server certificate: {reason}"));
         match error {
-            // `BadSignature` means a CA with a known name but a different key, such as a regenerated one.
+            // `BadSignature` means a CA with a known name but a different key, such as a
+            // regenerated one.
             E::UnknownIssuer | E::BadSignature => Self::UnknownIssuer,
             E::ExpiredContext { not_after, .. } => Self::Expired(time(not_after)),
             E::NotValidYetContext { not_before, .. } => Self::NotYetValid(time(not_before)),

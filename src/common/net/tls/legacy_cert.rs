@@ -1,7 +1,8 @@
 //! Verifies legacy and self-signed certificates that rustls rejects, but OpenSSL accepts.
 //!
-//! SQL Server up to 2016 generates 1024-bit RSA keys, and some databases generate X.509 v1 certificates.
-//! `openssl req -x509` creates CA certificates without a subject alternative name, and servers use them as is.
+//! SQL Server up to 2016 generates 1024-bit RSA keys, and some databases generate X.509 v1
+//! certificates. `openssl req -x509` creates CA certificates without a subject alternative name,
+//! and servers use them as is.
 
 use std::time::Duration;
 
@@ -19,14 +20,15 @@ use x509_parser::{
     prelude::{ASN1Time, FromDer, X509Certificate, X509Version},
 };
 
-/// Whether `anchor` has the same key as `leaf`, which is the case if the certificate itself is trusted.
+/// Whether `anchor` has the same key as `leaf`, which is the case if the certificate itself is
+/// trusted.
 pub(super) fn has_anchor_key(leaf: &X509Certificate<'_>, anchor: &TrustAnchor<'_>) -> bool {
     anchor.name_constraints.is_none()
         && contents(leaf.public_key().raw) == Some(&*anchor.subject_public_key_info)
 }
 
-/// Whether `leaf` has a form that rustls rejects, and `anchor` has signed it directly. An anchor with name
-/// constraints never counts, because they are not evaluated here.
+/// Whether `leaf` has a form that rustls rejects, and `anchor` has signed it directly. An anchor
+/// with name constraints never counts, because they are not evaluated here.
 pub(super) fn is_legacy_issued_by(
     leaf: &X509Certificate<'_>,
     anchor: &TrustAnchor<'_>,
@@ -39,7 +41,8 @@ pub(super) fn is_legacy_issued_by(
     {
         return false;
     }
-    // The algorithm is followed by a bit string, whose first byte counts unused bits (RFC 5280, section 4.1).
+    // The algorithm is followed by a bit string, whose first byte counts unused bits (RFC 5280,
+    // section 4.1).
     let bits = Any::from_der(&anchor.subject_public_key_info)
         .ok()
         .and_then(|(rest, _)| contents(rest));
@@ -54,8 +57,8 @@ pub(super) fn is_legacy_issued_by(
         .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
-/// Checks the validity period, the key usage and the name of a certificate whose issuer is trusted. The common
-/// name counts only if there is no subject alternative name (RFC 6125, section 6.4.4).
+/// Checks the validity period, the key usage and the name of a certificate whose issuer is trusted.
+/// The common name counts only if there is no subject alternative name (RFC 6125, section 6.4.4).
 pub(super) fn check_properties(
     der: &CertificateDer<'_>,
     leaf: &X509Certificate<'_>,
@@ -124,8 +127,8 @@ fn contents(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, value)| value.data)
 }
 
-/// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`. RSA keys
-/// need 2048 bits unless `allows_short_rsa` is set.
+/// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`.
+/// RSA keys need 2048 bits unless `allows_short_rsa` is set.
 pub(super) fn is_signature_valid(
     leaf: &[u8],
     scheme: SignatureScheme,

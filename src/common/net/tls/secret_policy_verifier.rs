@@ -1,9 +1,9 @@
 //! Verifies a TLS server against the trust anchors of a secret's policy.
 //!
-//! The gateway chooses a resource's TLS settings, so the site cannot rely on the verification that they
-//! configure. However, every [`CertVerification`](super::CertVerification) mode checks the handshake
-//! signature, and sessions are never resumed. The server therefore holds the key for the chain that it
-//! presented, and that chain can be verified again here.
+//! The gateway chooses a resource's TLS settings, so the site cannot rely on the verification that
+//! they configure. However, every [`CertVerification`](super::CertVerification) mode checks the
+//! handshake signature, and sessions are never resumed. The server therefore holds the key for the
+//! chain that it presented, and that chain can be verified again here.
 
 use std::sync::{Arc, OnceLock};
 
@@ -29,13 +29,13 @@ use super::{
 pub struct TlsPeer {
     /// The server's certificate chain, leaf first.
     chain: Vec<CertificateDer<'static>>,
-    /// The policies and server names that recently passed verification, so that the chain is not verified
-    /// again for each request.
+    /// The policies and server names that recently passed verification, so that the chain is not
+    /// verified again for each request.
     trusted: Mutex<Vec<(Arc<SecretPolicy>, String)>>,
 }
 
-/// Maximum number of cached verification results. A connection uses at most two secrets: a client certificate
-/// and one other credential.
+/// Maximum number of cached verification results. A connection uses at most two secrets: a client
+/// certificate and one other credential.
 const MAX_CACHED_POLICIES: usize = 2;
 
 impl TlsPeer {
@@ -51,8 +51,9 @@ impl TlsPeer {
         }
     }
 
-    /// Checks that the server's certificate is pinned by `policy`, or is valid for `server_name` under the
-    /// policy's CA. The system's roots count only for a policy that has neither pins nor a CA.
+    /// Checks that the server's certificate is pinned by `policy`, or is valid for `server_name`
+    /// under the policy's CA. The system's roots count only for a policy that has neither pins nor
+    /// a CA.
     ///
     /// # Errors
     ///
@@ -110,8 +111,9 @@ fn verify_chain(
         .map_err(|error| TlsFailure::from_rustls(&error))
 }
 
-/// A server certificate verifier that requires both `inner` and a secret's policy to trust the server. It
-/// protects client certificates, which are sent during the handshake, before a [`TlsPeer`] exists.
+/// A server certificate verifier that requires both `inner` and a secret's policy to trust the
+/// server. It protects client certificates, which are sent during the handshake, before a
+/// [`TlsPeer`] exists.
 #[derive(Debug)]
 pub(super) struct PolicyVerifier {
     pub(super) inner: Arc<dyn ServerCertVerifier>,

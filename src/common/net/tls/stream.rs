@@ -34,7 +34,8 @@ const MAX_WRITE_SIZE: usize = 256 * 1024;
 
 /// A client or server TLS connection.
 ///
-/// Handshakes have no timeout. A TLS error is reported as `InvalidData`, and wraps a [`rustls::Error`].
+/// Handshakes have no timeout. A TLS error is reported as `InvalidData`, and wraps a
+/// [`rustls::Error`].
 #[derive(Debug)]
 pub struct TlsStream {
     inner: Box<tokio_rustls::TlsStream<ReadAhead>>,
@@ -104,7 +105,8 @@ impl TlsStream {
         self.inner.get_ref().1.alpn_protocol()
     }
 
-    /// The DER certificate that this server presented. Only available after [`Self::accept_with_selector`].
+    /// The DER certificate that this server presented. Only available after
+    /// [`Self::accept_with_selector`].
     pub fn local_certificate(&self) -> Option<&CertificateDer<'static>> {
         self.local_certificate.as_ref()?.cert.first()
     }
@@ -178,8 +180,8 @@ impl SocketStream for TlsStream {
     }
 }
 
-/// Whether the peer has closed its side or the connection has failed. Makes one system call and reads
-/// nothing.
+/// Whether the peer has closed its side or the connection has failed. Makes one system call and
+/// reads nothing.
 #[cfg(target_os = "linux")]
 pub fn is_peer_closed(socket: &TcpStream) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -190,8 +192,8 @@ pub fn is_peer_closed(socket: &TcpStream) -> bool {
         && poll_fds[0].revents().intersects(closed_flags)
 }
 
-/// Whether the peer has closed its side or the connection has failed. Peeks at the next byte, so unlike on
-/// Linux, a close is not detected while unread data precedes it.
+/// Whether the peer has closed its side or the connection has failed. Peeks at the next byte, so
+/// unlike on Linux, a close is not detected while unread data precedes it.
 #[cfg(not(target_os = "linux"))]
 pub fn is_peer_closed(socket: &TcpStream) -> bool {
     let mut byte = [std::mem::MaybeUninit::uninit()];

@@ -8,8 +8,8 @@ use std::{
 use parking_lot::Mutex;
 use rustls::RootCertStore;
 
-/// Minimum time between reads of the system trust store. Reading it is expensive, and unauthenticated clients
-/// can trigger it by starting a single sign-on.
+/// Minimum time between reads of the system trust store. Reading it is expensive, and
+/// unauthenticated clients can trigger it by starting a single sign-on.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the system trust store. The first nonempty result is cached for the life of the process.
@@ -43,8 +43,8 @@ impl RootCache {
         }
     }
 
-    /// Returns the cached CA certificates, or calls `load` if they are too old. An empty result is never
-    /// reused, because the read may have failed.
+    /// Returns the cached CA certificates, or calls `load` if they are too old. An empty result is
+    /// never reused, because the read may have failed.
     fn get(&self, now: Instant, load: impl FnOnce() -> RootCertStore) -> Arc<RootCertStore> {
         let mut loaded = self.loaded.lock();
         if let Some((at, roots)) = &*loaded

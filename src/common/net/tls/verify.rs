@@ -33,8 +33,9 @@ pub enum CertVerification {
     None,
     /// Accepts only the certificate with this SHA-256 fingerprint.
     Pin([u8; 32]),
-    /// Verifies the chain and host name against these PEM-encoded CA certificates. Like OpenSSL, also accepts
-    /// these certificates themselves, and X.509 v1, CA and common-name-only certificates that they have signed.
+    /// Verifies the chain and host name against these PEM-encoded CA certificates. Like OpenSSL,
+    /// also accepts these certificates themselves, and X.509 v1, CA and common-name-only
+    /// certificates that they have signed.
     Roots(String),
     /// Verifies the chain and host name against the system trust store.
     SystemRoots,
@@ -75,8 +76,9 @@ pub(super) fn parse_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsErro
     Ok(Arc::new(roots))
 }
 
-/// Extends the verifier for a gateway, so that it also accepts a certificate that is itself among `roots`, such
-/// as one from `openssl req -x509`. The name and the validity period are still checked.
+/// Extends the verifier for a gateway, so that it also accepts a certificate that is itself among
+/// `roots`, such as one from `openssl req -x509`. The name and the validity period are still
+/// checked.
 pub fn with_self_signed_roots(
     strict: Arc<dyn ServerCertVerifier>,
     roots: Arc<RootCertStore>,
@@ -109,12 +111,14 @@ pub(super) fn wrong_pin(leaf: &[u8]) -> TlsFailure {
     TlsFailure::WrongPin(hex::encode(digest::digest(&digest::SHA256, leaf)))
 }
 
-/// Where CA certificates come from. Only a CA that an operator has chosen may issue legacy certificates.
+/// Where CA certificates come from. Only a CA that an operator has chosen may issue legacy
+/// certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RootsOrigin {
     Configured,
     System,
-    /// The roots for a gateway. Errors keep their standard form, because the gateway counts the resulting alerts.
+    /// The roots for a gateway. Errors keep their standard form, because the gateway counts the
+    /// resulting alerts.
     Gateway,
 }
 

@@ -1,4 +1,5 @@
-//! Microbenchmarks of the protocol, without sockets. `README.md` in this directory describes each one.
+//! Microbenchmarks of the protocol, without sockets. `README.md` in this directory describes each
+//! one.
 
 #[path = "protocol/frames.rs"]
 mod frames;

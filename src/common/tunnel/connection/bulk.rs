@@ -1,4 +1,5 @@
-//! Dials and accepts bulk connections. The state machine decides how many there are, and what they carry.
+//! Dials and accepts bulk connections. The state machine decides how many there are, and what they
+//! carry.
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -18,7 +19,8 @@ use crate::{dial::DialedStream, frame::Hello, machine::BulkCounts, metrics};
 const BACKOFF: Backoff = Backoff::from_millis(0, 200, 30_000);
 /// A connection that closes sooner counts as a failed attempt.
 const MIN_UPTIME: Duration = Duration::from_secs(5);
-/// How long nothing is dialed after the proxy has rejected this client, so that its account is not locked.
+/// How long nothing is dialed after the proxy has rejected this client, so that its account is not
+/// locked.
 const PROXY_REJECTION_PAUSE: Duration = Duration::from_secs(300);
 /// The number of consecutive failures at which a warning is logged.
 const FAILURES_BEFORE_WARNING: u32 = 5;
@@ -45,9 +47,9 @@ struct BulkDialer<'a, F> {
 }
 
 impl Bundles {
-    /// Opens bulk connections to the peer of `tunnel` whenever either side needs them. `dial` must connect and
-    /// authenticate as it did for the tunnel. Poll this for as long as the tunnel is open. The connections
-    /// close on their own.
+    /// Opens bulk connections to the peer of `tunnel` whenever either side needs them. `dial` must
+    /// connect and authenticate as it did for the tunnel. Poll this for as long as the tunnel is
+    /// open. The connections close on their own.
     pub async fn dial_bulk_connections<F, D>(&self, tunnel: &TunnelHandle, dial: F) -> Infallible
     where
         F: Fn() -> D,
@@ -98,8 +100,8 @@ impl Bundles {
         }
     }
 
-    /// Runs a bulk connection that a peer has opened, until it closes. Drops it if the peer process has no
-    /// tunnel. `peer_id` is the same as for [`Self::join`].
+    /// Runs a bulk connection that a peer has opened, until it closes. Drops it if the peer process
+    /// has no tunnel. `peer_id` is the same as for [`Self::join`].
     pub async fn serve_bulk_connection(
         &self,
         peer_id: u64,
@@ -117,8 +119,8 @@ where
     F: Fn() -> D,
     D: Future<Output = Result<DialedStream, DialError>>,
 {
-    /// Keeps one connection open while more than `index` are wanted. The first slot tries alone, so that a
-    /// proxy that rejects this client sees one failed login.
+    /// Keeps one connection open while more than `index` are wanted. The first slot tries alone, so
+    /// that a proxy that rejects this client sees one failed login.
     async fn run_slot(&self, index: usize, mut counts: watch::Receiver<BulkCounts>) {
         let mut backoff = BACKOFF;
         let mut failures = 0;

@@ -59,20 +59,21 @@ pub(super) struct BundleState {
     pub(super) bundle: Bundle,
     pub(super) slots: HashMap<u64, SessionSlot, BuildHasherDefault<SessionIdHasher>>,
     pub(super) tunnels: HashMap<TunnelKey, TunnelState, BuildHasherDefault<SessionIdHasher>>,
-    /// Whether the background task is running that resets sessions that have waited too long for a new
-    /// tunnel.
+    /// Whether the background task is running that resets sessions that have waited too long for a
+    /// new tunnel.
     pub(super) has_expiry_task: bool,
     /// Set while a task dials the bundle's bulk connections.
     pub(super) bulk_counts: Option<watch::Sender<BulkCounts>>,
-    /// The drain with the earliest deadline that either side has announced. A process drains as a whole.
+    /// The drain with the earliest deadline that either side has announced. A process drains as a
+    /// whole.
     pub(super) drain: watch::Sender<Option<PeerDrain>>,
 }
 
 /// Per-tunnel state outside the state machine.
 #[derive(Debug, Default)]
 pub(super) struct TunnelState {
-    /// Sessions that the peer has opened and the application has not taken yet. The limit on pending opens
-    /// bounds the queue.
+    /// Sessions that the peer has opened and the application has not taken yet. The limit on
+    /// pending opens bounds the queue.
     pub(super) incoming: VecDeque<(u64, OpenRequest)>,
     pub(super) closed: Option<TunnelClosed>,
     pub(super) bytes_in: u64,
@@ -158,7 +159,8 @@ impl SharedBundle {
         result
     }
 
-    /// Runs `operation` under the lock, then wakes the driver of the session's tunnel if it has work.
+    /// Runs `operation` under the lock, then wakes the driver of the session's tunnel if it has
+    /// work.
     pub(super) fn with_session<T>(
         &self,
         session: u64,
@@ -175,7 +177,8 @@ impl SharedBundle {
         result
     }
 
-    /// Performs the actions that [`BundleState::dispatch_events`] deferred. Call it without holding the lock.
+    /// Performs the actions that [`BundleState::dispatch_events`] deferred. Call it without holding
+    /// the lock.
     pub(super) fn run_deferred(
         self: &Arc<Self>,
         signals: &TunnelSignals,
@@ -259,7 +262,8 @@ impl BundleState {
         }
     }
 
-    /// Adds to `wakers` the driver of each tunnel that was modified as a side effect and now has work to do.
+    /// Adds to `wakers` the driver of each tunnel that was modified as a side effect and now has
+    /// work to do.
     pub(super) fn collect_modified_drivers(&mut self, wakers: &mut Vec<Waker>) {
         if self.bundle.has_modified_tunnels() {
             for key in self.bundle.take_modified_tunnels() {
@@ -272,8 +276,8 @@ impl BundleState {
         }
     }
 
-    /// Handles the pending events of tunnel `key` and of the sessions that are waiting for a tunnel. Wakeups
-    /// and notifications are added to `deferred`.
+    /// Handles the pending events of tunnel `key` and of the sessions that are waiting for a
+    /// tunnel. Wakeups and notifications are added to `deferred`.
     pub(super) fn dispatch_events(&mut self, key: TunnelKey, deferred: &mut DeferredActions) {
         while let Some(event) = self.bundle.poll_tunnel_event(key) {
             self.handle_tunnel_event(key, event, deferred);
@@ -339,8 +343,8 @@ impl BundleState {
                     detail,
                     by_peer,
                 };
-                // Keep the queue of incoming sessions: they may resume on another tunnel and still be
-                // accepted.
+                // Keep the queue of incoming sessions: they may resume on another tunnel and still
+                // be accepted.
                 self.tunnels.entry(key).or_default().closed = Some(closed.clone());
                 deferred.changes.push(StatusChange::Closed(closed));
             }
@@ -442,7 +446,8 @@ impl BundleState {
         }
     }
 
-    /// Registers the reader of a session that has no data, or returns the session's error if it was reset.
+    /// Registers the reader of a session that has no data, or returns the session's error if it was
+    /// reset.
     pub(super) fn register_reader<T>(
         &mut self,
         session: u64,

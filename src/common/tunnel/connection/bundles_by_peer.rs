@@ -42,10 +42,11 @@ struct BundlesInner {
     side: WebSocketSide,
     config: Config,
     process_budget: Budget,
-    /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's process, newest
-    /// last.
+    /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's
+    /// process, newest last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
-    /// The gateway IDs and generations for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
+    /// The gateway IDs and generations for which [`crate::replica::resume_sessions`] is dialing or
+    /// running a tunnel.
     resuming: Mutex<HashSet<(u64, u32)>>,
     has_handed_over: AtomicBool,
 }
@@ -58,13 +59,14 @@ struct PeerBundle {
 }
 
 impl Bundles {
-    /// Creates an empty set of bundles. The agent side of each tunnel acts as the WebSocket client. All
-    /// tunnels share the memory limit `process_budget`.
+    /// Creates an empty set of bundles. The agent side of each tunnel acts as the WebSocket client.
+    /// All tunnels share the memory limit `process_budget`.
     pub fn new(role: TunnelRole, config: Config, process_budget: Budget) -> Self {
         Self::with_side(role.into(), role, config, process_budget)
     }
 
-    /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.
+    /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its
+    /// tunnel role.
     pub fn with_side(
         side: WebSocketSide,
         role: TunnelRole,
@@ -85,8 +87,8 @@ impl Bundles {
         }
     }
 
-    /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be in
-    /// `read_buf`.
+    /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be
+    /// in `read_buf`.
     ///
     /// # Errors
     ///
@@ -116,11 +118,12 @@ impl Bundles {
         .await
     }
 
-    /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions on it.
+    /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions
+    /// on it.
     ///
-    /// `peer_id` identifies the peer across restarts. An agent with a higher boot ID, or a gateway with a
-    /// different one, replaces the peer's previous process, whose sessions are reset. Generations with the same
-    /// boot ID run side by side.
+    /// `peer_id` identifies the peer across restarts. An agent with a higher boot ID, or a gateway
+    /// with a different one, replaces the peer's previous process, whose sessions are reset.
+    /// Generations with the same boot ID run side by side.
     ///
     /// Nothing happens until the driver is polled, and dropping the driver closes the tunnel.
     pub fn join<S: AsyncRead + AsyncWrite + Unpin>(
@@ -145,8 +148,8 @@ impl Bundles {
         joined
     }
 
-    /// Tells the peers of all tunnels, including those that join later, that this process has handed over to its
-    /// successor.
+    /// Tells the peers of all tunnels, including those that join later, that this process has
+    /// handed over to its successor.
     pub fn announce_handover(&self) {
         self.inner.has_handed_over.store(true, SeqCst);
         for bundle in self.all_bundles() {
@@ -159,8 +162,9 @@ impl Bundles {
         self.inner.has_handed_over.load(SeqCst)
     }
 
-    /// Waits until `deadline` if any sessions have lost their tunnel, then resets those that remain and
-    /// returns their number. Call this at shutdown, once the tunnels are drained and no new ones can join.
+    /// Waits until `deadline` if any sessions have lost their tunnel, then resets those that remain
+    /// and returns their number. Call this at shutdown, once the tunnels are drained and no new
+    /// ones can join.
     pub async fn drain(&self, deadline: Instant) -> usize {
         let has_parked = |bundle: &Arc<SharedBundle>| bundle.state.lock().bundle.parked_count() > 0;
         if self.all_bundles().iter().any(has_parked) {
@@ -172,9 +176,9 @@ impl Bundles {
             .sum()
     }
 
-    /// Resets the sessions that are waiting for a new tunnel to a peer whose process has exited, and returns
-    /// their number. `detail` becomes the reset message. Sessions that are still on a tunnel are not
-    /// affected.
+    /// Resets the sessions that are waiting for a new tunnel to a peer whose process has exited,
+    /// and returns their number. `detail` becomes the reset message. Sessions that are still on a
+    /// tunnel are not affected.
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
         let reset_parked =
             |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
@@ -184,7 +188,8 @@ impl Bundles {
             .sum()
     }
 
-    /// Whether any resource session is waiting for a new tunnel to the gateway process that sent `gateway`.
+    /// Whether any resource session is waiting for a new tunnel to the gateway process that sent
+    /// `gateway`.
     pub fn has_parked_resources(&self, gateway: &Hello) -> bool {
         let bundle = self.find(gateway.gateway_id, gateway.process());
         bundle.is_some_and(|shared| shared.state.lock().bundle.has_parked_resources())

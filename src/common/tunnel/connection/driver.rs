@@ -32,8 +32,9 @@ const MAX_BYTES_PER_POLL: usize = 64 * 1024;
 /// Maximum size of a write batch, in bytes. No more than one batch is queued for the stream.
 const MAX_BATCH_SIZE: usize = 2 * PACKET_PAYLOAD_SIZE;
 
-/// Moves bytes between the stream and the state machine, and resolves to the reason when the tunnel closes.
-/// Spawn it, or poll it along with other futures. Dropping it closes the tunnel immediately.
+/// Moves bytes between the stream and the state machine, and resolves to the reason when the tunnel
+/// closes. Spawn it, or poll it along with other futures. Dropping it closes the tunnel
+/// immediately.
 #[derive(Debug)]
 #[must_use = "the tunnel does nothing unless the driver is polled"]
 pub struct Driver<S> {
@@ -54,12 +55,12 @@ pub struct Driver<S> {
     coalescer: WriteCoalescer,
 }
 
-/// Detects many sessions that each send a little. The driver then yields before writing, so that their data
-/// goes out in one write rather than one each.
+/// Detects many sessions that each send a little. The driver then yields before writing, so that
+/// their data goes out in one write rather than one each.
 #[derive(Debug, Default)]
 struct WriteCoalescer {
-    /// Moving average of the number of frames per batch, multiplied by 16. A batch of large frames resets it
-    /// to 0.
+    /// Moving average of the number of frames per batch, multiplied by 16. A batch of large frames
+    /// resets it to 0.
     average_frames: u64,
     /// The driver has already yielded for this batch.
     yielded: bool,
@@ -96,8 +97,8 @@ enum DriverPhase {
     Closing {
         deadline: Instant,
     },
-    /// Everything is sent. Waits for the peer to close too, so that a TCP reset cannot overtake the last
-    /// frame.
+    /// Everything is sent. Waits for the peer to close too, so that a TCP reset cannot overtake the
+    /// last frame.
     Lingering {
         deadline: Instant,
     },
@@ -105,7 +106,8 @@ enum DriverPhase {
 }
 
 impl Driver<TlsStream> {
-    /// Boxes the driver, so that its code is instantiated once and with this crate's optimization level.
+    /// Boxes the driver, so that its code is instantiated once and with this crate's optimization
+    /// level.
     #[inline(never)]
     pub fn into_task(self) -> BoxFuture<'static, TunnelClosed> {
         Box::pin(self)
@@ -141,8 +143,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Reads until the stream would block or the per-poll limit is reached. Returns whether more may be
-    /// available.
+    /// Reads until the stream would block or the per-poll limit is reached. Returns whether more
+    /// may be available.
     fn read(&mut self, cx: &mut Context<'_>) -> bool {
         let mut bytes_moved = 0;
         while bytes_moved < MAX_BYTES_PER_POLL {
@@ -224,13 +226,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         count
     }
 
-    /// Writes until nothing is left, the stream would block or the per-poll limit is reached. Returns whether
-    /// the driver should be polled again.
+    /// Writes until nothing is left, the stream would block or the per-poll limit is reached.
+    /// Returns whether the driver should be polled again.
     fn write(&mut self, cx: &mut Context<'_>) -> bool {
         let mut bytes_moved = 0;
         while self.phase != DriverPhase::Done {
-            // An idle driver runs right after the session that wakes it, while that session's data is still
-            // in the CPU cache. It therefore reschedules itself only if there is more to send.
+            // An idle driver runs right after the session that wakes it, while that session's data
+            // is still in the CPU cache. It therefore reschedules itself only if there is more to
+            // send.
             if bytes_moved >= MAX_BYTES_PER_POLL && (self.wire.has_batch() || self.has_transmit()) {
                 return true;
             }
@@ -264,11 +267,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             .is_some_and(Tunnel::has_transmit)
     }
 
-    /// Builds the next batch. Returns `false` if there is nothing to send or the peer has closed the
-    /// connection.
+    /// Builds the next batch. Returns `false` if there is nothing to send or the peer has closed
+    /// the connection.
     ///
-    /// A busy runtime may notice a close late, so the socket is checked directly before an open or resume
-    /// frame is sent. That keeps callers from being routed to a closed tunnel.
+    /// A busy runtime may notice a close late, so the socket is checked directly before an open or
+    /// resume frame is sent. That keeps callers from being routed to a closed tunnel.
     fn fill_batch(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;
@@ -371,8 +374,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Sets the timer to the next deadline and publishes the counters. Returns whether the deadline has
-    /// passed.
+    /// Sets the timer to the next deadline and publishes the counters. Returns whether the deadline
+    /// has passed.
     fn arm_timer(&mut self, cx: &mut Context<'_>) -> bool {
         let mut state = self.shared.state.lock();
         let key = self.signals.key;

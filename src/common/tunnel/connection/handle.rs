@@ -23,8 +23,8 @@ use crate::{
     metrics,
 };
 
-/// Session IDs are unique within a gateway process, so a session keeps its ID when it moves to another
-/// tunnel.
+/// Session IDs are unique within a gateway process, so a session keeps its ID when it moves to
+/// another tunnel.
 static NEXT_SESSION_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Why a tunnel closed.
@@ -130,7 +130,8 @@ impl TunnelHandle {
         }
     }
 
-    /// Gateway: opens a session and waits for the agent to accept it. Dropping the future cancels the open.
+    /// Gateway: opens a session and waits for the agent to accept it. Dropping the future cancels
+    /// the open.
     ///
     /// # Errors
     ///
@@ -141,8 +142,9 @@ impl TunnelHandle {
         Ok(stream)
     }
 
-    /// Gateway: opens a session without waiting for the agent, so that data can be sent along with the open.
-    /// Returns the stream and a future for the agent's response. If the open fails, so does the stream.
+    /// Gateway: opens a session without waiting for the agent, so that data can be sent along with
+    /// the open. Returns the stream and a future for the agent's response. If the open fails, so
+    /// does the stream.
     ///
     /// # Errors
     ///
@@ -192,7 +194,8 @@ impl TunnelHandle {
                     queue.and_then(|queue| queue.pop_front().map(|first| (queue, first)))
                 {
                     if !queue.is_empty() {
-                        // One notification may cover several sessions, so pass it on to the next acceptor.
+                        // One notification may cover several sessions, so pass it on to the next
+                        // acceptor.
                         self.signals.incoming.notify_one();
                     }
                     return Some(IncomingSession::new(self.shared.clone(), session, request));
@@ -224,8 +227,8 @@ impl TunnelHandle {
         wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
-    /// Requests that a session be retired after `delay`; see [`RetirementHandle`](super::RetirementHandle). Returns
-    /// `false` if the session has ended.
+    /// Requests that a session be retired after `delay`; see
+    /// [`RetirementHandle`](super::RetirementHandle). Returns `false` if the session has ended.
     pub fn retire(&self, session: u64, delay: Duration, detail: &str) -> bool {
         let mut state = self.shared.state.lock();
         let Some(slot) = state.slots.get_mut(&session) else {
@@ -239,8 +242,8 @@ impl TunnelHandle {
         true
     }
 
-    /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets the rest.
-    /// Returns the number that were reset. The tunnel stays open until [`Self::close`].
+    /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets
+    /// the rest. Returns the number that were reset. The tunnel stays open until [`Self::close`].
     pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
@@ -256,8 +259,8 @@ impl TunnelHandle {
         done.ok().and_then(|status| status.drained).unwrap_or(0)
     }
 
-    /// Starts closing the tunnel and sends the reason to the peer. Use [`closed`](Self::closed) to wait for
-    /// completion.
+    /// Starts closing the tunnel and sends the reason to the peer. Use [`closed`](Self::closed) to
+    /// wait for completion.
     pub fn close(&self, reason: CloseReason, detail: &str) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
@@ -267,8 +270,8 @@ impl TunnelHandle {
         });
     }
 
-    /// Closes the tunnel unless it carries a resource session. Only the side that opens sessions can do this
-    /// without losing one that is in flight.
+    /// Closes the tunnel unless it carries a resource session. Only the side that opens sessions
+    /// can do this without losing one that is in flight.
     pub fn close_if_idle(&self) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
@@ -280,7 +283,8 @@ impl TunnelHandle {
         });
     }
 
-    /// Calls [`Self::close_if_idle`] once per `interval`, until the tunnel is closed for any reason.
+    /// Calls [`Self::close_if_idle`] once per `interval`, until the tunnel is closed for any
+    /// reason.
     pub async fn close_when_idle(&self, interval: Duration) {
         while tokio::time::timeout(interval, self.closed()).await.is_err() {
             self.close_if_idle();
@@ -309,8 +313,8 @@ impl TunnelHandle {
         self.signals.status.subscribe()
     }
 
-    /// Gateway: returns the TCP statistics of all connections to this tunnel's peer, and adds them to the
-    /// process's totals in the metrics.
+    /// Gateway: returns the TCP statistics of all connections to this tunnel's peer, and adds them
+    /// to the process's totals in the metrics.
     pub fn sample_tcp_stats(&self) -> Vec<TunnelTcpStats> {
         sample_sockets(&self.shared.sockets.list(), MetricDetail::Total)
     }

@@ -33,8 +33,8 @@ pub struct NegotiatedTunnel<S> {
 }
 
 impl NegotiatedTunnel<TlsStream> {
-    /// Enables the features that need the TCP socket: its statistics, its congestion control and [early close
-    /// detection](Self::with_close_check).
+    /// Enables the features that need the TCP socket: its statistics, its congestion control and
+    /// [early close detection](Self::with_close_check).
     pub fn with_socket_features(mut self) -> Self {
         let is_agent = self.tunnel.role() == TunnelRole::Agent;
         self.wire.track_socket(if is_agent {
@@ -50,8 +50,9 @@ impl NegotiatedTunnel<TlsStream> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> NegotiatedTunnel<S> {
-    /// Sets a function that checks whether the peer has closed the stream. It runs before each `Open` frame
-    /// is sent, so that an open on a closed tunnel fails without being sent and is safe to retry.
+    /// Sets a function that checks whether the peer has closed the stream. It runs before each
+    /// `Open` frame is sent, so that an open on a closed tunnel fails without being sent and is
+    /// safe to retry.
     pub fn with_close_check(mut self, is_peer_closed: fn(&S) -> bool) -> Self {
         self.wire.set_close_check(is_peer_closed);
         self
@@ -115,8 +116,8 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
             }
         }
         frames.extend(rest);
-        // Checked after the frames, because a version mismatch is more informative than a decode error behind
-        // it.
+        // Checked after the frames, because a version mismatch is more informative than a decode
+        // error behind it.
         if let Err(error) = read_result {
             tunnel.close_with_protocol_error(&error);
         }

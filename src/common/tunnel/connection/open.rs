@@ -124,7 +124,8 @@ impl IncomingSession {
     ///
     /// # Errors
     ///
-    /// Fails if `timeout` is zero and a stalled tunnel has already delayed the request. Reject the session then.
+    /// Fails if `timeout` is zero and a stalled tunnel has already delayed the request. Reject the
+    /// session then.
     pub fn set_resume_timeout(&self, timeout: Duration) -> Result<(), DelayedOpenError> {
         let is_timely = self
             .shared
@@ -139,9 +140,9 @@ impl IncomingSession {
         }
     }
 
-    /// Reads the preface: the first [`OpenRequest::preface`] bytes of the session, which come from the
-    /// gateway rather than the caller. Call this at most once. An unread preface is delivered as ordinary
-    /// data.
+    /// Reads the preface: the first [`OpenRequest::preface`] bytes of the session, which come from
+    /// the gateway rather than the caller. Call this at most once. An unread preface is delivered
+    /// as ordinary data.
     ///
     /// # Errors
     ///
@@ -157,7 +158,8 @@ impl IncomingSession {
         Ok(preface.freeze())
     }
 
-    /// Reads up to `max` bytes before the session is accepted. Returns an empty buffer at EOF. Cancel safe.
+    /// Reads up to `max` bytes before the session is accepted. Returns an empty buffer at EOF.
+    /// Cancel safe.
     ///
     /// # Errors
     ///
@@ -212,7 +214,8 @@ impl IncomingSession {
         });
     }
 
-    /// Resolves when the session is reset, so that a connection attempt to the target can be canceled.
+    /// Resolves when the session is reset, so that a connection attempt to the target can be
+    /// canceled.
     pub async fn canceled(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();

@@ -6,11 +6,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bundle_state::{SharedBundle, now};
 
-/// The longest sleep. A session that is parked later may have a shorter timeout than those before it.
+/// The longest sleep. A session that is parked later may have a shorter timeout than those before
+/// it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Spawns a task that resets the sessions that wait too long for a new tunnel. It exits when no session is
-/// waiting. Does nothing outside a tokio runtime.
+/// Spawns a task that resets the sessions that wait too long for a new tunnel. It exits when no
+/// session is waiting. Does nothing outside a tokio runtime.
 pub(super) fn spawn_expiry_task(shared: Arc<SharedBundle>) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(expire_parked_sessions(shared));

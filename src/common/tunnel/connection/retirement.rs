@@ -15,8 +15,8 @@ pub struct RetirementHandle {
 }
 
 impl RetirementHandle {
-    /// Waits until a drain on either side, or a request for this session, calls for retiring it. Returns the
-    /// reason as a message. `jitter` is from 0 to 1. Only one task may wait at a time.
+    /// Waits until a drain on either side, or a request for this session, calls for retiring it.
+    /// Returns the reason as a message. `jitter` is from 0 to 1. Only one task may wait at a time.
     pub async fn requested(&self, jitter: f64) -> String {
         tokio::select! {
             detail = self.wait_for_drain(jitter) => detail,

@@ -39,8 +39,8 @@ impl SessionMeter {
     }
 }
 
-/// The wakers and error state of one session. It exists while the application holds the session as an
-/// `IncomingSession` or a `SessionStream`.
+/// The wakers and error state of one session. It exists while the application holds the session as
+/// an `IncomingSession` or a `SessionStream`.
 #[derive(Debug, Default)]
 pub(super) struct SessionSlot {
     pub(super) reader: Option<Waker>,
@@ -75,8 +75,8 @@ pub(super) enum OpenState {
 }
 
 impl SessionSlot {
-    /// Stores `error` unless the session has already failed, and adds the session's waiting tasks to
-    /// `wakers`.
+    /// Stores `error` unless the session has already failed, and adds the session's waiting tasks
+    /// to `wakers`.
     pub(super) fn fail(&mut self, error: SessionError, wakers: &mut Vec<Waker>) {
         self.error.get_or_insert(error);
         wakers.extend(self.reader.take());

@@ -62,8 +62,8 @@ pub struct SessionInfo {
     pub session: u64,
 }
 
-/// A bidirectional session. `shutdown` closes only the sending direction. Dropping the stream before both
-/// directions have closed resets the session.
+/// A bidirectional session. `shutdown` closes only the sending direction. Dropping the stream
+/// before both directions have closed resets the session.
 ///
 /// One reader and one writer may use it concurrently, including through shared references.
 #[derive(Debug)]
@@ -91,8 +91,8 @@ impl SessionStream {
         }
     }
 
-    /// Subjects the session's data to the limits of `inner`, and then to those of `outer`. Shapers that are
-    /// inner for one session must not be outer for another.
+    /// Subjects the session's data to the limits of `inner`, and then to those of `outer`. Shapers
+    /// that are inner for one session must not be outer for another.
     #[must_use]
     pub fn with_shapers(mut self, inner: ShaperPair, outer: ShaperPair) -> Self {
         let send = ShapedFlow::new([inner.send, outer.send]);
@@ -101,7 +101,8 @@ impl SessionStream {
         self
     }
 
-    /// Waits until the bandwidth limits allow a read, and returns its size, which is at most `max` bytes.
+    /// Waits until the bandwidth limits allow a read, and returns its size, which is at most `max`
+    /// bytes.
     fn poll_recv_turn(&self, state: &mut BundleState, cx: &Context<'_>, max: usize) -> Poll<usize> {
         let Some(flow) = self
             .flows
@@ -151,8 +152,8 @@ impl SessionStream {
             .filter(|flow| flow.is_limited())
     }
 
-    /// Waits for the session's turn, then queues the result of `take`, which returns as many of the first
-    /// `len` bytes as it is asked for.
+    /// Waits for the session's turn, then queues the result of `take`, which returns as many of the
+    /// first `len` bytes as it is asked for.
     fn poll_send_shaped(
         &self,
         cx: &Context<'_>,
@@ -181,9 +182,9 @@ impl SessionStream {
         self.session
     }
 
-    /// Returns the length of the agent's preface: the first received bytes, which come from the agent itself
-    /// rather than the target. Valid on the gateway once the open has succeeded. It is 0 if the gateway sent
-    /// no preface.
+    /// Returns the length of the agent's preface: the first received bytes, which come from the
+    /// agent itself rather than the target. Valid on the gateway once the open has succeeded. It is
+    /// 0 if the gateway sent no preface.
     pub fn preface_len(&self) -> usize {
         self.shared
             .state
@@ -208,8 +209,9 @@ impl SessionStream {
         self.meter.clone()
     }
 
-    /// Returns a receiver for the result of the first read, whichever task performs it. A reset is reported
-    /// when the stream is dropped. The receiver fails if the stream is dropped before any of that has happened.
+    /// Returns a receiver for the result of the first read, whichever task performs it. A reset is
+    /// reported when the stream is dropped. The receiver fails if the stream is dropped before any
+    /// of that has happened.
     pub fn watch_first_read(&self) -> oneshot::Receiver<FirstRead> {
         let (sender, receiver) = oneshot::channel();
         self.shared
@@ -222,7 +224,8 @@ impl SessionStream {
         receiver
     }
 
-    /// Waits for what the first read would return, without consuming it. Counts as the reader. Cancel safe.
+    /// Waits for what the first read would return, without consuming it. Counts as the reader.
+    /// Cancel safe.
     pub async fn peek_first_read(&self) -> FirstRead {
         let peek = poll_fn(|cx| {
             self.shared.with_session(self.session, |state| {
@@ -255,8 +258,8 @@ impl SessionStream {
         poll_fn(|cx| self.poll_recv_bytes(cx, MAX_RECV_SIZE)).await
     }
 
-    /// Waits for data, then appends all available chunks, up to `max` bytes, without copying. Returns `false`
-    /// at EOF.
+    /// Waits for data, then appends all available chunks, up to `max` bytes, without copying.
+    /// Returns `false` at EOF.
     ///
     /// # Errors
     ///
@@ -352,8 +355,8 @@ impl SessionStream {
         })
     }
 
-    /// Queues as much of `bytes` as fits, and returns the number of bytes taken. That is 0 only if `bytes` is
-    /// empty.
+    /// Queues as much of `bytes` as fits, and returns the number of bytes taken. That is 0 only if
+    /// `bytes` is empty.
     ///
     /// # Errors
     ///
@@ -378,8 +381,8 @@ impl SessionStream {
         })
     }
 
-    /// Waits until all queued bytes are sent or the session is reset. No other task may write to the session
-    /// meanwhile.
+    /// Waits until all queued bytes are sent or the session is reset. No other task may write to
+    /// the session meanwhile.
     pub(crate) async fn wait_until_backlog_sent(&self) {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
@@ -438,8 +441,9 @@ impl SessionStream {
         }
     }
 
-    /// Closes the sending direction, waits until the peer has read everything, and ends the session without
-    /// waiting for the peer to close. A connection pool does that only when it next uses the connection.
+    /// Closes the sending direction, waits until the peer has read everything, and ends the session
+    /// without waiting for the peer to close. A connection pool does that only when it next uses
+    /// the connection.
     pub async fn close_retired(&self) {
         self.finish();
         while self.unacknowledged() > 0 {
@@ -448,8 +452,9 @@ impl SessionStream {
         self.reset(ResetReason::Retired, "closed between transactions");
     }
 
-    /// Closes the sending direction, then discards input until the peer closes too. Gives up if the peer
-    /// reads nothing for 20 s. Simply dropping the stream would reset the session and could lose unread data.
+    /// Closes the sending direction, then discards input until the peer closes too. Gives up if the
+    /// peer reads nothing for 20 s. Simply dropping the stream would reset the session and could
+    /// lose unread data.
     pub async fn close_gracefully(self) {
         self.finish();
         let mut previous = u64::MAX;
@@ -466,9 +471,9 @@ impl SessionStream {
         }
     }
 
-    /// Resolves when the session is reset, for use while neither reading nor writing. Only one task may wait
-    /// at a time. If the tunnel broke after all data had arrived, the session stays readable and this does
-    /// not resolve.
+    /// Resolves when the session is reset, for use while neither reading nor writing. Only one task
+    /// may wait at a time. If the tunnel broke after all data had arrived, the session stays
+    /// readable and this does not resolve.
     pub async fn wait_for_reset(&self) -> SessionError {
         poll_fn(|cx| {
             let mut state = self.shared.state.lock();
@@ -487,8 +492,8 @@ impl SessionStream {
         .await
     }
 
-    /// Converts the result of a send into a byte count or an error, or registers the writer if the queue is
-    /// full.
+    /// Converts the result of a send into a byte count or an error, or registers the writer if the
+    /// queue is full.
     fn handle_send_result(
         &self,
         state: &mut BundleState,
@@ -524,7 +529,8 @@ pub struct SessionResetter {
 }
 
 impl SessionResetter {
-    /// Like [`SessionStream::reset`], and wakes the tasks that use the stream. Does nothing once it has been dropped.
+    /// Like [`SessionStream::reset`], and wakes the tasks that use the stream. Does nothing once it
+    /// has been dropped.
     pub fn reset(&self, reason: ResetReason, detail: &str) {
         let mut wakers = Vec::new();
         self.shared.with_session(self.session, |state| {
@@ -554,7 +560,8 @@ impl AsyncRead for SessionStream {
         while buf.remaining() > 0 {
             match self.poll_recv_bytes(cx, buf.remaining()) {
                 Poll::Ready(Ok(Some(bytes))) => buf.put_slice(&bytes),
-                // Return the bytes read so far. The next read encounters the EOF, error or wait again.
+                // Return the bytes read so far. The next read encounters the EOF, error or wait
+                // again.
                 _ if buf.filled().len() > filled => break,
                 Poll::Ready(Ok(None)) => break,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
@@ -574,7 +581,8 @@ impl AsyncWrite for SessionStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
     }
 
-    /// Returns `true`, because hyper would otherwise copy the head and the body into its own buffer first.
+    /// Returns `true`, because hyper would otherwise copy the head and the body into its own buffer
+    /// first.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -1,4 +1,5 @@
-//! The kernel's TCP statistics for the connections of a bundle, and the metrics that are derived from them.
+//! The kernel's TCP statistics for the connections of a bundle, and the metrics that are derived
+//! from them.
 
 use std::{
     collections::BTreeMap,
@@ -101,7 +102,8 @@ impl Drop for TrackedSocket {
     }
 }
 
-/// Samples the sockets and updates the metrics. Omits sockets for which the system has no statistics.
+/// Samples the sockets and updates the metrics. Omits sockets for which the system has no
+/// statistics.
 pub(super) fn sample_sockets(
     sockets: &[Arc<TrackedSocket>],
     detail: MetricDetail,

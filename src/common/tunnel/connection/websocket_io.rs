@@ -1,4 +1,5 @@
-//! Reads and writes a tunnel's frames as WebSocket messages on a byte stream, with minimal buffering.
+//! Reads and writes a tunnel's frames as WebSocket messages on a byte stream, with minimal
+//! buffering.
 
 use std::{
     future::Future,
@@ -19,8 +20,8 @@ use crate::{
     websocket::{self, Opcode, WebSocketItem, WebSocketSide},
 };
 
-/// Size of one read buffer, in bytes. A session that keeps a part of a buffer keeps all of it allocated, so
-/// a large read uses several small buffers.
+/// Size of one read buffer, in bytes. A session that keeps a part of a buffer keeps all of it
+/// allocated, so a large read uses several small buffers.
 const READ_SIZE: usize = 16 * 1024;
 /// Maximum number of buffers in one read.
 const MAX_READ_CHUNKS: usize = 16;
@@ -94,14 +95,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         self.is_peer_closed = Some(is_peer_closed);
     }
 
-    /// Returns whether the peer has closed the connection. Queries the socket directly, because the runtime
-    /// may not have noticed yet.
+    /// Returns whether the peer has closed the connection. Queries the socket directly, because the
+    /// runtime may not have noticed yet.
     pub(super) fn is_peer_closed(&self) -> bool {
         self.is_peer_closed
             .is_some_and(|is_peer_closed| is_peer_closed(&self.stream))
     }
 
-    /// Reads once, and appends the complete frames. Partial data frames are appended as they arrive.
+    /// Reads once, and appends the complete frames. Partial data frames are appended as they
+    /// arrive.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -126,8 +128,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         Poll::Ready(())
     }
 
-    /// Builds a new batch with `fill`, and returns whether it is nonempty. The previous batch must be fully
-    /// written.
+    /// Builds a new batch with `fill`, and returns whether it is nonempty. The previous batch must
+    /// be fully written.
     pub(super) fn fill_batch(&mut self, fill: impl FnOnce(&mut Vec<Bytes>) -> usize) -> bool {
         debug_assert!(!self.has_batch());
         self.batch.clear();
@@ -173,7 +175,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
                 break;
             }
             rest -= chunk.len();
-            // Drop the chunk now. The session keeps its own reference until the data is acknowledged.
+            // Drop the chunk now. The session keeps its own reference until the data is
+            // acknowledged.
             *chunk = Bytes::new();
             self.next_unwritten += 1;
         }
@@ -242,7 +245,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
                 }
             }
         }
-        // Release the decoders' empty chunks, which would keep a buffer allocated on an idle tunnel.
+        // Release the decoders' empty chunks, which would keep a buffer allocated on an idle
+        // tunnel.
         self.websocket.push(BytesMut::new());
         self.frames.push(Bytes::new());
         Ok(ReadOutcome::Bytes(count))

@@ -1,5 +1,5 @@
-//! The steps of [`dial`](super::dial) as separate functions, so that `warren doctor` can report which one
-//! fails.
+//! The steps of [`dial`](super::dial) as separate functions, so that `warren doctor` can report
+//! which one fails.
 //!
 //! ```text
 //! Connector::connect ─▶ probe_websocket ─▶ probe_tls ─▶ probe_authorization
@@ -35,7 +35,8 @@ pub struct GatewayResponse {
 ///
 /// # Errors
 ///
-/// Fails if the URL is invalid, or if the outer TLS handshake or the upgrade fails or takes more than 5 s.
+/// Fails if the URL is invalid, or if the outer TLS handshake or the upgrade fails or takes more
+/// than 5 s.
 pub async fn probe_websocket(
     url: &str,
     tls: &DialTls,
@@ -63,8 +64,9 @@ pub async fn probe_tls(
     tls_handshake(&gateway, name, tls.gateway, transport, UPGRADE_ALPN).await
 }
 
-/// Checks whether the gateway at `url` would accept this agent. The gateway verifies the certificate as it
-/// does for a tunnel, and then rejects the request because it asks for no upgrade.
+/// Checks whether the gateway at `url` would accept this agent. The gateway verifies the
+/// certificate as it does for a tunnel, and then rejects the request because it asks for no
+/// upgrade.
 ///
 /// # Errors
 ///

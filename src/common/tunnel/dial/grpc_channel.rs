@@ -1,4 +1,5 @@
-//! A gRPC channel that reports a middlebox's response as an outage, and not as the gateway's decision.
+//! A gRPC channel that reports a middlebox's response as an outage, and not as the gateway's
+//! decision.
 
 use std::task::{Context, Poll};
 
@@ -14,8 +15,8 @@ use warren_net::dial::MiddleboxResponse;
 
 use super::response::{REASON_HEADER, read_body_text};
 
-/// A channel to a gateway. A response that the gateway cannot have sent becomes the status `UNAVAILABLE`, with
-/// the HTTP status and the page's title in its message.
+/// A channel to a gateway. A response that the gateway cannot have sent becomes the status
+/// `UNAVAILABLE`, with the HTTP status and the page's title in its message.
 #[derive(Debug, Clone)]
 pub struct GatewayChannel(pub Channel);
 
@@ -50,7 +51,8 @@ fn middlebox_status(status: StatusCode, headers: &HeaderMap) -> Option<StatusCod
     if status != StatusCode::OK || !is_grpc {
         return Some(status);
     }
-    // Envoy translates its own errors to gRPC. The gateway gives a reason whenever it denies a request.
+    // Envoy translates its own errors to gRPC. The gateway gives a reason whenever it denies a
+    // request.
     let code = headers
         .get("grpc-status")
         .filter(|_| !headers.contains_key(REASON_HEADER))?;

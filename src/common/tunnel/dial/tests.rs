@@ -86,7 +86,8 @@ impl TestCa {
     }
 }
 
-/// Starts a gateway on loopback and returns its URL. It responds with 403 unless `accepts_agents` is set.
+/// Starts a gateway on loopback and returns its URL. It responds with 403 unless `accepts_agents`
+/// is set.
 async fn spawn_gateway(tls: TlsAcceptor, accepts_agents: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -277,7 +278,8 @@ async fn rejection_includes_status_and_body() {
 async fn refused_unresolvable_and_invalid_urls_are_distinguished() {
     let authority = TestCa::new();
     let tls = || authority.client(authority.issue("agent", default_params));
-    // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+    // A socket that is bound but not listening refuses connections, and keeps the port from other
+    // tests.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = closed.local_addr().unwrap().port();

@@ -1,7 +1,7 @@
 //! The numeric codes in frames. A code never changes its meaning once released.
 
-/// Declares an enum with stable `u8` codes and the names used in metrics and the CLI. An `open enum` also
-/// gets an `Other` variant for codes from later versions.
+/// Declares an enum with stable `u8` codes and the names used in metrics and the CLI. An
+/// `open enum` also gets an `Other` variant for codes from later versions.
 macro_rules! codes {
     (@with { $($more:tt)* } { $($unknown:tt)* } { $($code_of:tt)* } { $($text_of:tt)* }
      $(#[$meta:meta])* $vis:vis enum $name:ident { $($(#[$vmeta:meta])* $variant:ident = $code:literal $text:literal,)* }) => {
@@ -49,7 +49,8 @@ macro_rules! codes {
         }
 
         impl $name {
-            /// Returns the peer's `detail`, prefixed with the numeric code if this release does not know it.
+            /// Returns the peer's `detail`, prefixed with the numeric code if this release does not
+            /// know it.
             pub(crate) fn explain(self, detail: String) -> String {
                 match self {
                     Self::Other(code) => format!("unknown code {code}: {detail}"),
@@ -128,7 +129,8 @@ codes! {
         Internal = 9 "internal",
         /// The target rejected the site's account, or the agent has no password for it.
         LoginFailed = 10 "login_failed",
-        /// The resource needs a secret, and the secret's policy forbids using it for this connection.
+        /// The resource needs a secret, and the secret's policy forbids using it for this
+        /// connection.
         SecretNotAllowed = 11 "secret_not_allowed",
         /// The resource has reached its own session limit, which applies to all agents together.
         MaxSessions = 12 "max_sessions",
@@ -159,8 +161,8 @@ codes! {
         PeerRestarted = 9 "peer_restarted",
         /// An operator terminated the session.
         Terminated = 10 "terminated",
-        /// The session was closed between transactions, and all of its data has been delivered. Only the client
-        /// has not closed its side.
+        /// The session was closed between transactions, and all of its data has been delivered.
+        /// Only the client has not closed its side.
         Retired = 11 "retired",
     }
 }
@@ -188,8 +190,8 @@ codes! {
 }
 
 impl CloseReason {
-    /// Whether sessions may resume on another tunnel after a close for this reason. True if the peer process
-    /// is probably still running, or if this release does not know the reason.
+    /// Whether sessions may resume on another tunnel after a close for this reason. True if the
+    /// peer process is probably still running, or if this release does not know the reason.
     pub const fn allows_resume(self) -> bool {
         matches!(
             self,
@@ -216,8 +218,8 @@ codes! {
         Pending = 2 "pending",
         /// The session completed normally: all data was received and read.
         Finished = 3 "finished",
-        /// The agent's application never saw the session, because the `Open` frame was lost or rejected
-        /// first. No data has reached a target.
+        /// The agent's application never saw the session, because the `Open` frame was lost or
+        /// rejected first. No data has reached a target.
         NotReceived = 4 "not_received",
     }
 }

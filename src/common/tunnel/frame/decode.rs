@@ -1,7 +1,7 @@
 //! Decodes frames, as specified in this crate's `README.md`.
 //!
-//! Known frames are validated strictly, and each error names the frame and the field. Additions from later
-//! versions are skipped.
+//! Known frames are validated strictly, and each error names the frame and the field. Additions
+//! from later versions are skipped.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use super::{
     field_reader::{Extensions, FieldReader},
 };
 
-/// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for later
-/// versions.
+/// Maximum payload of a non-data frame, in bytes. This release needs about 500, and the rest is for
+/// later versions.
 const MAX_CONTROL_PAYLOAD_LEN: usize = 4096;
-/// Length of a data frame's header plus its offset field, in bytes. The decoder needs both before it can
-/// return any data.
+/// Length of a data frame's header plus its offset field, in bytes. The decoder needs both before
+/// it can return any data.
 const DATA_HEADER_LEN: usize = HEADER_LEN + 8;
 
 /// A malformed frame. Every decode error closes the tunnel.
@@ -67,9 +67,10 @@ pub enum DecodeError {
 
 /// An incremental frame decoder that accepts input in chunks of any size.
 ///
-/// [`push`](Self::push) a chunk, then call [`next_frame`](Self::next_frame) until it returns `None`. Data
-/// frames are zero-copy slices of the chunk. A partially received data frame is returned immediately as a
-/// shorter frame with its own offset, so the decoder never waits for data or concatenates chunks.
+/// [`push`](Self::push) a chunk, then call [`next_frame`](Self::next_frame) until it returns
+/// `None`. Data frames are zero-copy slices of the chunk. A partially received data frame is
+/// returned immediately as a shorter frame with its own offset, so the decoder never waits for data
+/// or concatenates chunks.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     chunk: Bytes,
@@ -94,7 +95,8 @@ impl FrameDecoder {
         Self::default()
     }
 
-    /// Supplies the next chunk. [`next_frame`](Self::next_frame) must have consumed the previous one.
+    /// Supplies the next chunk. [`next_frame`](Self::next_frame) must have consumed the previous
+    /// one.
     pub fn push(&mut self, chunk: Bytes) {
         debug_assert!(
             self.chunk.is_empty(),
@@ -177,7 +179,8 @@ impl FrameDecoder {
         }
     }
 
-    /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out first.
+    /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out
+    /// first.
     fn buffer_up_to(&mut self, len: usize) -> bool {
         let missing = len.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial
@@ -186,8 +189,8 @@ impl FrameDecoder {
     }
 }
 
-/// Returns the payload length if the frame has an unknown, skippable type. The rest of its header is not
-/// checked.
+/// Returns the payload length if the frame has an unknown, skippable type. The rest of its header
+/// is not checked.
 fn skippable_len(head: &[u8]) -> Result<Option<usize>, DecodeError> {
     let code = head[0];
     if code & SKIPPABLE == 0 || FrameType::from_code(code).is_some() {

@@ -7,7 +7,8 @@ use super::{
     MAX_PUBLIC_ID_LEN, OpenRequest, ResumePoint, codes::FrameType, extension_type_codes,
 };
 
-/// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding cannot fail.
+/// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding
+/// cannot fail.
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let start = out.len();
     put_header(out, frame.frame_type(), frame.session(), 0);
@@ -95,8 +96,8 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Appends the header and offset of a data frame. The caller sends its `len` bytes separately, to avoid a
-/// copy.
+/// Appends the header and offset of a data frame. The caller sends its `len` bytes separately, to
+/// avoid a copy.
 pub fn encode_data_header(session: u64, offset: u64, len: usize, out: &mut BytesMut) {
     put_header(out, FrameType::Data, session, len as u32 + 8);
     out.put_u64(offset);

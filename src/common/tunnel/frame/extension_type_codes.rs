@@ -1,7 +1,7 @@
 //! Type codes of extension fields ("Extension fields" in this crate's `README.md`).
 //!
-//! Each field is a 2-byte type, a 2-byte length and a value. A type means the same in every frame and
-//! version.
+//! Each field is a 2-byte type, a 2-byte length and a value. A type means the same in every frame
+//! and version.
 
 /// Type code of the extension field that holds the caller's name, as UTF-8.
 pub(super) const CALLER_NAME: u16 = 1;

@@ -33,7 +33,8 @@ impl<'a> FieldReader<'a> {
         std::mem::take(&mut self.rest)
     }
 
-    /// Reads a hello of any version. For an unsupported version, only the first three fields are read.
+    /// Reads a hello of any version. For an unsupported version, only the first three fields are
+    /// read.
     pub(super) fn read_hello(&mut self) -> Result<Hello, DecodeError> {
         let hello = Hello {
             version_min: self.u16("version_min")?,
@@ -66,8 +67,8 @@ impl<'a> FieldReader<'a> {
         })
     }
 
-    /// Reads extension fields up to the end of the payload. Ignores unknown types and incomplete trailing
-    /// bytes.
+    /// Reads extension fields up to the end of the payload. Ignores unknown types and incomplete
+    /// trailing bytes.
     pub(super) fn read_extensions(&mut self) -> Result<Extensions, DecodeError> {
         let mut extensions = Extensions::default();
         while let Some((number, value)) = self.next_extension() {

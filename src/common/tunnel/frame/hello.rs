@@ -11,25 +11,27 @@ pub const VERSION: u16 = 1;
 
 /// The first frame in each direction: the sender's identity, versions and limits.
 ///
-/// `version_min`, `version_max` and `gateway_id` are decoded for any version. The other fields are 0 if the
-/// two sides have no version in common.
+/// `version_min`, `version_max` and `gateway_id` are decoded for any version. The other fields are
+/// 0 if the two sides have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     /// Oldest protocol version supported.
     pub version_min: u16,
     /// Newest protocol version supported.
     pub version_max: u16,
-    /// The sending gateway's ID, which is stable across restarts. Agents send 0, since their certificate
-    /// identifies them.
+    /// The sending gateway's ID, which is stable across restarts. Agents send 0, since their
+    /// certificate identifies them.
     pub gateway_id: u64,
-    /// Optional feature bits. A feature is used if both sides set its bit. Unknown bits are ignored.
+    /// Optional feature bits. A feature is used if both sides set its bit. Unknown bits are
+    /// ignored.
     pub features: u64,
     /// Identifies this run of the sender. It increases with each start that is not a hot restart.
     pub boot_id: u64,
-    /// Tells apart the processes that hot restarts have started since then. Several may run at once.
+    /// Tells apart the processes that hot restarts have started since then. Several may run at
+    /// once.
     pub generation: u32,
-    /// The sequence number of this connection within the sending process. A connection with a higher number
-    /// supersedes one with a lower number.
+    /// The sequence number of this connection within the sending process. A connection with a
+    /// higher number supersedes one with a lower number.
     pub connection_seq: u64,
     /// The index of this tunnel among the agent's parallel tunnels.
     pub slot: u16,
@@ -40,10 +42,11 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// The feature bit of a process that accepts bulk connections, and therefore data that is out of order.
+    /// The feature bit of a process that accepts bulk connections, and therefore data that is out
+    /// of order.
     pub const BULK_SUPPORT: u64 = 1 << 2;
-    /// The feature bit with which the dialing side marks a bulk connection. `connection_seq` then identifies
-    /// a tunnel between the same two processes.
+    /// The feature bit with which the dialing side marks a bulk connection. `connection_seq` then
+    /// identifies a tunnel between the same two processes.
     pub const BULK_CONNECTION: u64 = 1 << 3;
 
     /// Whether the sender opened this connection as a bulk connection rather than as a tunnel.
@@ -51,8 +54,8 @@ impl Hello {
         self.features & Self::BULK_CONNECTION != 0
     }
 
-    /// Creates a hello for this release. The state machine overwrites `window` and `max_frame` from its
-    /// configuration.
+    /// Creates a hello for this release. The state machine overwrites `window` and `max_frame` from
+    /// its configuration.
     pub fn new(boot_id: u64, connection_seq: u64, slot: u16) -> Self {
         Self {
             version_min: VERSION,

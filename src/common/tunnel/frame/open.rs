@@ -8,13 +8,14 @@ use super::SessionKind;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenRequest {
     pub kind: SessionKind,
-    /// The resource name, at most [`MAX_NAME_LEN`](super::MAX_NAME_LEN) bytes. A control session between
-    /// gateways may name a service instead, and a relay session names its source. Otherwise empty.
+    /// The resource name, at most [`MAX_NAME_LEN`](super::MAX_NAME_LEN) bytes. A control session
+    /// between gateways may name a service instead, and a relay session names its source. Otherwise
+    /// empty.
     pub name: String,
     /// The agent's timeout for connecting to the target.
     pub deadline: Duration,
-    /// The minimum config revision that the agent must have applied. Between gateways, the revision of the access
-    /// rule that admitted the caller, or 0.
+    /// The minimum config revision that the agent must have applied. Between gateways, the revision
+    /// of the access rule that admitted the caller, or 0.
     pub min_revision: u64,
     /// The W3C trace ID, or all zeros.
     pub trace: [u8; 16],
@@ -23,12 +24,12 @@ pub struct OpenRequest {
     /// The caller's address, for logs and sticky policies. At most
     /// [`MAX_CALLER_ADDRESS_LEN`](super::MAX_CALLER_ADDRESS_LEN) bytes.
     pub caller: String,
-    /// The caller's name, or empty if unknown. At most [`MAX_CALLER_NAME_LEN`](super::MAX_CALLER_NAME_LEN)
-    /// bytes.
+    /// The caller's name, or empty if unknown. At most
+    /// [`MAX_CALLER_NAME_LEN`](super::MAX_CALLER_NAME_LEN) bytes.
     pub caller_name: String,
-    /// The length of the preface: the session's first bytes, which come from the gateway rather than the
-    /// caller. At most [`MAX_PREFACE_LEN`](super::MAX_PREFACE_LEN). The preface is forwarded to the target
-    /// unless the agent [reads it](crate::IncomingSession::read_preface).
+    /// The length of the preface: the session's first bytes, which come from the gateway rather
+    /// than the caller. At most [`MAX_PREFACE_LEN`](super::MAX_PREFACE_LEN). The preface is
+    /// forwarded to the target unless the agent [reads it](crate::IncomingSession::read_preface).
     pub preface: u16,
     /// The ID by which callers and operators know the session, for logs. May be empty. At most
     /// [`MAX_PUBLIC_ID_LEN`](super::MAX_PUBLIC_ID_LEN) bytes.

@@ -1,7 +1,7 @@
 //! One connection's part in bulk transfers. [`Bundle`](super::Bundle) coordinates the connections.
 //!
-//! A tunnel finds its bulk senders and cuts their data into segments. A bulk connection sends the segments
-//! that it is given, and acknowledges those that it receives.
+//! A tunnel finds its bulk senders and cuts their data into segments. A bulk connection sends the
+//! segments that it is given, and acknowledges those that it receives.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,12 +24,14 @@ use crate::{
 pub(super) const MIN_WAN_RTT: Duration = Duration::from_millis(3);
 /// A session with more unacknowledged bytes than this is a bulk sender.
 const BULK_THRESHOLD: u64 = 32 * 1024;
-/// A tunnel needs bulk connections once its bulk senders have this many unacknowledged bytes together.
+/// A tunnel needs bulk connections once its bulk senders have this many unacknowledged bytes
+/// together.
 const LOAD_THRESHOLD: u64 = 128 * 1024;
-/// Maximum number of bulk senders that a tunnel tracks. More would not change the number of connections.
+/// Maximum number of bulk senders that a tunnel tracks. More would not change the number of
+/// connections.
 const MAX_TRACKED_SENDERS: usize = 64;
-/// A bulk connection sends at most this many acknowledgments per round trip. One for every read would cost both
-/// sides thousands of system calls per second on a fast path.
+/// A bulk connection sends at most this many acknowledgments per round trip. One for every read
+/// would cost both sides thousands of system calls per second on a fast path.
 const MAX_ACKS_PER_RTT: u32 = 16;
 
 /// Which bulk senders leave their tunnel.
@@ -37,8 +39,8 @@ const MAX_ACKS_PER_RTT: u32 = 16;
 pub(super) enum Offload {
     #[default]
     None,
-    /// The first bulk connection is being opened, and a proxy may buffer megabytes that cannot be taken back.
-    /// One session uses the tunnel meanwhile, and the others wait.
+    /// The first bulk connection is being opened, and a proxy may buffer megabytes that cannot be
+    /// taken back. One session uses the tunnel meanwhile, and the others wait.
     AllExcept(u64),
     All,
 }
@@ -63,8 +65,8 @@ pub(super) struct BulkSenders {
     pub(super) next_update: Option<Instant>,
     /// The sessions in [`Lane::Offload`], in round-robin order.
     pub(super) waiting: VecDeque<u64>,
-    /// The lowest RTT ever measured, which load cannot inflate. `None` unless both sides support bulk
-    /// connections.
+    /// The lowest RTT ever measured, which load cannot inflate. `None` unless both sides support
+    /// bulk connections.
     base_rtt: Option<Duration>,
     offload: Offload,
     senders: BTreeMap<u64, SenderState>,
@@ -89,7 +91,8 @@ impl BulkSenders {
         self.base_rtt
     }
 
-    /// Records a session's state after a write or a credit. Returns whether [`Self::count`] has increased.
+    /// Records a session's state after a write or a credit. Returns whether [`Self::count`] has
+    /// increased.
     pub(super) fn observe(&mut self, id: u64, entry: &SessionEntry) -> bool {
         if self.base_rtt.is_none_or(|rtt| rtt < MIN_WAN_RTT) {
             return false;
@@ -133,7 +136,8 @@ impl BulkSenders {
         }
     }
 
-    /// The oldest bulk sender, unless the tunnel's socket is known to bound the data that waits on the path.
+    /// The oldest bulk sender, unless the tunnel's socket is known to bound the data that waits on
+    /// the path.
     pub(super) fn first_behind_proxy(&self) -> Option<u64> {
         let is_direct = self.base_rtt.is_some_and(|rtt| self.path.is_direct(rtt));
         self.senders
@@ -190,8 +194,8 @@ pub(super) struct BulkLink {
 }
 
 impl BulkLink {
-    /// Returns `true` for a frame that only the bundle handles further, and fails for a session's control
-    /// frame.
+    /// Returns `true` for a frame that only the bundle handles further, and fails for a session's
+    /// control frame.
     pub(super) fn handle_frame(&mut self, frame: &Frame) -> Result<bool, ProtocolError> {
         match frame {
             Frame::Data { bytes, .. } => {
@@ -251,7 +255,8 @@ impl BulkLink {
 }
 
 impl Tunnel {
-    /// Whether this is a bulk connection, which carries data for the sessions of its bundle's tunnels.
+    /// Whether this is a bulk connection, which carries data for the sessions of its bundle's
+    /// tunnels.
     pub fn is_bulk(&self) -> bool {
         self.bulk_link.is_some()
     }
@@ -272,7 +277,8 @@ impl Tunnel {
         }
     }
 
-    /// Records how this side's TCP connection sends, which determines how many bulk connections it needs.
+    /// Records how this side's TCP connection sends, which determines how many bulk connections it
+    /// needs.
     pub fn set_sender_path(&mut self, path: SenderPath) {
         self.bulk_senders.path = path;
     }
@@ -378,8 +384,8 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Passes data from bulk connections to the reader. Until the session is open, the data stays buffered,
-    /// because it may have overtaken the `OpenAck` or `ResumeAck`.
+    /// Passes data from bulk connections to the reader. Until the session is open, the data stays
+    /// buffered, because it may have overtaken the `OpenAck` or `ResumeAck`.
     pub(super) fn reassemble(&mut self, id: u64) {
         let entry = self
             .sessions

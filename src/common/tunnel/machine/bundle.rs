@@ -1,19 +1,19 @@
-//! A bundle: all tunnels between one agent process and one gateway process, and the sessions that move
-//! between them.
+//! A bundle: all tunnels between one agent process and one gateway process, and the sessions that
+//! move between them.
 //!
-//! When a tunnel fails, its sessions are parked here. The gateway resumes them immediately on another tunnel,
-//! or on the next one that joins, or resets them after [`Config::resume_timeout`]. The agent waits slightly
-//! longer, so that the gateway decides. A suspect tunnel is abandoned as soon as another can take its
-//! sessions.
+//! When a tunnel fails, its sessions are parked here. The gateway resumes them immediately on
+//! another tunnel, or on the next one that joins, or resets them after [`Config::resume_timeout`].
+//! The agent waits slightly longer, so that the gateway decides. A suspect tunnel is abandoned as
+//! soon as another can take its sessions.
 //!
 //! ```text
 //!            its tunnel ended             another tunnel exists              the agent agrees
 //!   on a tunnel ───────────────▶ parked ──────────────────────▶ Resuming ──────────────────────────▶ on that tunnel
 //!                                  └── resume_timeout, the peer has restarted, or does not know it ──▶ reset
 //! ```
-//! [`migration`](super::migration) describes the frames. No byte is lost or duplicated, because each side
-//! retains data until it is acknowledged, ignores all frames from an ended tunnel, and keeps a session on one
-//! tunnel at a time.
+//! [`migration`](super::migration) describes the frames. No byte is lost or duplicated, because
+//! each side retains data until it is acknowledged, ignores all frames from an ended tunnel, and
+//! keeps a session on one tunnel at a time.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -55,9 +55,9 @@ pub struct TunnelKey(u64);
 
 const ABANDONED_BY_PEER: &str = "the peer abandoned the tunnel";
 
-/// The sans-I/O state machine for all tunnels between one agent process and one gateway process. Drive each
-/// tunnel through its key, as described for [`Tunnel`]. A call for one tunnel may queue frames on other
-/// tunnels, which [`Bundle::take_modified_tunnels`] returns.
+/// The sans-I/O state machine for all tunnels between one agent process and one gateway process.
+/// Drive each tunnel through its key, as described for [`Tunnel`]. A call for one tunnel may queue
+/// frames on other tunnels, which [`Bundle::take_modified_tunnels`] returns.
 #[derive(Debug)]
 pub struct Bundle {
     config: Config,
@@ -130,7 +130,8 @@ impl Bundle {
         self.tunnels.get(&key)
     }
 
-    /// All tunnels, oldest first, including ended ones that are not removed yet. Excludes bulk connections.
+    /// All tunnels, oldest first, including ended ones that are not removed yet. Excludes bulk
+    /// connections.
     pub fn tunnels(&self) -> impl Iterator<Item = (TunnelKey, &Tunnel)> {
         self.tunnels
             .iter()
@@ -138,8 +139,8 @@ impl Bundle {
             .map(|(key, tunnel)| (*key, tunnel))
     }
 
-    /// Runs `operation` on one tunnel, then handles its effects on the others. Returns `None` for an unknown
-    /// key.
+    /// Runs `operation` on one tunnel, then handles its effects on the others. Returns `None` for
+    /// an unknown key.
     pub fn with_tunnel<T>(
         &mut self,
         key: TunnelKey,
@@ -224,8 +225,8 @@ impl Bundle {
         }
     }
 
-    /// Records that an ended tunnel's driver has stopped. The tunnel is removed once none of its sessions is
-    /// readable.
+    /// Records that an ended tunnel's driver has stopped. The tunnel is removed once none of its
+    /// sessions is readable.
     pub fn handle_driver_stopped(&mut self, key: TunnelKey) {
         if self.tunnels.get(&key).is_some_and(Tunnel::is_ended) {
             self.stopped.insert(key);
@@ -275,7 +276,8 @@ impl Bundle {
         self.parked.next_deadline()
     }
 
-    /// Fails each session that is waiting for a tunnel and whose resume timeout or open deadline has passed.
+    /// Fails each session that is waiting for a tunnel and whose resume timeout or open deadline
+    /// has passed.
     pub fn expire_parked(&mut self, now: Instant) {
         while let Some((id, parked)) = self.parked.pop_expired(now) {
             let opening = parked
@@ -322,8 +324,8 @@ impl Bundle {
         self.reset_parked(ResetReason::PeerRestarted, detail, now);
     }
 
-    /// Resets all sessions that are waiting for a tunnel, and returns their number. Use this when no new
-    /// tunnel is expected.
+    /// Resets all sessions that are waiting for a tunnel, and returns their number. Use this when
+    /// no new tunnel is expected.
     pub fn reset_parked(&mut self, reason: ResetReason, detail: &str, now: Instant) -> usize {
         let ids = self.parked.ids();
         for id in &ids {
@@ -355,8 +357,8 @@ impl Bundle {
         self.session_tunnels.len()
     }
 
-    /// Like [`Self::send_capacity`], but 0 while the peer's window holds back queued bytes. More would pile
-    /// up behind them, and leave in one burst when the window opens.
+    /// Like [`Self::send_capacity`], but 0 while the peer's window holds back queued bytes. More
+    /// would pile up behind them, and leave in one burst when the window opens.
     pub(crate) fn paced_send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
         let capacity = self.send_capacity(id)?;
         let is_window_full = self

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::websocket::WebSocketSide;
 
-/// Number of payload bytes that fit in one 64 KiB kernel (GSO) packet along with frame and TLS headers.
-/// Writing a full 64 KiB would spill into a tiny second packet, which costs another pass through the TCP
-/// stack.
+/// Number of payload bytes that fit in one 64 KiB kernel (GSO) packet along with frame and TLS
+/// headers. Writing a full 64 KiB would spill into a tiny second packet, which costs another pass
+/// through the TCP stack.
 pub(crate) const PACKET_PAYLOAD_SIZE: usize = 63 * 1024;
 
 /// The [`Config::max_bulk_connections`] between a gateway and an agent or `warren connect`.
@@ -44,7 +44,8 @@ pub enum Liveness {
 pub struct Config {
     /// Bytes that a new session may receive before it sends credit. Default 252 KiB.
     pub initial_window: u32,
-    /// Maximum size of a session's window, in bytes. Default 32 MiB, enough for 640 MB/s at a 50 ms RTT.
+    /// Maximum size of a session's window, in bytes. Default 32 MiB, enough for 640 MB/s at a 50 ms
+    /// RTT.
     pub max_window: u32,
     /// Maximum data accepted in one data frame, in bytes. Default and maximum 64 KiB.
     pub max_frame: u32,
@@ -56,13 +57,14 @@ pub struct Config {
     pub max_pending_opens: usize,
     /// Maximum unsent bytes that a session accepts from its writer. Default 252 KiB.
     pub max_send_queue: usize,
-    /// Maximum number of control frames queued for a peer that is not reading. Exceeding it closes the
-    /// tunnel. Default 32,768.
+    /// Maximum number of control frames queued for a peer that is not reading. Exceeding it closes
+    /// the tunnel. Default 32,768.
     pub max_control_queue: usize,
-    /// Maximum number of pending opens that the peer may reset within [`Self::premature_resets_window`].
-    /// Exceeding it closes the tunnel. Default 10,000.
+    /// Maximum number of pending opens that the peer may reset within
+    /// [`Self::premature_resets_window`]. Exceeding it closes the tunnel. Default 10,000.
     pub max_premature_resets: u32,
-    /// The period over which the peer's resets of not yet accepted sessions are counted. Default 10 s.
+    /// The period over which the peer's resets of not yet accepted sessions are counted. Default 10
+    /// s.
     pub premature_resets_window: Duration,
     /// Timeout for the peer's hello. Default 5 s.
     pub hello_timeout: Duration,
@@ -72,21 +74,21 @@ pub struct Config {
     pub suspect_timeout: Duration,
     /// Silence after which the tunnel is closed. Default 8 s.
     pub dead_timeout: Duration,
-    /// Extra time that the gateway waits for the agent to answer an open, after the request's own deadline.
-    /// Default 2 s.
+    /// Extra time that the gateway waits for the agent to answer an open, after the request's own
+    /// deadline. Default 2 s.
     pub open_grace: Duration,
-    /// How long a flow control credit may be delayed when the application has read only a little. Default 100
-    /// ms.
+    /// How long a flow control credit may be delayed when the application has read only a little.
+    /// Default 100 ms.
     pub credit_delay: Duration,
-    /// How long a session waits for another tunnel after its own fails. Zero disables resumption. Default 30
-    /// s.
+    /// How long a session waits for another tunnel after its own fails. Zero disables resumption.
+    /// Default 30 s.
     pub resume_timeout: Duration,
     /// How long a closing tunnel tries to send its last frames. Default 1 s.
     pub close_timeout: Duration,
     /// Selects BBR congestion control where the kernel allows it. Default `true`.
     pub bbr: bool,
-    /// Maximum number of bulk connections to one peer process. Zero disables them, and so does a zero
-    /// [`Self::resume_timeout`]. Default 0.
+    /// Maximum number of bulk connections to one peer process. Zero disables them, and so does a
+    /// zero [`Self::resume_timeout`]. Default 0.
     pub max_bulk_connections: u16,
 }
 

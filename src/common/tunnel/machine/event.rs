@@ -8,7 +8,8 @@ use crate::{
     websocket::WebSocketError,
 };
 
-/// An event for the driver or the application, returned by [`Tunnel::poll_event`](super::Tunnel::poll_event).
+/// An event for the driver or the application, returned by
+/// [`Tunnel::poll_event`](super::Tunnel::poll_event).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelEvent {
     /// The handshake has succeeded, and sessions may be opened.

@@ -1,8 +1,9 @@
 //! Limits the bulk data on a tunnel to what the path delivers in about half a second.
 //!
-//! Data that has been written cannot be overtaken. A socket or a proxy accepts hundreds of kilobytes, which a
-//! slow link needs many seconds to deliver, and requests to open a session would time out behind them. A pong
-//! confirms everything that was sent before its ping, so the limit needs no help from the kernel or the peer.
+//! Data that has been written cannot be overtaken. A socket or a proxy accepts hundreds of
+//! kilobytes, which a slow link needs many seconds to deliver, and requests to open a session would
+//! time out behind them. A pong confirms everything that was sent before its ping, so the limit
+//! needs no help from the kernel or the peer.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,11 +11,14 @@ use super::{bulk::MIN_WAN_RTT, liveness::MAX_OUTSTANDING_PINGS};
 
 /// The limit before the path has been measured, and on the slowest paths, in bytes.
 const MIN_LIMIT: u64 = 32 * 1024;
-/// The limit covers this much time plus two round trips: one for the path and one for a retransmission.
+/// The limit covers this much time plus two round trips: one for the path and one for a
+/// retransmission.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
-/// Under sustained load, the minimum RTT comes to include the queue, which would then grow without bound.
+/// Under sustained load, the minimum RTT comes to include the queue, which would then grow without
+/// bound.
 const MAX_HORIZON: Duration = Duration::from_secs(2);
-/// A ping follows each such fraction of the limit, so that room frees up before the sender runs dry.
+/// A ping follows each such fraction of the limit, so that room frees up before the sender runs
+/// dry.
 const PINGS_PER_LIMIT: u64 = 4;
 
 #[derive(Debug)]
@@ -85,7 +89,8 @@ impl InFlightLimit {
         }
     }
 
-    /// Confirms the data ahead of ping `nonce`, which took `rtt`, and adapts the limit to its delivery rate.
+    /// Confirms the data ahead of ping `nonce`, which took `rtt`, and adapts the limit to its
+    /// delivery rate.
     pub(super) fn handle_pong(&mut self, nonce: u64, rtt: Duration, min_rtt: Duration) {
         self.is_enabled = min_rtt >= MIN_WAN_RTT;
         let mut delivered = 0;
@@ -95,7 +100,8 @@ impl InFlightLimit {
         }
         let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
         let measured = (delivered as f64 * horizon.div_duration_f64(rtt.max(MIN_WAN_RTT))) as u64;
-        // Without a queue, the sender may just have had little to send, so the old limit only fades.
+        // Without a queue, the sender may just have had little to send, so the old limit only
+        // fades.
         let remembered = if rtt <= horizon {
             self.limit - self.limit / 8
         } else {

@@ -5,8 +5,8 @@
 //!   Alive ─────────────▶ Suspect ─────────────▶ Dead
 //!     ◀──── any frame ──────┘
 //! ```
-//! Any frame counts as a sign of life, but only a pong measures the RTT. Pings have their own timer, so
-//! traffic neither delays nor replaces them.
+//! Any frame counts as a sign of life, but only a pong measures the RTT. Pings have their own
+//! timer, so traffic neither delays nor replaces them.
 
 use std::{
     collections::VecDeque,
@@ -164,8 +164,8 @@ impl Keepalive {
         self.rtt
     }
 
-    /// The RTT without queueing delay. Sizing windows by the smoothed RTT would fill the very queues that
-    /// inflate it.
+    /// The RTT without queueing delay. Sizing windows by the smoothed RTT would fill the very
+    /// queues that inflate it.
     pub(super) fn min_rtt(&self) -> Option<Duration> {
         self.min_rtt.map(|(rtt, _)| rtt)
     }

@@ -1,8 +1,9 @@
 //! One tunnel's part in migrating sessions.
 //!
-//! The gateway chooses the new tunnel. On it, the gateway sends `Abandon` for the old tunnel, one `Resume`
-//! per session, and then `ResumeDone`. Each side reports what it has received and retransmits what the other
-//! is missing, which is why it retains all data until it is acknowledged.
+//! The gateway chooses the new tunnel. On it, the gateway sends `Abandon` for the old tunnel, one
+//! `Resume` per session, and then `ResumeDone`. Each side reports what it has received and
+//! retransmits what the other is missing, which is why it retains all data until it is
+//! acknowledged.
 
 use std::time::{Duration, Instant};
 
@@ -100,7 +101,8 @@ impl Tunnel {
             .push_control(Frame::Resume { session: id, point });
     }
 
-    /// Agent: adopts a session from another tunnel, and retransmits from the gateway's resume point.
+    /// Agent: adopts a session from another tunnel, and retransmits from the gateway's resume
+    /// point.
     pub(super) fn accept_resume(
         &mut self,
         id: u64,

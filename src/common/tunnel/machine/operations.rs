@@ -16,19 +16,20 @@ use crate::{
     session::CreditDue,
 };
 
-/// Divisor of the send queue limit. A blocked writer is woken once its queue has drained to `limit /
-/// WRITABLE_FRACTION`.
+/// Divisor of the send queue limit. A blocked writer is woken once its queue has drained to
+/// `limit / WRITABLE_FRACTION`.
 const WRITABLE_FRACTION: usize = 2;
 /// An idle session that sends at most this many bytes is scheduled ahead of bulk sessions.
 pub(super) const MAX_SPARSE_BYTES: usize = 2 * 1024;
 
 impl Tunnel {
-    /// Gateway: opens a session. `id` must exceed every ID opened on this tunnel before. Data may be sent
-    /// immediately, and [`TunnelEvent::Opened`] reports the result.
+    /// Gateway: opens a session. `id` must exceed every ID opened on this tunnel before. Data may
+    /// be sent immediately, and [`TunnelEvent::Opened`] reports the result.
     ///
     /// # Errors
     ///
-    /// Fails if the request is invalid, or if the tunnel is not ready, is draining or has reached a limit.
+    /// Fails if the request is invalid, or if the tunnel is not ready, is draining or has reached a
+    /// limit.
     pub fn open(
         &mut self,
         id: u64,
@@ -45,8 +46,8 @@ impl Tunnel {
         if request.name.len() > MAX_NAME_LEN {
             return reject(OpenResult::Unknown, "the resource name is too long");
         }
-        // The preface must fit in the initial window. The agent may read it before accepting, but sends
-        // credit only afterward.
+        // The preface must fit in the initial window. The agent may read it before accepting, but
+        // sends credit only afterward.
         let max_preface = self
             .peer
             .map_or(0, |peer| peer.window)
@@ -116,14 +117,14 @@ impl Tunnel {
         }
     }
 
-    /// Returns, on the gateway, the length of the agent's preface: the session's first received bytes, which
-    /// come from the agent itself rather than the target.
+    /// Returns, on the gateway, the length of the agent's preface: the session's first received
+    /// bytes, which come from the agent itself rather than the target.
     pub fn preface_len(&self, id: u64) -> u16 {
         self.sessions.get(&id).map_or(0, |entry| entry.preface)
     }
 
-    /// The number of bytes that [`send`](Self::send) would accept now. If it is 0, [`TunnelEvent::Writable`]
-    /// follows.
+    /// The number of bytes that [`send`](Self::send) would accept now. If it is 0,
+    /// [`TunnelEvent::Writable`] follows.
     ///
     /// # Errors
     ///
@@ -133,24 +134,24 @@ impl Tunnel {
         entry.send_capacity(&self.config)
     }
 
-    /// Whether queued bytes are waiting to be sent. If so, [`TunnelEvent::Writable`] follows, possibly before
-    /// the queue is empty. Returns `false` for an unknown session.
+    /// Whether queued bytes are waiting to be sent. If so, [`TunnelEvent::Writable`] follows,
+    /// possibly before the queue is empty. Returns `false` for an unknown session.
     pub fn has_backlog(&mut self, id: u64) -> bool {
         self.sessions
             .get_mut(&id)
             .is_some_and(SessionEntry::has_backlog)
     }
 
-    /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read, or 0 for
-    /// an unknown session.
+    /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read,
+    /// or 0 for an unknown session.
     pub fn unacknowledged(&self, id: u64) -> u64 {
         self.sessions
             .get(&id)
             .map_or(0, |entry| entry.session.unacknowledged())
     }
 
-    /// Queues as much of `bytes` as fits, and returns the number of bytes taken. If the queue is full,
-    /// returns 0, and [`TunnelEvent::Writable`] follows.
+    /// Queues as much of `bytes` as fits, and returns the number of bytes taken. If the queue is
+    /// full, returns 0, and [`TunnelEvent::Writable`] follows.
     ///
     /// # Errors
     ///
@@ -215,8 +216,8 @@ impl Tunnel {
         }
     }
 
-    /// Records that the application has dropped a session. If both directions are closed, queued bytes are
-    /// still delivered. Otherwise, the session is reset.
+    /// Records that the application has dropped a session. If both directions are closed, queued
+    /// bytes are still delivered. Otherwise, the session is reset.
     pub fn release(&mut self, id: u64, now: Instant) {
         let Some(entry) = self.sessions.get_mut(&id) else {
             return;
@@ -270,8 +271,8 @@ impl Tunnel {
         self.check_drained();
     }
 
-    /// Tells the peer that this process has handed over to its successor. Unlike after a drain, sessions can still be
-    /// opened, because some may already be on their way.
+    /// Tells the peer that this process has handed over to its successor. Unlike after a drain,
+    /// sessions can still be opened, because some may already be on their way.
     pub fn announce_handover(&mut self) {
         if !self.is_ended() {
             self.lanes.push_control(Frame::Handover);

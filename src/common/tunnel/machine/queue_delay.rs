@@ -1,18 +1,21 @@
-//! Measures how long this side's packets wait in the path's queues, from the peer's clock in its pongs.
+//! Measures how long this side's packets wait in the path's queues, from the peer's clock in its
+//! pongs.
 //!
-//! The RTT would include the queues of the other direction, which this side cannot drain. The clocks need not
-//! agree, because only the excess over the lowest sample counts (RFC 6817, section 3.2.1).
+//! The RTT would include the queues of the other direction, which this side cannot drain. The
+//! clocks need not agree, because only the excess over the lowest sample counts (RFC 6817, section
+//! 3.2.1).
 
 use std::time::{Duration, Instant};
 
-/// The lowest sample rises by one part in this many of the elapsed time, which exceeds the drift of clocks.
+/// The lowest sample rises by one part in this many of the elapsed time, which exceeds the drift of
+/// clocks.
 const DRIFT_DIVISOR: i64 = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct QueueDelayMeter {
     epoch: Option<Instant>,
-    /// The lowest one-way delay, including the offset between the clocks, and when it was updated. Both are in
-    /// microseconds.
+    /// The lowest one-way delay, including the offset between the clocks, and when it was updated.
+    /// Both are in microseconds.
     base: Option<(i64, i64)>,
 }
 

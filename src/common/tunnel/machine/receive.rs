@@ -10,7 +10,8 @@ use super::{
 };
 use crate::frame::{CloseReason, Frame, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 
-/// The smallest window and frame size that a hello may offer, in bytes. Less would make the tunnel very slow.
+/// The smallest window and frame size that a hello may offer, in bytes. Less would make the tunnel
+/// very slow.
 const MIN_WINDOW: u32 = 4 * 1024;
 const MIN_MAX_FRAME: u32 = 1024;
 
@@ -19,8 +20,8 @@ impl Tunnel {
     ///
     /// # Errors
     ///
-    /// Fails if the frame violates the protocol. The tunnel has then already ended, and `poll_transmit`
-    /// returns the close frame.
+    /// Fails if the frame violates the protocol. The tunnel has then already ended, and
+    /// `poll_transmit` returns the close frame.
     pub fn handle_frame(&mut self, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
         if self.is_ended() {
             return Ok(());
@@ -30,7 +31,8 @@ impl Tunnel {
             .inspect_err(|error| self.close_with_protocol_error(error))
     }
 
-    /// Closes the tunnel because of a protocol violation, such as a frame that could not be decoded.
+    /// Closes the tunnel because of a protocol violation, such as a frame that could not be
+    /// decoded.
     pub fn close_with_protocol_error(&mut self, error: &ProtocolError) {
         self.terminate(CloseReason::ProtocolError, &error_chain(error), false, true);
     }
@@ -305,8 +307,9 @@ impl Tunnel {
         }
     }
 
-    /// Counts a session that the peer reset before it was accepted, and fails if there are too many. This
-    /// stops a rapid-reset flood, in which each open costs the agent a connection attempt.
+    /// Counts a session that the peer reset before it was accepted, and fails if there are too
+    /// many. This stops a rapid-reset flood, in which each open costs the agent a connection
+    /// attempt.
     fn count_premature_reset(&mut self, now: Instant) -> Result<(), ProtocolError> {
         let window = self.config.premature_resets_window;
         let (since, count) = &mut self.premature_resets;
@@ -323,8 +326,8 @@ impl Tunnel {
         }
     }
 
-    /// Looks up the session for a data, credit or fin frame. Returns `None` if it has ended, and fails if it
-    /// is not established.
+    /// Looks up the session for a data, credit or fin frame. Returns `None` if it has ended, and
+    /// fails if it is not established.
     fn established_session(
         &mut self,
         session: u64,
@@ -346,8 +349,8 @@ impl Tunnel {
         }
     }
 
-    /// Fails for a session that never existed. Frames for an ended session are allowed, since they may have
-    /// been in flight.
+    /// Fails for a session that never existed. Frames for an ended session are allowed, since they
+    /// may have been in flight.
     pub(super) fn check_was_opened(
         &self,
         session: u64,

@@ -10,7 +10,8 @@ use crate::{
     session::{CreditDue, SessionBuffers},
 };
 
-/// Send queue limit while the budget is exhausted, in bytes. It allows progress without using much memory.
+/// Send queue limit while the budget is exhausted, in bytes. It allows progress without using much
+/// memory.
 const LOW_MEMORY_SEND_QUEUE: usize = 16 * 1024;
 
 /// A session and its protocol state. It moves between tunnels as a unit.
@@ -21,25 +22,27 @@ pub(super) struct SessionEntry {
     pub(super) kind: SessionKind,
     /// The application has released the session. It is removed once its queued data is delivered.
     pub(super) released: bool,
-    /// Set on the gateway if the tunnel ended before the open frame was sent, so the agent cannot know of the
-    /// session.
+    /// Set on the gateway if the tunnel ended before the open frame was sent, so the agent cannot
+    /// know of the session.
     pub(super) open_unsent: bool,
-    /// A reader found no data and is waiting for [`TunnelEvent::Readable`](super::TunnelEvent::Readable).
+    /// A reader found no data and is waiting for
+    /// [`TunnelEvent::Readable`](super::TunnelEvent::Readable).
     pub(super) reader_blocked: bool,
     /// A writer found the queue full and is waiting for
     /// [`TunnelEvent::Writable`](super::TunnelEvent::Writable).
     pub(super) writer_blocked: bool,
     pub(super) credit_scheduled: CreditDue,
     pub(super) lane: Lane,
-    /// The length of the agent's preface: the first received bytes, which come from the agent itself rather
-    /// than the target. The gateway sets it when the open succeeds.
+    /// The length of the agent's preface: the first received bytes, which come from the agent
+    /// itself rather than the target. The gateway sets it when the open succeeds.
     pub(super) preface: u16,
-    /// The number of the last write batch that included this session, and how many frames the session had in
-    /// it.
+    /// The number of the last write batch that included this session, and how many frames the
+    /// session had in it.
     pub(super) batch: (u64, u8),
     /// Replaces [`Config::resume_timeout`] for this session.
     pub(super) resume_timeout: Option<Duration>,
-    /// Set on the agent if the open frame arrived right after a silence, so it may have been sent long ago.
+    /// Set on the agent if the open frame arrived right after a silence, so it may have been sent
+    /// long ago.
     pub(super) is_open_delayed: bool,
 }
 
@@ -49,15 +52,18 @@ pub(super) enum SessionPhase {
     Opening {
         deadline: Instant,
     },
-    /// The agent has received `Open`, and waits for its application to accept or reject the session.
+    /// The agent has received `Open`, and waits for its application to accept or reject the
+    /// session.
     Offered,
     Open,
-    /// The gateway has asked to resume the session on a new tunnel, and waits for the agent's `ResumeAck`. If
-    /// the agent has not yet accepted the session either, `opening` is the deadline for that.
+    /// The gateway has asked to resume the session on a new tunnel, and waits for the agent's
+    /// `ResumeAck`. If the agent has not yet accepted the session either, `opening` is the deadline
+    /// for that.
     Resuming {
         opening: Option<Instant>,
     },
-    /// The tunnel has ended after all data was delivered. The application can still read what remains.
+    /// The tunnel has ended after all data was delivered. The application can still read what
+    /// remains.
     TunnelEnded,
 }
 
@@ -123,7 +129,8 @@ impl SessionEntry {
         self.batch = (0, 0);
     }
 
-    /// Whether the local application has closed its direction and read to EOF. The peer may not know yet.
+    /// Whether the local application has closed its direction and read to EOF. The peer may not
+    /// know yet.
     pub(super) fn is_finished_locally(&self) -> bool {
         self.session.is_send_finished() && self.session.is_read_to_end()
     }
@@ -151,8 +158,8 @@ impl SessionEntry {
         }
     }
 
-    /// The bytes that count against `send_queue_limit`. While the budget is exhausted, this includes sent
-    /// bytes that the peer has not read.
+    /// The bytes that count against `send_queue_limit`. While the budget is exhausted, this
+    /// includes sent bytes that the peer has not read.
     pub(super) fn send_queue_len(&self) -> usize {
         match self.session.budget().is_exhausted() {
             true => usize::try_from(self.session.unacknowledged()).unwrap_or(usize::MAX),

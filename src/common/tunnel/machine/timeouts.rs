@@ -1,4 +1,5 @@
-//! The tunnel's timers: handshake, liveness, opens, delayed credits and acknowledgments, and drains.
+//! The tunnel's timers: handshake, liveness, opens, delayed credits and acknowledgments, and
+//! drains.
 
 use std::time::Instant;
 
@@ -58,7 +59,8 @@ impl Tunnel {
         match self.keepalive.handle_timeout(now) {
             Some(Liveness::Suspect) => {
                 self.events.push_back(TunnelEvent::Suspect);
-                // The gateway waits until the tunnel ends, so that nothing is delivered after the caller's reset.
+                // The gateway waits until the tunnel ends, so that nothing is delivered after the
+                // caller's reset.
                 if self.role == TunnelRole::Agent {
                     self.reset_sessions_that_forbid_delay();
                 }

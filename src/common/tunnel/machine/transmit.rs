@@ -1,11 +1,12 @@
 //! The send scheduler.
 //!
-//! [`Tunnel::poll_transmit`] builds one batch at a time, after the previous one is written, so little is ever
-//! queued ahead of urgent frames. A batch contains, in this order:
+//! [`Tunnel::poll_transmit`] builds one batch at a time, after the previous one is written, so
+//! little is ever queued ahead of urgent frames. A batch contains, in this order:
 //! 1. Control frames: hello, pings, acks, opens, resets and credits.
-//! 2. Sparse sessions, which were idle and have little to send, such as a keystroke. At most half a batch.
-//! 3. Bulk sessions, round robin, with one quantum at a time and at most two frames per session. They
-//!    wait while the [in-flight limit](super::in_flight_limit) is reached.
+//! 2. Sparse sessions, which were idle and have little to send, such as a keystroke. At most half a
+//!    batch.
+//! 3. Bulk sessions, round robin, with one quantum at a time and at most two frames per session.
+//!    They wait while the [in-flight limit](super::in_flight_limit) is reached.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -21,14 +22,16 @@ use super::{
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
 const MAX_BATCH_FRAMES: usize = 64;
-/// Minimum number of bytes that a bulk session may send in its turn. Smaller turns would cost the peer too
-/// many system calls.
+/// Minimum number of bytes that a bulk session may send in its turn. Smaller turns would cost the
+/// peer too many system calls.
 const MIN_QUANTUM: usize = PACKET_PAYLOAD_SIZE / 4;
 const FRAMES_PER_SESSION: u8 = 2;
-/// Maximum number of queued pongs. Further pings go unanswered, which happens only if the peer floods pings.
+/// Maximum number of queued pongs. Further pings go unanswered, which happens only if the peer
+/// floods pings.
 const MAX_QUEUED_PONGS: usize = 16;
 
-/// Everything that is waiting to be sent, by priority. Sessions are queued by ID, and ended ones are skipped.
+/// Everything that is waiting to be sent, by priority. Sessions are queued by ID, and ended ones
+/// are skipped.
 #[derive(Debug, Default)]
 pub(super) struct SendQueues {
     hello: Option<Frame>,
@@ -93,8 +96,9 @@ impl SendQueues {
             .map(Frame::session)
     }
 
-    /// Empties the queues before the tunnel closes. Keeps an unsent hello, and up to `max_kept` session
-    /// resets and rejections, because they give the peer a more specific reason than the close frame does.
+    /// Empties the queues before the tunnel closes. Keeps an unsent hello, and up to `max_kept`
+    /// session resets and rejections, because they give the peer a more specific reason than the
+    /// close frame does.
     pub(super) fn clear_for_close(&mut self, max_kept: usize) {
         let unknown_to_peer: BTreeSet<u64> = self.unsent_opens_and_resumes().collect();
         let queued = std::mem::take(&mut self.control);
@@ -159,8 +163,8 @@ impl Tunnel {
         self.lanes.unsent_opens_and_resumes().next().is_some()
     }
 
-    /// Appends the next batch of whole frames to `out`, as chunks totaling about `max_bytes`. Returns the
-    /// batch's length, or 0 if there is nothing to send.
+    /// Appends the next batch of whole frames to `out`, as chunks totaling about `max_bytes`.
+    /// Returns the batch's length, or 0 if there is nothing to send.
     pub fn poll_transmit(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
         if self.phase == TunnelPhase::Closed {
             return 0;
@@ -182,7 +186,8 @@ impl Tunnel {
         out[first..].iter().map(Bytes::len).sum()
     }
 
-    /// Adds a session to the send queue `lane`, if it has something to send and is not queued already.
+    /// Adds a session to the send queue `lane`, if it has something to send and is not queued
+    /// already.
     pub(super) fn schedule_send(&mut self, id: u64, lane: Lane) {
         let Some(entry) = self.sessions.get_mut(&id) else {
             return;
@@ -231,8 +236,8 @@ impl Tunnel {
         }
     }
 
-    /// Encodes queued control frames, and returns whether all of them fit into the batch. Otherwise no data
-    /// may be sent yet, because it could overtake its session's open frame.
+    /// Encodes queued control frames, and returns whether all of them fit into the batch. Otherwise
+    /// no data may be sent yet, because it could overtake its session's open frame.
     fn transmit_control_queue(&mut self, max_bytes: usize) -> bool {
         while self.lanes.scratch.len() < max_bytes {
             let Some(frame) = self.lanes.control.pop_front() else {
@@ -246,7 +251,8 @@ impl Tunnel {
         self.lanes.control.is_empty()
     }
 
-    /// On a bulk connection, encodes the acknowledgment and the segments that the bundle has assigned to it.
+    /// On a bulk connection, encodes the acknowledgment and the segments that the bundle has
+    /// assigned to it.
     fn transmit_segments(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) {
         let is_ready = self.is_ready();
         let Some(link) = self.bulk_link.as_mut().filter(|_| is_ready) else {
@@ -277,7 +283,8 @@ impl Tunnel {
     }
 
     fn transmit_credits(&mut self, now: Instant, max_bytes: usize) {
-        // Data on a bulk connection also waits in its queue, and for the retransmission of lost packets.
+        // Data on a bulk connection also waits in its queue, and for the retransmission of lost
+        // packets.
         let delay_factor = if self.bulk_senders.has_connections() {
             2
         } else {
@@ -364,8 +371,8 @@ impl Tunnel {
         bytes
     }
 
-    /// Encodes one data frame of a session, followed by its `Fin` if that is due. Marks the session as no
-    /// longer queued, and returns the payload length.
+    /// Encodes one data frame of a session, followed by its `Fin` if that is due. Marks the session
+    /// as no longer queued, and returns the payload length.
     fn transmit_session(&mut self, id: u64, max: usize, out: &mut Vec<Bytes>) -> usize {
         let max_frame = self
             .peer

@@ -133,7 +133,8 @@ async fn reset_propagates_after_earlier_data() {
 
 #[tokio::test]
 async fn stalled_reader_applies_backpressure() {
-    // Generated first: on a busy machine this blocks for seconds, long enough for tunnels to time out.
+    // Generated first: on a busy machine this blocks for seconds, long enough for tunnels to time
+    // out.
     let all = test_bytes(64 << 20);
     let RelayFixture {
         mut near,

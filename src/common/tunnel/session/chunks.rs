@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Chunks below this size, half of a tunnel's read buffer, are copied. A tiny slice would keep a whole read buffer alive, and a million
-/// one-byte chunks would use far more memory than the budget counts.
+/// Chunks below this size, half of a tunnel's read buffer, are copied. A tiny slice would keep a
+/// whole read buffer alive, and a million one-byte chunks would use far more memory than the budget
+/// counts.
 const COALESCE_THRESHOLD: usize = 8 * 1024;
 const MAX_TAIL_LEN: usize = 16 * 1024;
 /// The capacity, in chunks, that an empty queue may retain.
@@ -14,7 +15,8 @@ const MAX_IDLE_CAPACITY: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct ChunkQueue {
     sealed: VecDeque<Bytes>,
-    /// The end of the queue, into which small chunks are copied. These bytes come after those in `sealed`.
+    /// The end of the queue, into which small chunks are copied. These bytes come after those in
+    /// `sealed`.
     tail: BytesMut,
     len: usize,
 }

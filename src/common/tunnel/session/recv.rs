@@ -13,11 +13,12 @@ const HIGH_RTT: Duration = Duration::from_millis(5);
 /// The window does not shrink below this many bytes while the budget is exhausted.
 const LOW_MEMORY_WINDOW: u32 = 64 * 1024;
 
-/// Maximum number of bytes that are consumed before a credit frame is sent. A credit is normally sent after a
-/// quarter of the window, but that would leave too much of a large window unused.
+/// Maximum number of bytes that are consumed before a credit frame is sent. A credit is normally
+/// sent after a quarter of the window, but that would leave too much of a large window unused.
 const MAX_CREDIT_STEP: u32 = 1 << 20;
 
-/// Minimum number of bytes that a paced reader consumes before a credit frame is sent without delay.
+/// Minimum number of bytes that a paced reader consumes before a credit frame is sent without
+/// delay.
 const MIN_PACED_STEP: u32 = 1024;
 
 /// Received bytes that have not been read yet.
@@ -38,16 +39,18 @@ pub(super) struct RecvSide {
     limit: u64,
     window: u32,
     initial_window: u32,
-    /// The time and `consumed` offset at which the current throughput measurement began. If `None`, the next
-    /// read starts one.
+    /// The time and `consumed` offset at which the current throughput measurement began. If `None`,
+    /// the next read starts one.
     measurement_start: Option<(Instant, u64)>,
     /// Set once the fin and all data before it have arrived.
     fin: Option<u64>,
     /// What has arrived beyond `received`.
     reorder: Option<Box<ReorderBuffer>>,
-    /// While a bandwidth limit paces the reader, the consumed bytes after which a credit is due. Otherwise 0.
+    /// While a bandwidth limit paces the reader, the consumed bytes after which a credit is due.
+    /// Otherwise 0.
     paced_step: u32,
-    /// Bytes that paced credits have granted beyond those consumed, and that the limit has yet to count.
+    /// Bytes that paced credits have granted beyond those consumed, and that the limit has yet to
+    /// count.
     paced_growth: u32,
 }
 
@@ -55,8 +58,8 @@ pub(super) struct RecvSide {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CreditDue {
     No,
-    /// The credit can be delayed. The peer is not blocked, and needs it only to free its retransmission
-    /// buffer.
+    /// The credit can be delayed. The peer is not blocked, and needs it only to free its
+    /// retransmission buffer.
     Later,
     Now,
 }
@@ -128,7 +131,8 @@ impl RecvSide {
         64 + (self.limit - self.consumed) as usize / 2048
     }
 
-    /// Buffers data at any offset within the window, and ignores the bytes that have already arrived.
+    /// Buffers data at any offset within the window, and ignores the bytes that have already
+    /// arrived.
     pub(super) fn buffer_data(
         &mut self,
         offset: u64,
@@ -251,8 +255,8 @@ impl RecvSide {
         std::mem::take(&mut self.paced_growth).into()
     }
 
-    /// Returns the offset to acknowledge in a credit frame: the bytes consumed, plus one for the `Fin` once
-    /// the reader has reached EOF.
+    /// Returns the offset to acknowledge in a credit frame: the bytes consumed, plus one for the
+    /// `Fin` once the reader has reached EOF.
     fn credit_offset(&self) -> u64 {
         self.consumed + u64::from(self.is_read_to_end())
     }
@@ -289,8 +293,8 @@ impl RecvSide {
         (self.credited, (self.limit - self.consumed) as u32)
     }
 
-    /// Returns the receive state from which the peer resumes sending on a new tunnel. The bytes consumed so
-    /// far count as credited, and the throughput measurement restarts.
+    /// Returns the receive state from which the peer resumes sending on a new tunnel. The bytes
+    /// consumed so far count as credited, and the throughput measurement restarts.
     pub(super) fn resume_point(&mut self) -> ResumePoint {
         // The peer sends its fin again unless the resume point reports it.
         if let Some(reorder) = &mut self.reorder {
@@ -333,8 +337,9 @@ impl RecvSide {
         self.window.saturating_sub(self.initial_window) as usize
     }
 
-    /// Adjusts the receive window. It grows if it was consumed in under two round trips, since it then limits
-    /// throughput, and if reordering takes up much of it. It is halved while the memory budget is exhausted.
+    /// Adjusts the receive window. It grows if it was consumed in under two round trips, since it
+    /// then limits throughput, and if reordering takes up much of it. It is halved while the memory
+    /// budget is exhausted.
     fn tune_window(
         &mut self,
         now: Instant,
@@ -389,10 +394,10 @@ impl RecvSide {
 
 /// The maximum growth factor for a window that was consumed in `elapsed`.
 ///
-/// At a low RTT, the window doubles. At a high RTT, each step costs more time, so the steps are larger. If a
-/// window arrives within a small fraction of the RTT, the path can carry several. This is packet train
-/// dispersion: see Dovrolis, Ramanathan and Moore, "What do packet dispersion techniques measure?" (INFOCOM
-/// 2001).
+/// At a low RTT, the window doubles. At a high RTT, each step costs more time, so the steps are
+/// larger. If a window arrives within a small fraction of the RTT, the path can carry several. This
+/// is packet train dispersion: see Dovrolis, Ramanathan and Moore, "What do packet dispersion
+/// techniques measure?" (INFOCOM 2001).
 fn max_growth_factor(elapsed: Duration, rtt: Duration) -> u32 {
     if rtt < HIGH_RTT {
         return 2;

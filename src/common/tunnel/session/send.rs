@@ -18,8 +18,8 @@ pub(super) struct SendSide {
     /// Kept for retransmission if the session resumes on another tunnel.
     retained: ChunkQueue,
     sent: u64,
-    /// The highest value that `sent` has had. After a rewind, data up to here may still reach the peer on a
-    /// bulk connection.
+    /// The highest value that `sent` has had. After a rewind, data up to here may still reach the
+    /// peer on a bulk connection.
     max_sent: u64,
     acked: u64,
     /// The offset up to which the peer allows sending. It never decreases.
@@ -36,8 +36,8 @@ enum FinState {
     Acknowledged,
 }
 
-/// Caps the window that a peer offers, in bytes. Sent data stays in memory until the peer acknowledges it,
-/// which it may never do. This release never offers more.
+/// Caps the window that a peer offers, in bytes. Sent data stays in memory until the peer
+/// acknowledges it, which it may never do. This release never offers more.
 const MAX_SEND_WINDOW: u32 = 32 << 20;
 
 impl SendSide {
@@ -53,7 +53,8 @@ impl SendSide {
         }
     }
 
-    /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
+    /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the
+    /// number taken.
     pub(super) fn push(&mut self, bytes: &mut Bytes, queue_limit: usize) -> usize {
         debug_assert_eq!(self.fin, FinState::Open);
         let count = bytes
@@ -103,8 +104,8 @@ impl SendSide {
         self.sent
     }
 
-    /// Applies a cumulative credit, in which the fin counts as one more byte. Returns the number of bytes
-    /// freed.
+    /// Applies a cumulative credit, in which the fin counts as one more byte. Returns the number of
+    /// bytes freed.
     pub(super) fn handle_credit(
         &mut self,
         consumed: u64,
@@ -136,8 +137,8 @@ impl SendSide {
         freed
     }
 
-    /// Requeues the bytes that the peer has not received, for retransmission. Returns the number of bytes
-    /// freed.
+    /// Requeues the bytes that the peer has not received, for retransmission. Returns the number of
+    /// bytes freed.
     pub(super) fn rewind(&mut self, point: &ResumePoint) -> Result<usize, SessionViolation> {
         let ResumePoint {
             received,

@@ -146,8 +146,8 @@ fn large_window_is_credited_every_mebibyte() {
     assert_eq!(session.credit_due(), CreditDue::Now);
 }
 
-/// Consumes `windows` × 1,000 bytes, taking `each` per 1,000, with a credit every 250 bytes. Returns the last
-/// window.
+/// Consumes `windows` × 1,000 bytes, taking `each` per 1,000, with a credit every 250 bytes.
+/// Returns the last window.
 fn consume(
     session: &mut SessionBuffers,
     now: &mut Instant,

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{connection::SessionStream, frame::ResetReason};
 
-/// Like [`splice`](super::splice()), for a stream that wraps a socket, such as TLS. Dropping the future
-/// resets both the session and the socket.
+/// Like [`splice`](super::splice()), for a stream that wraps a socket, such as TLS. Dropping the
+/// future resets both the session and the socket.
 pub async fn splice_stream(
     session: SessionStream,
     stream: impl SocketStream,
@@ -40,8 +40,8 @@ pub async fn splice_stream(
     match &end {
         SpliceOutcome::Finished => {
             if RESETS_WHEN_KILLED {
-                // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
-                // socket is already closed.
+                // Restore a normal close, so that buffered bytes are still delivered. This fails
+                // only if the socket is already closed.
                 let _ = SockRef::from(stream.socket()).set_linger(None);
             }
         }
@@ -81,8 +81,8 @@ async fn copy_bidirectional<S: SocketStream>(
             },
             reset = &mut reset => {
                 if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
-                    // All data that preceded the reset has arrived, but some may not have been written to the
-                    // stream yet.
+                    // All data that preceded the reset has arrived, but some may not have been
+                    // written to the stream yet.
                     let _ = timeout(FLUSH_TIMEOUT, to).await;
                 }
                 return SpliceOutcome::Session(reset);
@@ -121,8 +121,8 @@ async fn copy_from_stream(
     }
 }
 
-/// Reads up to `read_size` bytes, and returns an empty buffer at EOF. While waiting for data, it keeps its
-/// buffer allocated only if `is_busy` is set.
+/// Reads up to `read_size` bytes, and returns an empty buffer at EOF. While waiting for data, it
+/// keeps its buffer allocated only if `is_busy` is set.
 async fn read_chunk(
     read: &mut (impl AsyncRead + Unpin),
     read_size: usize,

@@ -134,7 +134,8 @@ async fn slow_reader_gets_all_data_after_clean_close() {
         near,
         ..
     } = start_splices().await;
-    // The response fits in the caller's and the gateway's socket buffers together, but in neither alone.
+    // The response fits in the caller's and the gateway's socket buffers together, but in neither
+    // alone.
     let answer = test_bytes(300_000);
     SockRef::from(&caller)
         .set_recv_buffer_size(8 * 1024)
@@ -303,8 +304,8 @@ async fn early_response_reaches_caller_during_upload() {
             .await
             .expect("timed out waiting for the close");
         assert_eq!(received, b"413 too large");
-        // The kernel reports a reset only once, to the reader or the writer. After a FIN, the writer would
-        // get EPIPE.
+        // The kernel reports a reset only once, to the reader or the writer. After a FIN, the
+        // writer would get EPIPE.
         let write_error = writer.await.unwrap();
         let first_error = end.err().unwrap_or(write_error);
         assert_eq!(
@@ -361,8 +362,8 @@ async fn stalled_session_resumes_reading_on_socket_error() {
         .expect("still waiting for the backlog");
 }
 
-/// tokio runs a woken task with the remaining coop budget of the task that woke it. The runtime gets its own
-/// thread here, since a task that never yields would also block the test's timeout.
+/// tokio runs a woken task with the remaining coop budget of the task that woke it. The runtime
+/// gets its own thread here, since a task that never yields would also block the test's timeout.
 #[test]
 fn splice_yields_when_coop_budget_is_exhausted() {
     let scenario = async {

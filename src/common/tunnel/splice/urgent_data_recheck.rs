@@ -1,9 +1,9 @@
 //! Rechecks a socket after a short read, in case TCP urgent data is hiding more bytes.
 //!
-//! After a short read, tokio assumes that the socket is empty and waits for the next readiness event.
-//! However, the kernel stops a read at an urgent byte, and raises no new event for the bytes behind it. A
-//! socket that goes quiet is therefore read once more after a short delay. That costs one system call per
-//! idle period, not per read.
+//! After a short read, tokio assumes that the socket is empty and waits for the next readiness
+//! event. However, the kernel stops a read at an urgent byte, and raises no new event for the bytes
+//! behind it. A socket that goes quiet is therefore read once more after a short delay. That costs
+//! one system call per idle period, not per read.
 
 use std::{
     io::{self, Read},
@@ -18,8 +18,8 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// Interval of the timer that reads an idle socket once more, in case TCP urgent data is hiding further
-/// bytes.
+/// Interval of the timer that reads an idle socket once more, in case TCP urgent data is hiding
+/// further bytes.
 const RECHECK_DELAY: Duration = Duration::from_millis(20);
 const RECHECK_READ_SIZE: usize = 8 * 1024;
 
@@ -41,8 +41,8 @@ pub(super) enum ReadWakeup {
 }
 
 impl ShortReadGuard {
-    /// Creates a guard with one extra read already scheduled, because earlier code may have made a short
-    /// read.
+    /// Creates a guard with one extra read already scheduled, because earlier code may have made a
+    /// short read.
     pub(super) fn new() -> Self {
         Self {
             timer: Some(Box::pin(sleep(RECHECK_DELAY))),
@@ -50,8 +50,8 @@ impl ShortReadGuard {
         }
     }
 
-    /// Records a read that did not fill its buffer, and schedules one extra read for when the socket goes
-    /// idle.
+    /// Records a read that did not fill its buffer, and schedules one extra read for when the
+    /// socket goes idle.
     pub(super) fn record_short_read(&mut self) {
         self.read_since_armed = true;
         self.timer

@@ -202,7 +202,8 @@ impl WebSocketDecoder {
         Ok(Opcode::Binary)
     }
 
-    /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out first.
+    /// Moves input into `partial` until it holds `len` bytes. Returns `false` if the chunk runs out
+    /// first.
     fn buffer_up_to(&mut self, len: usize) -> bool {
         let missing = len.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial.extend_from_slice(&self.chunk[..missing]);

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Decodes `bytes` in chunks of at most `step` bytes. Returns the payload stream and the other items.
+/// Decodes `bytes` in chunks of at most `step` bytes. Returns the payload stream and the other
+/// items.
 fn decode(
     side: WebSocketSide,
     bytes: &[u8],

@@ -1,7 +1,9 @@
-//! Rejects changes that would leave a resource's port unprotected on the network, unless the user has chosen that.
+//! Rejects changes that would leave a resource's port unprotected on the network, unless the user
+//! has chosen that.
 //!
-//! The listeners enforce the same rule by keeping such a port closed, which also covers the resources that
-//! come from an agent's quick start, a rollback or a restore. This check only turns the surprise into an error.
+//! The listeners enforce the same rule by keeping such a port closed, which also covers the
+//! resources that come from an agent's quick start, a rollback or a restore. This check only turns
+//! the surprise into an error.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -22,7 +24,8 @@ pub(crate) struct Exposure<'a> {
     pub(crate) listen: Option<SocketAddr>,
 }
 
-/// Fails if `after` needs a choice. A resource that already needed one, and so is closed, can still be edited.
+/// Fails if `after` needs a choice. A resource that already needed one, and so is closed, can still
+/// be edited.
 pub(crate) fn check_access_choice(
     before: Option<Exposure<'_>>,
     after: Exposure<'_>,

@@ -121,7 +121,8 @@ impl<'a> ConfigEditor<'a> {
         }
     }
 
-    /// Checks the addresses that the change gives to resources. Keeping an address needs no permission.
+    /// Checks the addresses that the change gives to resources. Keeping an address needs no
+    /// permission.
     fn check_listen_addresses(
         &self,
         base: &SignedConfig,
@@ -182,7 +183,8 @@ pub(crate) fn check_revision(
     Err(Problem::new(Code::Aborted, "revision_conflict", message))
 }
 
-/// Returns the settings that turn `base` into `document`. A resource without an address in the document keeps its own.
+/// Returns the settings that turn `base` into `document`. A resource without an address in the
+/// document keeps its own.
 pub(crate) fn settings_of_document(
     base: &SignedConfig,
     document: &GroupDocument,
@@ -223,7 +225,8 @@ pub(crate) fn parse_listen(
     Ok(Some(ListenAddress::from_local(address, ingress.host)))
 }
 
-/// Limits everyone except global admins to the addresses and ports that the gateway's config allows.
+/// Limits everyone except global admins to the addresses and ports that the gateway's config
+/// allows.
 pub(crate) fn check_listen_allowed(
     config: &IngressConfig,
     Actor(user): &Actor,

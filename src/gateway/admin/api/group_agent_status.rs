@@ -123,8 +123,8 @@ impl ScopedApi {
         }
     }
 
-    /// If `problem` says that no agent is connected and the group has none enrolled, returns an error that
-    /// asks the user to enroll one. Otherwise returns `problem`.
+    /// If `problem` says that no agent is connected and the group has none enrolled, returns an
+    /// error that asks the user to enroll one. Otherwise returns `problem`.
     pub(crate) async fn refine_no_agent_error(
         &self,
         group: &GroupRecord,
@@ -167,7 +167,8 @@ impl GroupOverview {
         agent_health_to_proto(self.agent_health(agent.id))
     }
 
-    /// Returns an agent's conditions. Revocation and pending approval take precedence over all others.
+    /// Returns an agent's conditions. Revocation and pending approval take precedence over all
+    /// others.
     pub(crate) fn agent_conditions(
         &self,
         id: AgentId,
@@ -229,7 +230,8 @@ impl GroupOverview {
             .unwrap_or_default()
     }
 
-    /// Returns the agent's sessions through all gateways. Those of peer gateways are a second or two old.
+    /// Returns the agent's sessions through all gateways. Those of peer gateways are a second or
+    /// two old.
     pub(crate) fn session_count(&self, agent: AgentId) -> u32 {
         self.health
             .evaluation
@@ -249,8 +251,8 @@ impl GroupOverview {
             .is_some_and(|health| health.status.is_serving())
     }
 
-    /// Whether an agent has probed every resource in config revision `revision` or later. Also true for an
-    /// agent that does not report its progress.
+    /// Whether an agent has probed every resource in config revision `revision` or later. Also true
+    /// for an agent that does not report its progress.
     pub(crate) fn has_probed_revision(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self
             .observed
@@ -356,8 +358,8 @@ impl GroupOverview {
         }
     }
 
-    /// Returns the group's members and the agents that may still join. A revoked agent is included until the
-    /// group has removed it.
+    /// Returns the group's members and the agents that may still join. A revoked agent is included
+    /// until the group has removed it.
     fn member_and_enrolled_ids(&self) -> BTreeSet<AgentId> {
         let enrolled = self
             .agents

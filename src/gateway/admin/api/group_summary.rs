@@ -1,4 +1,5 @@
-//! Summarizes groups for lists. Every page reports totals, so groups outside the page must be cheap to evaluate.
+//! Summarizes groups for lists. Every page reports totals, so groups outside the page must be cheap
+//! to evaluate.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use super::{
 };
 use crate::error::Problem;
 
-/// If more groups than this are listed, their cached health is used instead of being evaluated again.
+/// If more groups than this are listed, their cached health is used instead of being evaluated
+/// again.
 const MAX_FRESHLY_EVALUATED_GROUPS: usize = 100;
 
 /// The data of a list entry, before conversion to protobuf.

@@ -32,7 +32,8 @@ impl ScopedApi {
         Ok(found)
     }
 
-    /// Keeps only the groups of `customer`, which is a name or an ID. An empty string keeps all groups.
+    /// Keeps only the groups of `customer`, which is a name or an ID. An empty string keeps all
+    /// groups.
     pub(crate) async fn retain_customer_groups(
         &self,
         groups: &mut Vec<GroupRecord>,
@@ -50,15 +51,16 @@ impl ScopedApi {
         let group = self.find_group_record(text).await?;
         self.audit.set_scope(Scope::from(&group));
         if self.store.checked_for_group(&group)?.is_shared() {
-            // A peer gateway may just have committed a change. During a store outage, status is still worth showing.
+            // A peer gateway may just have committed a change. During a store outage, status is
+            // still worth showing.
             drop(self.context.control.group(group.id).refresh().await);
         }
         Ok(group)
     }
 
-    /// Finds a group to delete. This is stricter than [`Self::find_group`]: a user with global scope must
-    /// name a customer's group as `CUSTOMER/NAME`, so that a repeated request cannot delete another
-    /// customer's group with the same name.
+    /// Finds a group to delete. This is stricter than [`Self::find_group`]: a user with global
+    /// scope must name a customer's group as `CUSTOMER/NAME`, so that a repeated request cannot
+    /// delete another customer's group with the same name.
     pub(crate) async fn find_group_by_scoped_name(
         &self,
         text: &str,

@@ -1,7 +1,7 @@
 //! Keyset pagination for list methods.
 //!
-//! A page token holds the last key instead of an offset, so concurrent inserts and deletes never cause other
-//! entries to be repeated or skipped.
+//! A page token holds the last key instead of an offset, so concurrent inserts and deletes never
+//! cause other entries to be repeated or skipped.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_core::id::Name;
@@ -12,8 +12,8 @@ use crate::{error::Problem, validate};
 /// Distinguishes a page token from arbitrary base64 text.
 const TOKEN_PREFIX: &str = "after:";
 
-/// Sorts `all` by key and keeps the page after `token`, with at most `limit` entries (0 for no limit).
-/// Returns the token of the next page, which is empty after the last page.
+/// Sorts `all` by key and keeps the page after `token`, with at most `limit` entries (0 for no
+/// limit). Returns the token of the next page, which is empty after the last page.
 ///
 /// # Errors
 /// Fails if `token` is neither empty nor a token that this function returned.
@@ -67,7 +67,8 @@ pub(crate) fn group_label_sort_key(label: &str) -> String {
     }
 }
 
-/// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_sort_key`] of the group's label.
+/// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_sort_key`] of the
+/// group's label.
 pub(crate) fn group_sort_key(group: &GroupRecord) -> String {
     [
         group
@@ -80,7 +81,8 @@ pub(crate) fn group_sort_key(group: &GroupRecord) -> String {
     .concat()
 }
 
-/// Returns a key that sorts by customer, group and name. A comma sorts before every character of a name.
+/// Returns a key that sorts by customer, group and name. A comma sorts before every character of a
+/// name.
 pub(crate) fn scoped_name_sort_key(scope: &Scope, name: &Name) -> String {
     let (customer, group) = match scope {
         Scope::All => (None, ""),

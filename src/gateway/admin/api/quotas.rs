@@ -1,7 +1,7 @@
 //! Checks the quotas on what a tenant keeps in the store.
 //!
-//! They limit the tenant's own users. Requests that are in progress together can each pass a check, so a tenant can
-//! exceed a quota by as many objects as it may have concurrent requests.
+//! They limit the tenant's own users. Requests that are in progress together can each pass a check,
+//! so a tenant can exceed a quota by as many objects as it may have concurrent requests.
 
 use warren_core::{
     group::signed_config::{Setting, SignedConfig},

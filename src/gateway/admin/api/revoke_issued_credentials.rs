@@ -79,8 +79,8 @@ pub(crate) async fn find_deleted_creator(
     Ok(ids.first().copied())
 }
 
-/// Lists the valid credentials that `user` issued, within the requester's scope. If `revoke` is set, also
-/// deletes the listed callers and webhooks, and revokes the listed registration tokens.
+/// Lists the valid credentials that `user` issued, within the requester's scope. If `revoke` is
+/// set, also deletes the listed callers and webhooks, and revokes the listed registration tokens.
 ///
 /// # Errors
 /// Fails if the store fails. Repeating the request revokes the remainder.

@@ -1,7 +1,7 @@
 //! Access to the store and the session log, filtered by a user's scope.
 //!
-//! Services cannot reach this data in any other way, so they cannot forget the scope check. Records outside
-//! the scope behave as if they did not exist.
+//! Services cannot reach this data in any other way, so they cannot forget the scope check. Records
+//! outside the scope behave as if they did not exist.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -41,8 +41,8 @@ impl ScopedStore {
         &self.scope
     }
 
-    /// Returns the unfiltered store, for reading or changing records that belong to `owner`. Fails if `owner`
-    /// is outside the user's scope.
+    /// Returns the unfiltered store, for reading or changing records that belong to `owner`. Fails
+    /// if `owner` is outside the user's scope.
     pub(crate) fn checked_for_scope(&self, owner: &Scope) -> Result<&Store, Problem> {
         if self.scope.contains(owner) {
             return Ok(&self.store);
@@ -146,7 +146,8 @@ impl ScopedStore {
         Ok(callers)
     }
 
-    /// Returns the locks that this gateway enforces. One that another gateway has just removed may still be among them.
+    /// Returns the locks that this gateway enforces. One that another gateway has just removed may
+    /// still be among them.
     pub(crate) async fn locks_in_effect(&self) -> Result<Vec<LockRecord>> {
         Ok(self.filter_locks(
             self.store
@@ -209,8 +210,8 @@ impl ScopedStore {
         Ok(callers)
     }
 
-    /// Queries the audit log within the scope. Actions by users outside the scope are included, but without
-    /// their IDs and addresses.
+    /// Queries the audit log within the scope. Actions by users outside the scope are included, but
+    /// without their IDs and addresses.
     pub(crate) async fn query_audit_log(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {
         let mut entries = self
             .store
@@ -260,7 +261,8 @@ impl ScopedStore {
         ScopedTraffic::new(&self.sessions, &self.scope)
     }
 
-    /// Returns the number of all open sessions on this gateway, or `None` unless the scope is global.
+    /// Returns the number of all open sessions on this gateway, or `None` unless the scope is
+    /// global.
     pub(crate) fn open_session_count(&self) -> Option<usize> {
         (self.scope == Scope::All).then(|| self.sessions.open_session_count())
     }

@@ -1,7 +1,7 @@
 //! The table of API methods: the role and scope that each requires, and which gateways handle it.
 //!
-//! A method that is missing from this table is always rejected. Which records a user may refer to is checked
-//! separately, by the scoped store in [`crate::api`].
+//! A method that is missing from this table is always rejected. Which records a user may refer to
+//! is checked separately, by the scoped store in [`crate::api`].
 
 use warren_store::{ScopeLevel, UserRecord, UserRole};
 
@@ -13,11 +13,13 @@ pub(crate) struct MethodSpec {
     pub(crate) min_role: UserRole,
     /// The narrowest scope that may call the method.
     min_scope: ScopeLevel,
-    /// Set if the request must be handled by a gateway that has a tunnel to the group or agent it names.
+    /// Set if the request must be handled by a gateway that has a tunnel to the group or agent it
+    /// names.
     pub(crate) target: Option<RoutingTarget>,
     /// Whether the request is sent to all gateways, each of which has part of the result.
     pub(crate) fans_out: bool,
-    /// Whether it is also sent to the processes that linger after a hot restart, because it concerns their sessions.
+    /// Whether it is also sent to the processes that linger after a hot restart, because it
+    /// concerns their sessions.
     pub(crate) concerns_sessions: bool,
     /// Whether the method asks all gateways for the sessions that it leaves on an old target.
     pub(crate) counts_sessions: bool,
@@ -27,14 +29,14 @@ pub(crate) struct MethodSpec {
     pub(crate) removes_access: bool,
 }
 
-/// The kind of object that a request names, which determines the gateway that handles it. The object's name
-/// is always the first field of the request message.
+/// The kind of object that a request names, which determines the gateway that handles it. The
+/// object's name is always the first field of the request message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RoutingTarget {
     Group,
     Agent,
-    /// An agent that must itself be connected to the gateway that handles the request. A tunnel from another
-    /// agent of its group is not enough.
+    /// An agent that must itself be connected to the gateway that handles the request. A tunnel
+    /// from another agent of its group is not enough.
     ConnectedAgent,
 }
 

@@ -1,4 +1,5 @@
-//! Single sign-on for the console, using the authorization code flow (OpenID Connect Core 1.0, section 3.1).
+//! Single sign-on for the console, using the authorization code flow (OpenID Connect Core 1.0,
+//! section 3.1).
 //!
 //! ```text
 //! browser ── /console/login ──▶ gateway: sets a cookie and redirects to the identity provider
@@ -6,8 +7,9 @@
 //!         ── code, cookie ──▶ gateway ── code, client secret ──▶ provider: ID token
 //!         ◀── page with a session token ── role rules are applied, and the user is stored
 //! ```
-//! The session token then works like any API token. The page sends it in a header, so other sites cannot make
-//! the browser call the API. An attempt's state is in its cookie, so any gateway can complete it.
+//! The session token then works like any API token. The page sends it in a header, so other sites
+//! cannot make the browser call the API. An attempt's state is in its cookie, so any gateway can
+//! complete it.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Signs in to the console with an API token. The browser exchanges the token for a session, so it never
-//! stores a credential that is long-lived or that signing out cannot revoke.
+//! Signs in to the console with an API token. The browser exchanges the token for a session, so it
+//! never stores a credential that is long-lived or that signing out cannot revoke.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What an agent's certificate says about its enrollment. A store that was restored from an older backup
-//! rebuilds the agent's record from this, without having to trust the agent.
+//! What an agent's certificate says about its enrollment. A store that was restored from an older
+//! backup rebuilds the agent's record from this, without having to trust the agent.
 
 use std::fmt;
 

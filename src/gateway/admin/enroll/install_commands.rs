@@ -1,4 +1,5 @@
-//! Builds the commands that install an agent. The API returns them, and the CLI and the console only show them.
+//! Builds the commands that install an agent. The API returns them, and the CLI and the console
+//! only show them.
 
 use std::net::IpAddr;
 
@@ -8,7 +9,8 @@ use warren_store::TokenRecord;
 
 /// Stands for the site key, which the client fills in because the gateway must never see it.
 const SITE_KEY_PLACEHOLDER: &str = "<SITE_KEY>";
-/// Expands to the site's egress allow list. A shell refuses to run the command until the site has set it.
+/// Expands to the site's egress allow list. A shell refuses to run the command until the site has
+/// set it.
 const EGRESS_CHOICE: &str =
     "${WARREN_EGRESS_ALLOW:?set it to the destinations that the agent may connect to}";
 const EGRESS_INSTRUCTIONS: &str = " First set WARREN_EGRESS_ALLOW to the destinations that the agent may connect to, such as db.corp:5432,10.20.0.0/16.";
@@ -28,7 +30,8 @@ pub(crate) struct InstallRequest<'a> {
     pub(crate) has_site_key: bool,
 }
 
-/// Returns the install command for each platform. No command contains text that a customer can choose.
+/// Returns the install command for each platform. No command contains text that a customer can
+/// choose.
 pub(crate) fn build_install_commands(
     config: &GatewayConfig,
     request: &InstallRequest<'_>,
@@ -83,7 +86,8 @@ struct CommandBuilder<'a> {
 }
 
 impl CommandBuilder<'_> {
-    /// Uses neither sudo, which would log the token, nor a pipe, which would skip the prompt for an egress policy.
+    /// Uses neither sudo, which would log the token, nor a pipe, which would skip the prompt for an
+    /// egress policy.
     fn linux(&self) -> (String, String) {
         let arguments = self.installer_arguments(quote_posix);
         let Some(directory) = &self.config.download_url else {
@@ -238,8 +242,8 @@ impl CommandBuilder<'_> {
         self.request.has_site_key.then_some(SITE_KEY_PLACEHOLDER)
     }
 
-    /// The name of the container, volume or Helm release. A group's name may be invalid there, and a new
-    /// group of the same name must not inherit a volume with the old one's identity.
+    /// The name of the container, volume or Helm release. A group's name may be invalid there, and
+    /// a new group of the same name must not inherit a volume with the old one's identity.
     fn deployment_name(&self) -> String {
         format!("warren-{}", self.request.record.group)
     }

@@ -1,8 +1,9 @@
 //! Renewal for an agent whose certificate the gateway does not accept.
 //!
-//! The certificate may have expired, or be from a CA that was rotated out. Or the store was restored from a
-//! backup that predates the CA, the agent or its group. The agent then sends the certificate in its request,
-//! with a CSR for the same key. This is the only place where such a certificate has any effect.
+//! The certificate may have expired, or be from a CA that was rotated out. Or the store was
+//! restored from a backup that predates the CA, the agent or its group. The agent then sends the
+//! certificate in its request, with a CSR for the same key. This is the only place where such a
+//! certificate has any effect.
 
 use std::net::SocketAddr;
 
@@ -80,8 +81,8 @@ impl EnrollmentService {
         } else {
             claimed_expiry_s.min(agent.not_after_s)
         };
-        // Only a restored store can be unaware of a certificate. If the agent has connected since then, this one is
-        // self-made, perhaps with the key from an old backup.
+        // Only a restored store can be unaware of a certificate. If the agent has connected since
+        // then, this one is self-made, perhaps with the key from an old backup.
         let is_self_made = !is_genuine
             && claimed.serial != agent.serial
             && agent
@@ -152,8 +153,8 @@ impl EnrollmentService {
         Ok(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message))
     }
 
-    /// Rebuilds the record of a forgotten agent from its genuine certificate, and its group's if necessary.
-    /// The agent then awaits approval.
+    /// Rebuilds the record of a forgotten agent from its genuine certificate, and its group's if
+    /// necessary. The agent then awaits approval.
     async fn adopt(
         &self,
         certificate: &UnverifiedCertificate,
@@ -244,8 +245,8 @@ impl EnrollmentService {
         Ok(())
     }
 
-    /// Returns whether a forgotten agent may return without an admin's approval. It may have been revoked, or
-    /// its group deleted, after the backup.
+    /// Returns whether a forgotten agent may return without an admin's approval. It may have been
+    /// revoked, or its group deleted, after the backup.
     async fn is_safe_to_admit(
         &self,
         agent: &AgentRecord,

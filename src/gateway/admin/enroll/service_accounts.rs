@@ -1,7 +1,7 @@
 //! Decides which group, if any, a Kubernetes ServiceAccount token may enroll an agent in.
 //!
-//! Until a trusted cluster's signature has been verified, every rejection is the same, and its audit entry has
-//! none of the token's claims.
+//! Until a trusted cluster's signature has been verified, every rejection is the same, and its
+//! audit entry has none of the token's claims.
 
 use std::{
     collections::BTreeMap,
@@ -128,7 +128,8 @@ impl ServiceAccountVerifier {
         }
     }
 
-    /// Returns the group and the rule that accept `token`, whose encoded form is `text`. Audits a rejection.
+    /// Returns the group and the rule that accept `token`, whose encoded form is `text`. Audits a
+    /// rejection.
     pub(super) async fn authorize(
         &self,
         token: &ServiceAccountToken<'_>,
@@ -205,7 +206,8 @@ impl ServiceAccountVerifier {
         Ok(index)
     }
 
-    /// Returns whether the gateway's own cluster signed `token`, or `None` if its keys are unavailable.
+    /// Returns whether the gateway's own cluster signed `token`, or `None` if its keys are
+    /// unavailable.
     async fn is_signed_locally(&self, token: &ServiceAccountToken<'_>) -> Option<bool> {
         let Some(api) = self.api.clone() else {
             return Some(false);
@@ -294,7 +296,8 @@ impl ServiceAccountVerifier {
     }
 }
 
-/// Names the holder of a verified token in the audit log. It is one word, so no part of it is taken for an ID.
+/// Names the holder of a verified token in the audit log. It is one word, so no part of it is taken
+/// for an ID.
 pub(super) fn audit_actor(token: &ServiceAccountToken<'_>) -> String {
     let pod = token.pod().map(|pod| format!("/{pod}")).unwrap_or_default();
     format!("serviceaccount:{}{pod}", token.account()).replace(' ', "_")
@@ -343,8 +346,9 @@ fn select_rule<'r>(
     }
 }
 
-/// Fetches the cluster's issuer and keys (OpenID Connect Discovery 1.0, section 4). The keys come from the API
-/// server too, because the advertised `jwks_uri` may be unreachable from inside the cluster.
+/// Fetches the cluster's issuer and keys (OpenID Connect Discovery 1.0, section 4). The keys come
+/// from the API server too, because the advertised `jwks_uri` may be unreachable from inside the
+/// cluster.
 async fn fetch_signer(api: &KubernetesApi) -> Result<(String, Jwks), FetchKeysError> {
     #[derive(Deserialize)]
     struct Discovery {

@@ -278,10 +278,11 @@ impl Agents for AdminServices {
     }
 }
 
-/// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An agent
-/// that is gone for good never asks for that itself.
+/// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An
+/// agent that is gone for good never asks for that itself.
 ///
-/// A tenant's agents can list any ID as a member. So this needs global scope, and only one group may list it.
+/// A tenant's agents can list any ID as a member. So this needs global scope, and only one group
+/// may list it.
 async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Problem> {
     let Ok(id) = text.parse::<AgentId>() else {
         return Ok(());
@@ -339,8 +340,8 @@ async fn revoke_agent(
             .registry
             .disconnect_agent(group.id, agent.id, CloseReason::Revoked);
     info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
-    // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
-    // join through a member that has not learned of the revocation.
+    // Also needed for an agent that has not joined yet. While its certificate is valid, it could
+    // still join through a member that has not learned of the revocation.
     let removal = remove_member(
         &api.context.registry,
         &*api.context.token_key,
@@ -427,8 +428,8 @@ async fn load_agent_group(api: &ScopedApi, agent: &AgentRecord) -> Result<GroupR
     Ok(group)
 }
 
-/// Checks that every resource that `agent` can reach is also served by another member. The admin states come from
-/// `config`, so that two concurrent requests cannot both pass.
+/// Checks that every resource that `agent` can reach is also served by another member. The admin
+/// states come from `config`, so that two concurrent requests cannot both pass.
 fn check_not_last_member(
     table: &RoutingTable,
     config: &SignedConfig,

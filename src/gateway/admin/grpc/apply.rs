@@ -3,8 +3,8 @@
 //! ```text
 //! document ─▶ read ─▶ plan against the current state ─▶ try the ports ─ no error ─▶ carry out each step
 //! ```
-//! The steps are not one transaction, because each group has its own config. Each is idempotent, so applying
-//! the document again finishes an interrupted run. Each has its own audit entry.
+//! The steps are not one transaction, because each group has its own config. Each is idempotent, so
+//! applying the document again finishes an interrupted run. Each has its own audit entry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,7 +91,8 @@ pub(super) async fn dry_run(
     }
 }
 
-/// Applies a document, which `origin` names in errors. Changes nothing if the document has an error.
+/// Applies a document, which `origin` names in errors. Changes nothing if the document has an
+/// error.
 pub(crate) async fn run(
     state: &ApiState,
     actor: &Actor,
@@ -199,8 +200,8 @@ async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<()
     })
 }
 
-/// Creates the callers with generated tokens. After a failure, deletes them again: nobody would learn their
-/// tokens, and the next run would leave them as they are.
+/// Creates the callers with generated tokens. After a failure, deletes them again: nobody would
+/// learn their tokens, and the next run would leave them as they are.
 async fn create_callers_or_none(
     state: &ApiState,
     actor: &Actor,
@@ -226,8 +227,8 @@ async fn create_callers_or_none(
     Ok(())
 }
 
-/// Moves the resource that has a claimed port to any other, if it is in another group and so in another transaction.
-/// Its own group's step then gives it its declared address, or deletes it.
+/// Moves the resource that has a claimed port to any other, if it is in another group and so in
+/// another transaction. Its own group's step then gives it its declared address, or deletes it.
 async fn free_port_of_another_group(
     state: &ApiState,
     actor: &Actor,
@@ -298,7 +299,8 @@ fn list_pending_groups(registry: &Registry, groups: BTreeMap<GroupId, String>) -
         .collect()
 }
 
-/// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one change to users.
+/// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one
+/// change to users.
 fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
     let mut merged = Vec::<AppliedChange>::new();
     let mut positions = BTreeMap::new();

@@ -89,7 +89,8 @@ impl Audit for AdminServices {
     }
 }
 
-/// Returns `None` for an empty filter. Control characters are rejected, because PostgreSQL fails on a NUL.
+/// Returns `None` for an empty filter. Control characters are rejected, because PostgreSQL fails on
+/// a NUL.
 fn parse_text_filter(field: &str, text: String) -> Result<Option<String>, Problem> {
     if text.chars().count() > MAX_FILTER_CHARS || text.contains(char::is_control) {
         let message =
@@ -99,7 +100,8 @@ fn parse_text_filter(field: &str, text: String) -> Result<Option<String>, Proble
     Ok(Some(text).filter(|text| !text.is_empty()))
 }
 
-/// Returns the ID and name of the entry's customer, its group, and those of `agents` that it mentions.
+/// Returns the ID and name of the entry's customer, its group, and those of `agents` that it
+/// mentions.
 fn names_by_id(
     entry: &AuditRecord,
     agents: &BTreeMap<AgentId, &AgentRecord>,

@@ -320,8 +320,8 @@ fn caller_token_expiry(
     Ok(cap_expiry(expires_s, max, now_s))
 }
 
-/// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource does not
-/// exist.
+/// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource
+/// does not exist.
 async fn parse_grants(
     api: &ScopedApi,
     entries: &[String],
@@ -345,7 +345,8 @@ async fn parse_grants(
             .filter(|(group, _)| !group.is_empty())
             .ok_or_else(invalid)?;
         let group = find_granted_group(api, group, scope).await?;
-        // The lookup assigned the audit entry to the group, whose users must not see the other grants.
+        // The lookup assigned the audit entry to the group, whose users must not see the other
+        // grants.
         api.audit.set_scope(scope.clone());
         if !scope.contains_group(&group) {
             let message = format!(
@@ -374,7 +375,8 @@ async fn parse_grants(
     Ok(grants)
 }
 
-/// Finds a group, preferring one of the caller's own customer. Many customers use the same group name.
+/// Finds a group, preferring one of the caller's own customer. Many customers use the same group
+/// name.
 async fn find_granted_group(
     api: &ScopedApi,
     text: &str,
@@ -458,8 +460,8 @@ pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem
     derived.map_err(|_| Problem::new(Code::Unavailable, "stopping", "gateway is shutting down"))
 }
 
-/// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means never, and
-/// a `max` of `None` means no cap.
+/// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means
+/// never, and a `max` of `None` means no cap.
 pub(super) fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
     expires_s
         .into_iter()

@@ -61,7 +61,8 @@ impl Config for AdminServices {
         let workers = self.state.documents.clone();
         let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
-            // Parse it first, so that all errors are reported at once, even if the group is unreachable.
+            // Parse it first, so that all errors are reported at once, even if the group is
+            // unreachable.
             let text = params.document;
             let parsed = workers
                 .run(api.store.scope(), move || {
@@ -251,7 +252,8 @@ impl Config for AdminServices {
     }
 }
 
-/// Returns the stored document and its history, newest first. Undoing each record gives the document before it.
+/// Returns the stored document and its history, newest first. Undoing each record gives the
+/// document before it.
 async fn load_history(
     api: &ScopedApi,
     group: &GroupRecord,
@@ -282,7 +284,8 @@ async fn document_at(
     Ok(document)
 }
 
-/// Returns the path and the error of each resource that `document` would leave unprotected on the network.
+/// Returns the path and the error of each resource that `document` would leave unprotected on the
+/// network.
 fn find_exposed_resources(
     config: &SignedConfig,
     document: &GroupDocument,

@@ -219,7 +219,8 @@ pub(super) async fn delete_group(
             message,
         ));
     }
-    // Update the store first. From then on the group's agents are rejected, even if this process dies.
+    // Update the store first. From then on the group's agents are rejected, even if this process
+    // dies.
     let revoked = store.groups().delete(group.id, now_s()).await?;
     api.audit
         .record_old_value(format_args!("group {}, agents {active_agents}", group.id));

@@ -1,4 +1,5 @@
-//! The `Locks` service: suspends and resumes access. It writes only to the store, so it works without any agent.
+//! The `Locks` service: suspends and resumes access. It writes only to the store, so it works
+//! without any agent.
 
 use rand::Rng;
 use tonic::{Code, Request, Response};

@@ -295,7 +295,8 @@ async fn describe_after_first_probe(
     let mut overview = api.load_overview(group).await?;
     loop {
         let described = resource_to_proto(api, &overview, name, resource, metadata);
-        // A peer gateway's report takes a second or two, which is not worth it once the target is known to work.
+        // A peer gateway's report takes a second or two, which is not worth it once the target is
+        // known to work.
         let is_known_to_work =
             described.healthy_agents > 0 && !overview.health.evaluation.remote_agents.is_empty();
         if described.pending_agents == 0 || is_known_to_work || Instant::now() >= deadline {

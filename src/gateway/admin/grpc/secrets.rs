@@ -105,7 +105,8 @@ impl Secrets for AdminServices {
     }
 }
 
-/// Keeps the current value from being set again later, which would bring back its policy. Fails if `new` is such a value.
+/// Keeps the current value from being set again later, which would bring back its policy. Fails if
+/// `new` is such a value.
 async fn retire_current_value(
     api: &ScopedApi,
     group: &GroupRecord,
@@ -138,7 +139,8 @@ fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Pr
         .iter()
         .filter_map(|agent| agent.public_key.parse::<SitePublicKey>().ok());
     let fingerprints: Vec<_> = keys.map(|key| key.fingerprint()).collect();
-    // Without any connected agent, the edit fails with a more useful error, unless the group is new.
+    // Without any connected agent, the edit fails with a more useful error, unless the group is
+    // new.
     if reported.is_empty() || fingerprints.iter().any(|loaded| loaded == fingerprint) {
         return Ok(());
     }

@@ -303,8 +303,8 @@ async fn build_session_filter(
     })
 }
 
-/// Resolves the agent filter. An ID is not looked up, because sessions of a deleted agent stay in the
-/// log.
+/// Resolves the agent filter. An ID is not looked up, because sessions of a deleted agent stay in
+/// the log.
 async fn resolve_agent_filter(api: &ScopedApi, text: &str) -> Result<Option<AgentId>, Problem> {
     match (text, text.parse()) {
         ("", _) => Ok(None),

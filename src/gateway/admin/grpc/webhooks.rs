@@ -1,4 +1,5 @@
-//! The `Webhooks` service: manages the endpoints that receive lifecycle events, and their deliveries.
+//! The `Webhooks` service: manages the endpoints that receive lifecycle events, and their
+//! deliveries.
 
 use std::{error::Error, time::Duration};
 
@@ -281,7 +282,8 @@ fn encrypt_url(api: &ScopedApi, id: WebhookId, text: &str) -> Result<String, Pro
         .map_err(encryption_failed)
 }
 
-/// Returns an empty URL if the stored one is corrupt, so that the webhook can still be repaired or deleted.
+/// Returns an empty URL if the stored one is corrupt, so that the webhook can still be repaired or
+/// deleted.
 fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> String {
     api.context.webhooks.decrypt_url(webhook).unwrap_or_else(|error| {
         sampled!(warn, webhook = %webhook.id, error = &error as &dyn Error, "failed to decrypt a webhook URL");

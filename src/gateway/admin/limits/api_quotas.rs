@@ -1,4 +1,5 @@
-//! Charges API requests, their CPU time and their audit entries to the user's tenant. Users with global scope are not limited.
+//! Charges API requests, their CPU time and their audit entries to the user's tenant. Users with
+//! global scope are not limited.
 
 use std::{
     collections::BTreeMap,
@@ -25,10 +26,11 @@ const REQUEST_BURST_S: f64 = 10.0;
 const CPU_BURST_S: f64 = 60.0;
 /// How long a request waits for one of its tenant's earlier requests to finish.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Slows down a client that retries at once, because TLS and HTTP run on the threads that move data.
+/// Slows down a client that retries at once, because TLS and HTTP run on the threads that move
+/// data.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
-/// An admin's requests that only remove access may use this multiple of a quota, so that a misused token can always be revoked.
-/// They need a bound too, because some can be repeated without end.
+/// An admin's requests that only remove access may use this multiple of a quota, so that a misused
+/// token can always be revoked. They need a bound too, because some can be repeated without end.
 pub(crate) const REMOVAL_FACTOR: u8 = 2;
 const DAY_S: f64 = 86_400.0;
 
@@ -50,7 +52,8 @@ pub(crate) struct ApiPermit {
 
 #[derive(Debug, Default)]
 struct TenantUsage {
-    /// An admin's requests that only remove access have their own lane, which the others cannot fill.
+    /// An admin's requests that only remove access have their own lane, which the others cannot
+    /// fill.
     removals: Lane,
     others: Lane,
     audit_bytes: LeakyBucket,
@@ -85,8 +88,8 @@ impl ApiQuotas {
     ///
     /// # Errors
     ///
-    /// Fails if the tenant has sent too many requests, has too many in progress for too long, has used too much CPU
-    /// time, or has written too much to the audit log.
+    /// Fails if the tenant has sent too many requests, has too many in progress for too long, has
+    /// used too much CPU time, or has written too much to the audit log.
     pub(crate) async fn admit(
         &self,
         tenant: Tenant,

@@ -1,7 +1,8 @@
-//! Runs API requests on threads of their own, so that no request can block the threads that move data.
+//! Runs API requests on threads of their own, so that no request can block the threads that move
+//! data.
 //!
-//! Only the polling moves. Sockets, timers and spawned tasks still belong to the gateway's runtime, so a listener that
-//! a request opens is served by the threads that move data.
+//! Only the polling moves. Sockets, timers and spawned tasks still belong to the gateway's runtime,
+//! so a listener that a request opens is served by the threads that move data.
 
 use std::{future::poll_fn, io, pin::pin, sync::Arc};
 
@@ -39,7 +40,8 @@ impl ApiThreads {
         Ok(Self(Arc::new(Executor(Some(runtime), handle))))
     }
 
-    /// Runs `work` on these threads, at the expense of `account`. Dropping the returned future cancels it.
+    /// Runs `work` on these threads, at the expense of `account`. Dropping the returned future
+    /// cancels it.
     async fn run<T: Send + 'static>(
         &self,
         account: RequestAccount,
@@ -57,8 +59,8 @@ impl ApiThreads {
         .await
     }
 
-    /// Runs `work` on these threads, as part of the current request. Only the shutdown of the gateway's runtime cancels
-    /// it.
+    /// Runs `work` on these threads, as part of the current request. Only the shutdown of the
+    /// gateway's runtime cancels it.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -91,7 +93,8 @@ pub(crate) async fn middleware(
     )
 }
 
-/// A task that is being awaited has not been canceled, and its threads are alive, so it can only have failed by a panic.
+/// A task that is being awaited has not been canceled, and its threads are alive, so it can only
+/// have failed by a panic.
 fn resume_panic<T>(result: Result<T, JoinError>) -> T {
     result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
@@ -102,7 +105,8 @@ mod tests {
 
     use super::*;
 
-    /// The test's runtime has one thread, so this would never end if the work ran there, or if its task did not.
+    /// The test's runtime has one thread, so this would never end if the work ran there, or if its
+    /// task did not.
     #[tokio::test]
     async fn work_that_blocks_leaves_the_gateways_threads_running() {
         let gateway_thread = std::thread::current().id();

@@ -1,7 +1,7 @@
 //! State that protects the API from unauthenticated clients.
 //!
-//! No request is rejected because of other requests from its address, since users and agents often share an
-//! address with an attacker behind NAT or a load balancer.
+//! No request is rejected because of other requests from its address, since users and agents often
+//! share an address with an attacker behind NAT or a load balancer.
 
 use std::{
     net::IpAddr,
@@ -22,13 +22,14 @@ use crate::{
     limits::{api_quotas::ApiQuotas, document_workers::DocumentWorkers},
 };
 
-/// Audit entries per second for the failed requests of one user at one address. Bursts may be twice that.
+/// Audit entries per second for the failed requests of one user at one address. Bursts may be twice
+/// that.
 const AUDITED_FAILURES_PER_SECOND: u32 = 5;
 /// Maximum number of requests without an API token whose bodies are still being read.
 const MAX_ANONYMOUS_REQUESTS: usize = 4_096;
 
-/// Console sessions that one user can start at once, before being limited to one per minute. Each one
-/// writes to the store and notifies all gateways.
+/// Console sessions that one user can start at once, before being limited to one per minute. Each
+/// one writes to the store and notifies all gateways.
 const SIGN_IN_BURST: u32 = 30;
 
 /// State that the middleware and the services share. Cheap to clone.
@@ -72,7 +73,8 @@ impl ApiState {
         }
     }
 
-    /// Counts an authenticated user's sign-in to the console, and returns whether it is within the limit.
+    /// Counts an authenticated user's sign-in to the console, and returns whether it is within the
+    /// limit.
     pub(crate) fn admit_sign_in(&self, user: UserId) -> bool {
         self.sign_ins.lock().admit(user, Instant::now())
     }
@@ -85,8 +87,8 @@ impl ApiState {
             .admit((user, client_source_address(from)), Instant::now())
     }
 
-    /// Counts a failed sign-in. Returns `None` if the rate limit suppresses its audit entry, and otherwise
-    /// the number of entries suppressed before it.
+    /// Counts a failed sign-in. Returns `None` if the rate limit suppresses its audit entry, and
+    /// otherwise the number of entries suppressed before it.
     pub(crate) fn rate_limit_sign_in_audit(&self, from: IpAddr) -> Option<u64> {
         let mut limits = self.audit_limits.lock();
         let now = Instant::now();

@@ -1,4 +1,5 @@
-//! Follows a request through the tasks and threads that work on it, and charges their CPU time to its tenant.
+//! Follows a request through the tasks and threads that work on it, and charges their CPU time to
+//! its tenant.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -14,8 +15,8 @@ tokio::task_local! {
     static ACCOUNT: RequestAccount;
 }
 
-/// Has no permit before the request is authenticated, or if its user has global scope. The request counts as in
-/// progress until the last clone is dropped, which may be after its client has left.
+/// Has no permit before the request is authenticated, or if its user has global scope. The request
+/// counts as in progress until the last clone is dropped, which may be after its client has left.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestAccount(Arc<OnceLock<ApiPermit>>);
 
@@ -44,8 +45,8 @@ impl RequestAccount {
     }
 }
 
-/// Runs `work` for the current request on a blocking thread. A tenant's requests take turns, so that it cannot occupy
-/// every CPU.
+/// Runs `work` for the current request on a blocking thread. A tenant's requests take turns, so
+/// that it cannot occupy every CPU.
 ///
 /// # Errors
 ///

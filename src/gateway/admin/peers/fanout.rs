@@ -1,10 +1,10 @@
 //! Sends a request to all peer gateways and combines their responses.
 //!
-//! Lists need this for groups that have no tunnel here. Sessions need it because only the gateways that carry
-//! a session know about it.
+//! Lists need this for groups that have no tunnel here. Sessions need it because only the gateways
+//! that carry a session know about it.
 //!
-//! All peers are queried concurrently, once each, regardless of the number of groups. A peer that does not
-//! respond in time is left out.
+//! All peers are queried concurrently, once each, regardless of the number of groups. A peer that
+//! does not respond in time is left out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -121,8 +121,8 @@ impl MergeableList for ListAgentsResponse {
 }
 
 impl ScopedApi {
-    /// Queries the peer gateways about `remote_groups`. Replaces each such group's entries in `list` with
-    /// those from a peer that has a tunnel to the group.
+    /// Queries the peer gateways about `remote_groups`. Replaces each such group's entries in
+    /// `list` with those from a peer that has a tunnel to the group.
     pub(crate) async fn merge_peer_lists<M: Message, L: MergeableList>(
         &self,
         fanout: Option<FanoutContext>,
@@ -140,8 +140,8 @@ impl ScopedApi {
         .await;
     }
 
-    /// Sends `request` to every process that `fanout` includes, and passes each response to `on_response`. Returns the peers
-    /// that failed.
+    /// Sends `request` to every process that `fanout` includes, and passes each response to
+    /// `on_response`. Returns the peers that failed.
     pub(crate) async fn query_all_peers<M: Message, A: Message + Default>(
         &self,
         fanout: &FanoutContext,
@@ -210,7 +210,8 @@ impl ScopedApi {
         let body = &body;
         let fetch = |peer: PeerGateway| async move {
             let response = fetch_from_peer(&peer, head, body.clone()).await;
-            // A predecessor exits when it has no more sessions, so nothing is missing without its response.
+            // A predecessor exits when it has no more sessions, so nothing is missing without its
+            // response.
             let has_exited = response.is_err()
                 && peer.gateway == self.context.gateway
                 && timeout(PREDECESSOR_EXIT_TIMEOUT, peer.tunnel.closed())
@@ -241,8 +242,9 @@ impl ScopedApi {
     }
 }
 
-/// Merges a peer gateway's list into `list`, keeping the order. If the peer has a tunnel to a group in
-/// `remote_groups`, its entries for that group replace the local ones, and the group is removed from the set.
+/// Merges a peer gateway's list into `list`, keeping the order. If the peer has a tunnel to a group
+/// in `remote_groups`, its entries for that group replace the local ones, and the group is removed
+/// from the set.
 fn merge_remote_groups<L: MergeableList>(
     list: &mut L,
     mut peer: L,

@@ -6,8 +6,9 @@
 //!                         ▼
 //!               each peer in turn ─ none has a tunnel ─▶ services, with local data only
 //! ```
-//! The request travels unchanged, with its bearer token, through the tunnel between the gateways. The peer
-//! authenticates the user, handles the request and writes the audit entry. No request is forwarded twice.
+//! The request travels unchanged, with its bearer token, through the tunnel between the gateways.
+//! The peer authenticates the user, handles the request and writes the audit entry. No request is
+//! forwarded twice.
 
 use std::time::Duration;
 
@@ -55,14 +56,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a peer gateway's response. It exceeds the timeout of any proposal.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// A request extension with the headers needed to repeat the request on other gateway processes. It is absent if
-/// there are none to ask.
+/// A request extension with the headers needed to repeat the request on other gateway processes. It
+/// is absent if there are none to ask.
 #[derive(Clone)]
 pub(crate) struct FanoutContext {
     pub(crate) head: Parts,
     /// `false` if there are no peers, or if a peer sent the request.
     pub(super) includes_peers: bool,
-    /// Whether the request concerns sessions, which the old processes of this gateway may still have.
+    /// Whether the request concerns sessions, which the old processes of this gateway may still
+    /// have.
     pub(crate) includes_predecessors: bool,
 }
 

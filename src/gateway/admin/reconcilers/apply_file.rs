@@ -1,8 +1,9 @@
-//! Applies the gateway's declarative setup file when the gateway starts, and whenever the file changes.
+//! Applies the gateway's declarative setup file when the gateway starts, and whenever the file
+//! changes.
 //!
-//! Gateways that share a store need no lock. Each step is idempotent, so the loser of a race finds nothing left
-//! to do when it retries. An unchanged file is never applied twice, so a gateway that still has the previous
-//! file during a rollout does not undo the new one.
+//! Gateways that share a store need no lock. Each step is idempotent, so the loser of a race finds
+//! nothing left to do when it retries. An unchanged file is never applied twice, so a gateway that
+//! still has the previous file during a rollout does not undo the new one.
 
 use std::{
     io,
@@ -43,7 +44,8 @@ enum ApplyFileError {
     Apply(#[from] Problem),
 }
 
-/// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file is configured.
+/// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file
+/// is configured.
 pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     let (Some(path), prune) = (
         context.config.apply.file.clone(),
@@ -108,7 +110,8 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     }
 }
 
-/// Reads the document and the values that it refers to. Parses it only if it differs from `previous`.
+/// Reads the document and the values that it refers to. Parses it only if it differs from
+/// `previous`.
 async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<ApplyRequest> {
     let read = move || {
         let document = text_file::read(&path)?;

@@ -1,4 +1,5 @@
-//! Publishes the CA certificates in a Kubernetes ConfigMap, where new agents in the same cluster read them.
+//! Publishes the CA certificates in a Kubernetes ConfigMap, where new agents in the same cluster
+//! read them.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use warren_net::kubernetes::{CA_CONFIG_MAP_KEY, ConfigMapName, KubernetesApi, Ku
 
 use crate::context::AdminContext;
 
-/// Interval between checks. The CA may be rotated, and a deployment tool may recreate the ConfigMap.
+/// Interval between checks. The CA may be rotated, and a deployment tool may recreate the
+/// ConfigMap.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -16,8 +16,8 @@ const OPTIONAL_NAME_PATTERN: &str = "^([a-z0-9][a-z0-9._-]{0,62})?$";
 /// The regular expression for a config revision written as an entity tag, with or without quotes.
 pub(super) const REVISION_PATTERN: &str = "^(\"[0-9]{1,18}\"|[0-9]{1,18})$";
 
-/// Returns the JSON Schema keywords for a field of an operation, such as `{"maximum": 9}`. A string with its
-/// own syntax gets a `format`.
+/// Returns the JSON Schema keywords for a field of an operation, such as `{"maximum": 9}`. A string
+/// with its own syntax gets a `format`.
 pub(super) fn for_field(method: &str, field: &str) -> Value {
     let (service, _) = method.split_once('/').unwrap_or_default();
     match (service, field) {

@@ -1,9 +1,10 @@
-//! `GET /v1/events`: streams the responses of GET operations as server-sent events, first immediately and
-//! then whenever they change. For `lifecycle-events`, it streams each new event instead.
+//! `GET /v1/events`: streams the responses of GET operations as server-sent events, first
+//! immediately and then whenever they change. For `lifecycle-events`, it streams each new event
+//! instead.
 //!
 //! The gateway polls each watched operation with the user's token. A stream therefore has the same
-//! permissions and scope as those operations, includes data from peer gateways, and adds no work to the data
-//! path.
+//! permissions and scope as those operations, includes data from peer gateways, and adds no work to
+//! the data path.
 
 use std::{
     convert::Infallible,
@@ -53,8 +54,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an event in bytes. The status of a group with a thousand resources fits.
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
-/// Builds the route for event streams. The URIs that a stream watches are polled through the `operations`
-/// router.
+/// Builds the route for event streams. The URIs that a stream watches are polled through the
+/// `operations` router.
 pub(super) fn route(state: ApiState, operations: Router) -> MethodRouter {
     let limiter = Arc::new(StreamLimiter::default());
     get(async move |request: Request| {
@@ -157,8 +158,9 @@ enum WatchEnd {
 }
 
 impl StreamPoller {
-    /// Fixes the start of a lifecycle watch before the response begins, so that the client misses no event that
-    /// it causes afterward. The client also gets that position, in case it must resume before the first event.
+    /// Fixes the start of a lifecycle watch before the response begins, so that the client misses
+    /// no event that it causes afterward. The client also gets that position, in case it must
+    /// resume before the first event.
     async fn start_lifecycle_watch(&self, cursor: &mut LifecycleCursor) -> Result<(), Problem> {
         let unavailable = || {
             Problem::new(

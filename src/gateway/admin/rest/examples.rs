@@ -1,7 +1,7 @@
 //! Examples for the OpenAPI document.
 //!
-//! `examples.json` has one example per message, keyed by its name. The string `"$Name"` stands for the
-//! example of the message `Name`. Examples of path parameters are under the key `parameters`.
+//! `examples.json` has one example per message, keyed by its name. The string `"$Name"` stands for
+//! the example of the message `Name`. Examples of path parameters are under the key `parameters`.
 
 use std::sync::LazyLock;
 

@@ -1,7 +1,8 @@
-//! Applies a request with an `Idempotency-Key` header only once, even if it is retried on another gateway.
+//! Applies a request with an `Idempotency-Key` header only once, even if it is retried on another
+//! gateway.
 //!
-//! A response may contain a new token. It is therefore stored encrypted with a key derived from the request's
-//! bearer token, of which the store has only a hash.
+//! A response may contain a new token. It is therefore stored encrypted with a key derived from the
+//! request's bearer token, of which the store has only a hash.
 
 use std::{error::Error, sync::Arc};
 
@@ -32,10 +33,11 @@ use crate::{
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
 const REPLAYED_HEADER: &str = "idempotent-replayed";
 const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
-/// Maximum size of a response that is saved for replay, in bytes. A larger response is not saved, but its
-/// idempotency key still prevents the change from being repeated.
+/// Maximum size of a response that is saved for replay, in bytes. A larger response is not saved,
+/// but its idempotency key still prevents the change from being repeated.
 const MAX_SAVED_BYTES: usize = 64 << 10;
-/// The reasons of the server errors that refuse a request for now, so that its retry must run again.
+/// The reasons of the server errors that refuse a request for now, so that its retry must run
+/// again.
 const REFUSALS: [&str; 7] = [
     NO_AGENT_AVAILABLE,
     "no_quorum",
@@ -176,7 +178,8 @@ impl SavedResponse {
         })
     }
 
-    /// Whether the request may have changed anything. If it has not, its key is released for a retry.
+    /// Whether the request may have changed anything. If it has not, its key is released for a
+    /// retry.
     fn may_have_changed(&self) -> bool {
         let json: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let is_rejected = StatusCode::from_u16(self.status)

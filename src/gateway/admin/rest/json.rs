@@ -1,8 +1,9 @@
-//! The JSON form of messages: fields have their names from `proto/admin.proto`, integers are numbers, and
-//! enum values are lowercase without a prefix. Timestamps and durations follow the protobuf JSON mapping.
+//! The JSON form of messages: fields have their names from `proto/admin.proto`, integers are
+//! numbers, and enum values are lowercase without a prefix. Timestamps and durations follow the
+//! protobuf JSON mapping.
 //!
-//! Requests are checked against their descriptors before they are decoded, so that every error names the
-//! field. Errors never repeat a value from the request, because it could be a secret.
+//! Requests are checked against their descriptors before they are decoded, so that every error
+//! names the field. Errors never repeat a value from the request, because it could be a secret.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +34,8 @@ pub(crate) fn decode_request(
         .map_err(|_| Problem::invalid("failed to decode the request"))
 }
 
-/// Validates every field and rewrites it to the standard protobuf JSON mapping. `prefix` is the message's
-/// path for use in errors, such as `postgres.`, and is empty at the top level.
+/// Validates every field and rewrites it to the standard protobuf JSON mapping. `prefix` is the
+/// message's path for use in errors, such as `postgres.`, and is empty at the top level.
 fn check_message(
     kind: &MessageDescriptor,
     fields: &mut Map<String, Value>,
@@ -201,10 +202,11 @@ pub(super) const fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// The error for a field that the message lacks. It suggests the closest valid name, or lists them all.
+/// The error for a field that the message lacks. It suggests the closest valid name, or lists them
+/// all.
 fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &str) -> Problem {
-    /// How many leading characters of an unknown name are compared with the valid names. This bounds the work
-    /// for a huge name.
+    /// How many leading characters of an unknown name are compared with the valid names. This
+    /// bounds the work for a huge name.
     const COMPARED_CHARS: usize = 64;
     const MIN_SIMILARITY: f64 = 0.6;
     let name = name
@@ -239,7 +241,8 @@ pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde
         .use_proto_field_name(true)
         .stringify_64_bit_integers(false)
         .skip_default_fields(false);
-    // Without enums to shorten or maps to sort, serialize directly. This saves building a tree for long lists.
+    // Without enums to shorten or maps to sort, serialize directly. This saves building a tree for
+    // long lists.
     if !has_enum_or_map(&message.descriptor()) {
         let mut text = serde_json::Serializer::new(Vec::new());
         message.serialize_with_options(&mut text, &options)?;
@@ -252,7 +255,8 @@ pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde
 
 /// Whether a message contains an enum or a map at any depth. No API message is recursive.
 ///
-/// A map's entries are in random order, which would make an event stream report changes that did not happen.
+/// A map's entries are in random order, which would make an event stream report changes that did
+/// not happen.
 fn has_enum_or_map(kind: &MessageDescriptor) -> bool {
     kind.fields().any(|field| match field.kind() {
         Kind::Enum(_) => true,

@@ -17,8 +17,8 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
     Timestamps are RFC 3339 strings, and are omitted when they are not set. Durations are strings that give a number of \
     seconds, such as `900s`. Errors are returned as problem details (RFC 9457).";
 
-/// The nested objects that a response always has, which proto3 cannot express. Generated clients would
-/// otherwise make their users check each for absence.
+/// The nested objects that a response always has, which proto3 cannot express. Generated clients
+/// would otherwise make their users check each for absence.
 const ALWAYS_SET: [(&str, &[&str]); 14] = [
     ("CallerToken", &["caller"]),
     ("CreateTokenResponse", &["info", "install"]),
@@ -41,7 +41,8 @@ type Schemas = BTreeMap<String, Value>;
 pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     let mut schemas = Schemas::new();
-    // Requests come first, so a message that is used in both directions gets the schema for requests.
+    // Requests come first, so a message that is used in both directions gets the schema for
+    // requests.
     for op in ops {
         op.input
             .fields()
@@ -291,7 +292,8 @@ fn with_description(mut schema: Value, description: String) -> Value {
     schema
 }
 
-/// Returns a field's comment. A oneof is described in prose, because client generators handle `oneOf` poorly.
+/// Returns a field's comment. A oneof is described in prose, because client generators handle
+/// `oneOf` poorly.
 fn field_description(field: &FieldDescriptor) -> String {
     let text = leading_comment(&field.parent_file(), field.path());
     let siblings = field.containing_oneof().map(|oneof| {
@@ -338,7 +340,8 @@ fn field_schema(field: &FieldDescriptor) -> Value {
     }
 }
 
-/// Returns a message's name without the suffix `Response`, which client generators use for their own types.
+/// Returns a message's name without the suffix `Response`, which client generators use for their
+/// own types.
 fn schema_name(kind: &MessageDescriptor) -> &str {
     kind.name().trim_end_matches("Response")
 }

@@ -129,8 +129,8 @@ impl RestOperation {
     }
 }
 
-/// Returns the comment above a definition, with each paragraph on one line. `path` is the definition's
-/// descriptor path.
+/// Returns the comment above a definition, with each paragraph on one line. `path` is the
+/// definition's descriptor path.
 pub(super) fn leading_comment(file: &FileDescriptor, path: &[i32]) -> String {
     let locations = file
         .file_descriptor_proto()

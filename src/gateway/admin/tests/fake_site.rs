@@ -1,4 +1,5 @@
-//! A fake site with one agent. It has a real tunnel and the real group state machine, but no Raft log.
+//! A fake site with one agent. It has a real tunnel and the real group state machine, but no Raft
+//! log.
 
 use std::{
     collections::BTreeMap,

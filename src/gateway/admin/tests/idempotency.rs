@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::{gateway::TestGateway, rest::send_rest};
 
-/// Creates a registration token, always with the same idempotency key. Returns the status, whether the
-/// response is a replay, and the body.
+/// Creates a registration token, always with the same idempotency key. Returns the status, whether
+/// the response is a replay, and the body.
 async fn create_token_with_key(
     gateway: &TestGateway,
     user: &str,
@@ -63,7 +63,8 @@ async fn retry_replays_first_response_on_any_gateway() {
         "idempotency_key_reused"
     );
 
-    // Another user cannot get the response with the key, and the store holds it only in encrypted form.
+    // Another user cannot get the response with the key, and the store holds it only in encrypted
+    // form.
     assert_eq!(
         create_token_with_key(&gateway, "wrn_guess", "site").await.0,
         401

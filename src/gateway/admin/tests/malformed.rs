@@ -1,5 +1,5 @@
-//! Every malformed request gets a 400 that names the field. The cases are derived from the descriptors, so new operations
-//! and fields are covered automatically.
+//! Every malformed request gets a 400 that names the field. The cases are derived from the
+//! descriptors, so new operations and fields are covered automatically.
 
 use axum::body::Body;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
@@ -15,7 +15,8 @@ use crate::rest::{
     operations::{self, RestOperation},
 };
 
-/// An invalid value, the path of the field that the error must name, and text that the error must contain.
+/// An invalid value, the path of the field that the error must name, and text that the error must
+/// contain.
 struct InvalidInput {
     value: Value,
     field: String,

@@ -1,5 +1,5 @@
-//! Tests of tenant isolation: users with customer or group scope call every method with other tenants' names
-//! and IDs.
+//! Tests of tenant isolation: users with customer or group scope call every method with other
+//! tenants' names and IDs.
 
 use prost::Message;
 use warren_api::v1::{self, *};
@@ -391,7 +391,8 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         }
         .encode_to_vec(),
         "Config/Set" => {
-            // The resource keeps its port, which the other gateway could otherwise bind before the rollback.
+            // The resource keeps its port, which the other gateway could otherwise bind before the
+            // rollback.
             let document = format!("resources: {{'{resource}': {{target: 'evil.corp:1'}}}}");
             SetConfigRequest {
                 group,
@@ -746,8 +747,9 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
                 build_request(method, &other_customer.names),
             )
             .await;
-        // Expected errors: the customer still has a group, the group has quorum, no agent carries the session,
-        // no receiver is configured, the webhook is on loopback, and it has no such delivery.
+        // Expected errors: the customer still has a group, the group has quorum, no agent carries
+        // the session, no receiver is configured, the webhook is on loopback, and it has no such
+        // delivery.
         assert!(
             [
                 "",

@@ -1,4 +1,5 @@
-//! The SDKs are generated from a copy of the OpenAPI document, so that installing them needs no gateway.
+//! The SDKs are generated from a copy of the OpenAPI document, so that installing them needs no
+//! gateway.
 
 use std::{env, fs, path::Path};
 

@@ -1,5 +1,5 @@
-//! Tests of the `Traffic` and `Gateways` services, and of config validation. The `traffic_history` scenario
-//! covers real sessions.
+//! Tests of the `Traffic` and `Gateways` services, and of config validation. The `traffic_history`
+//! scenario covers real sessions.
 
 use serde_json::{Value, json};
 use warren_api::v1::{CreateGroupRequest, RotateTokensRequest};

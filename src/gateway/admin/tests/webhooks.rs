@@ -6,7 +6,8 @@ use warren_store::{LifecycleChange, NewEvent, clock::now_ms};
 
 use super::{events::EventStream, gateway::TestGateway, rest::send_rest};
 
-/// Records an event with the subject `GROUP VERSION`. `version` is the number of the group's earlier events.
+/// Records an event with the subject `GROUP VERSION`. `version` is the number of the group's
+/// earlier events.
 pub(super) async fn record_event(gateway: &TestGateway, group: GroupId, version: u64) {
     let event = NewEvent {
         kind: "warren.resource.up",

@@ -22,7 +22,8 @@ fn alert_ids(fired: &[FiredAlert]) -> Vec<&str> {
     fired.iter().map(|fired| fired.alert.id.as_str()).collect()
 }
 
-/// Updates the tracker once for each of `seconds`. Returns every change with the second it happened in.
+/// Updates the tracker once for each of `seconds`. Returns every change with the second it happened
+/// in.
 fn run_tracker(
     tracker: &mut AlertTracker,
     seconds: Range<u64>,

@@ -1,4 +1,5 @@
-//! The types and the JSON format of lifecycle events. `LifecycleEvent` in `proto/admin.proto` has the same fields.
+//! The types and the JSON format of lifecycle events. `LifecycleEvent` in `proto/admin.proto` has
+//! the same fields.
 
 use std::collections::BTreeMap;
 

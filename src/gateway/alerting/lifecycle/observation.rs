@@ -1,7 +1,7 @@
 //! Combines what each gateway observes into one picture of each group.
 //!
-//! Agents may be connected to any gateway, so the most favorable report counts: an agent is connected and a
-//! resource is up if that is so at any gateway.
+//! Agents may be connected to any gateway, so the most favorable report counts: an agent is
+//! connected and a resource is up if that is so at any gateway.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -101,7 +101,8 @@ impl GroupReport {
         let mut not_up = BTreeMap::new();
         if let Some(view) = view {
             for (name, resource) in view.resources.iter() {
-                // A resource without a health record counts as up, so also require a completed check.
+                // A resource without a health record counts as up, so also require a completed
+                // check.
                 let is_reached = || {
                     serving.iter().any(|(id, agent)| {
                         let probed = agent
@@ -172,8 +173,8 @@ impl GroupReport {
 }
 
 impl ClusterObservation {
-    /// `offline` has the local reports of the groups that have no tunnel here. `agreed` has the views that a
-    /// majority has reported, and `current` those that this gateway acts on.
+    /// `offline` has the local reports of the groups that have no tunnel here. `agreed` has the
+    /// views that a majority has reported, and `current` those that this gateway acts on.
     pub(crate) fn merge(
         gateways: &BTreeMap<GatewayId, &GatewayReport>,
         offline: &BTreeMap<GroupId, GroupReport>,

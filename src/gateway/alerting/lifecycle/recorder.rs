@@ -24,7 +24,8 @@ use super::{
 };
 use crate::{EventTask, metrics, observer::Observation, warn_once};
 
-/// After a longer gap between two observations, the gateway or its store was stalled and may have lost tunnels.
+/// After a longer gap between two observations, the gateway or its store was stalled and may have
+/// lost tunnels.
 const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
 const METADATA_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of groups in one transaction, which blocks all other writers.

@@ -1,7 +1,8 @@
 //! Sends one event to a webhook that an API user has set up, and so does not trust its URL.
 //!
-//! Each attempt resolves the host once, checks every address against the gateway's egress policy, and connects
-//! only to those that passed. Redirects are not followed, and the response's body is never read.
+//! Each attempt resolves the host once, checks every address against the gateway's egress policy,
+//! and connects only to those that passed. Redirects are not followed, and the response's body is
+//! never read.
 
 use std::{
     io,
@@ -36,7 +37,8 @@ use crate::{
 const MAX_URL_BYTES: usize = 2_048;
 const MAX_TESTS: usize = 64;
 const MAX_TESTS_PER_CUSTOMER: usize = 2;
-/// A DNS lookup blocks a thread and outlives an attempt that times out, so lookups have their own limit.
+/// A DNS lookup blocks a thread and outlives an attempt that times out, so lookups have their own
+/// limit.
 const MAX_LOOKUPS: usize = 256;
 const MAX_LOOKUPS_PER_CUSTOMER: usize = 16;
 
@@ -88,7 +90,8 @@ impl WebhookSender {
     ///
     /// # Errors
     ///
-    /// Fails if the URL is malformed, or if it is already clear that the gateway may not connect to it.
+    /// Fails if the URL is malformed, or if it is already clear that the gateway may not connect to
+    /// it.
     pub fn normalize_url(&self, text: &str) -> Result<String, WebhookUrlError> {
         let url = Url::parse(text).map_err(|_| WebhookUrlError::Invalid)?;
         if url.as_str().len() > MAX_URL_BYTES || url.as_str().parse::<WebhookUrl>().is_err() {
@@ -276,7 +279,8 @@ fn is_own_address(address: IpAddr) -> bool {
         ),
     };
     let bind = |address: IpAddr| UdpSocket::bind((address.to_canonical(), 0));
-    // With `ip_nonlocal_bind`, every address can be bound. The route to an own address then has it as its source.
+    // With `ip_nonlocal_bind`, every address can be bound. The route to an own address then has it
+    // as its source.
     let is_route_source = || {
         let socket = bind(unspecified)?;
         socket.connect((address.to_canonical(), 9))?;

@@ -1,7 +1,8 @@
 //! The state machine that turns observations of one group into events.
 //!
-//! A change becomes an event once it has lasted for its delay, so a tunnel that is only being replaced causes
-//! none. When a gateway starts or disappears, agents get a longer grace period to reconnect.
+//! A change becomes an event once it has lasted for its delay, so a tunnel that is only being
+//! replaced causes none. When a gateway starts or disappears, agents get a longer grace period to
+//! reconnect.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +38,8 @@ pub(super) struct ReportedState {
     agents: BTreeMap<AgentId, bool>,
     /// Whether each resource is up.
     pub resources: BTreeMap<Name, bool>,
-    /// The last known metadata of resources, which is gone from the store when their deletion is reported.
+    /// The last known metadata of resources, which is gone from the store when their deletion is
+    /// reported.
     pub resource_metadata: BTreeMap<Name, ObjectMetadata>,
 }
 
@@ -156,7 +158,8 @@ impl ReportedState {
             .unwrap_or(GroupHealth::AwaitingSetup.into_str())
     }
 
-    /// Returns whether an agent is in its grace period, during which the group only appears to be unhealthy.
+    /// Returns whether an agent is in its grace period, during which the group only appears to be
+    /// unhealthy.
     fn update_agents(
         &mut self,
         observed: &ObservedGroup,

@@ -29,8 +29,8 @@ const MAX_RECEIVERS: usize = 32;
 pub struct ReceiverConfig {
     pub name: Name,
     pub transport: ReceiverTransport,
-    /// Groups to notify about, as `GROUP` or `CUSTOMER/GROUP`. An alert is sent if it matches `groups` or
-    /// `customers`, or if both are empty.
+    /// Groups to notify about, as `GROUP` or `CUSTOMER/GROUP`. An alert is sent if it matches
+    /// `groups` or `customers`, or if both are empty.
     pub groups: Vec<String>,
     pub customers: Vec<Name>,
     /// PEM file with CA certificates to trust instead of the system's.
@@ -118,14 +118,16 @@ text_value!(EmailAddress => |address| address.as_str());
 text_value!(WebhookFormat => |format| format.as_str());
 text_value!(WebhookUrl => |url| url.0.to_string());
 
-/// Where a webhook's URL comes from. It can be kept in a file because the URL is often the only credential.
+/// Where a webhook's URL comes from. It can be kept in a file because the URL is often the only
+/// credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WebhookUrlSource {
     Inline(WebhookUrl),
     File(PathBuf),
 }
 
-/// An `http://` or `https://` URL. Its `Debug` output omits the path and query, which may be secret.
+/// An `http://` or `https://` URL. Its `Debug` output omits the path and query, which may be
+/// secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WebhookUrl(Uri);
 
@@ -240,7 +242,8 @@ impl WebhookSection {
             (true, false) => self.source = self.url.clone().map(WebhookUrlSource::Inline),
             (false, true) => self.source = self.url_file.clone().map(WebhookUrlSource::File),
         }
-        // Unless requests are signed, the URL may be the webhook's only credential, so a dump must omit it.
+        // Unless requests are signed, the URL may be the webhook's only credential, so a dump must
+        // omit it.
         if self.secret_file.is_none() {
             self.url = None;
         }

@@ -49,8 +49,8 @@ pub(super) async fn create_initial_admin(
     Ok(())
 }
 
-/// Gives the user `admin` the token in `path`, unless a user has it already or it was revoked. The previous token
-/// stops working.
+/// Gives the user `admin` the token in `path`, unless a user has it already or it was revoked. The
+/// previous token stops working.
 pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), SetupError> {
     let text = text_file::read(path).map_err(|source| SetupError::Io {
         action: "read admin token file",
@@ -101,9 +101,9 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
     Ok(())
 }
 
-/// Resets the token of the user `admin`, writes it to `admin.token` in the data directory, and returns that
-/// path. The old token stops working immediately. If needed, the user is recreated or its admin role is
-/// restored. Safe to call while gateways are running.
+/// Resets the token of the user `admin`, writes it to `admin.token` in the data directory, and
+/// returns that path. The old token stops working immediately. If needed, the user is recreated or
+/// its admin role is restored. Safe to call while gateways are running.
 ///
 /// No authentication is required, because write access to the store already grants full control.
 ///

@@ -1,4 +1,5 @@
-//! The certificate authority (CA) shared by all gateways on a store, and its states during a rotation.
+//! The certificate authority (CA) shared by all gateways on a store, and its states during a
+//! rotation.
 //!
 //! ```text
 //! generation       1        2 (begin)    3 (agents trust both)    4 (finish)
@@ -6,13 +7,14 @@
 //! signs agents     old      old          new                      new
 //! signs gateways   old      old          old                      new
 //! ```
-//! A peer rejects certificates from a root that it does not trust yet, so the new root signs nothing until
-//! all agents trust it. Agents receive it with their next certificate. Gateways keep presenting certificates
-//! from the old root until the rotation finishes, because users and new agents have only that root in their
-//! CA file. Each step changes one setting in the store, which every gateway reloads.
+//! A peer rejects certificates from a root that it does not trust yet, so the new root signs
+//! nothing until all agents trust it. Agents receive it with their next certificate. Gateways keep
+//! presenting certificates from the old root until the rotation finishes, because users and new
+//! agents have only that root in their CA file. Each step changes one setting in the store, which
+//! every gateway reloads.
 //!
-//! In the last step, the old root cross-signs the new one. An agent that was offline during the rotation can
-//! then still verify the gateway, and gets the new root with its next certificate.
+//! In the last step, the old root cross-signs the new one. An agent that was offline during the
+//! rotation can then still verify the gateway, and gets the new root with its next certificate.
 
 use std::{
     error::Error,
@@ -43,8 +45,8 @@ const MAX_CROSS_CERTIFICATES: usize = 3;
 pub(super) struct StoredCa {
     #[serde(flatten)]
     pub(super) root: StoredRoot,
-    /// The CA's version number, which each rotation step increments. An agent trusts the root certificates of
-    /// the generation that issued its certificate.
+    /// The CA's version number, which each rotation step increments. An agent trusts the root
+    /// certificates of the generation that issued its certificate.
     #[serde(default = "initial_generation")]
     pub(super) generation: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,7 +54,8 @@ pub(super) struct StoredCa {
     /// PEM certificates that link the active root to the earlier ones, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     cross_certificates: Vec<String>,
-    /// The PEM certificates of those earlier roots. Registration tokens may still carry their fingerprints.
+    /// The PEM certificates of those earlier roots. Registration tokens may still carry their
+    /// fingerprints.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_roots: Vec<String>,
 }
@@ -108,8 +111,8 @@ impl StoredCa {
         })
     }
 
-    /// Advances a rotation so that the new root signs agent certificates. Returns `None` if it already does
-    /// or no rotation is in progress.
+    /// Advances a rotation so that the new root signs agent certificates. Returns `None` if it
+    /// already does or no rotation is in progress.
     pub(super) fn start_signing_with_new_root(self) -> Option<Self> {
         let next = self.next.filter(|next| !next.signs)?;
         let next = Some(NextRoot {
@@ -257,7 +260,8 @@ impl Ca {
                 .swap(tls::roots_from_pem(&current.bundle_pem())?)?;
             self.0.current.store(Arc::new(current));
         }
-        // The file is only for users, so a full disk must not hold up a rotation. The next call retries.
+        // The file is only for users, so a full disk must not hold up a rotation. The next call
+        // retries.
         if let Err(error) = write_public_file(&self.0.bundle_path, &self.current().bundle_pem()) {
             debug!(
                 error = &error as &dyn Error,
@@ -354,12 +358,14 @@ impl CaSnapshot {
         &self.gateway_issuer
     }
 
-    /// Returns every root with which a client can verify the gateway, directly or by cross-certificates, as PEM.
+    /// Returns every root with which a client can verify the gateway, directly or by
+    /// cross-certificates, as PEM.
     pub fn current_and_former_roots_pem(&self) -> String {
         self.gateway_issuer.certificate_pem() + self.former_roots.as_str()
     }
 
-    /// Returns all trusted roots in PEM format, starting with the one that signs gateway certificates.
+    /// Returns all trusted roots in PEM format, starting with the one that signs gateway
+    /// certificates.
     pub fn bundle_pem(&self) -> String {
         self.gateway_issuer.bundle_pem()
     }

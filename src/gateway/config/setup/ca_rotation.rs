@@ -55,7 +55,8 @@ pub struct PendingRotationAgent {
     pub agent: AgentId,
     pub name: Name,
     pub group: GroupId,
-    /// When the certificate expires, in Unix seconds. After that, the rotation stops waiting for the agent.
+    /// When the certificate expires, in Unix seconds. After that, the rotation stops waiting for
+    /// the agent.
     pub certificate_expires_s: u64,
 }
 
@@ -94,15 +95,16 @@ impl RotationStatus {
     }
 }
 
-/// Runs one rotation command atomically and returns the resulting status. Safe to call while gateways are
-/// running.
+/// Runs one rotation command atomically and returns the resulting status. Safe to call while
+/// gateways are running.
 ///
-/// No authentication is required, because the store and the operator key already grant full control.
+/// No authentication is required, because the store and the operator key already grant full
+/// control.
 ///
 /// # Errors
 ///
-/// Fails if the command is not allowed in the current stage, the operator key is wrong, or the store is
-/// unavailable or modified concurrently.
+/// Fails if the command is not allowed in the current stage, the operator key is wrong, or the
+/// store is unavailable or modified concurrently.
 pub async fn rotate_ca(
     config: &GatewayConfig,
     command: RotationCommand,
@@ -134,7 +136,8 @@ async fn run_rotation_command(
                 return Err(SetupError::OperatorKeyRotationInProgress);
             }
             let operator = load_operator_key(&config.operator_key, true)?;
-            // Verify the key first: no gateway could decrypt a new root encrypted with the wrong one.
+            // Verify the key first: no gateway could decrypt a new root encrypted with the wrong
+            // one.
             stored.root.decrypt(&operator)?;
             let updated = StoredRoot::generate(&operator, SystemTime::now())?;
             (

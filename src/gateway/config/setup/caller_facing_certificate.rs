@@ -1,4 +1,5 @@
-//! The externally issued certificate that the gateway presents to callers, reloaded when its files change.
+//! The externally issued certificate that the gateway presents to callers, reloaded when its files
+//! change.
 
 use std::{
     io,
@@ -59,8 +60,8 @@ impl CallerCertificate {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::open`]. The previous certificate stays in use and the next call retries, because
-    /// the two files may not be replaced at the same moment.
+    /// Fails like [`Self::open`]. The previous certificate stays in use and the next call retries,
+    /// because the two files may not be replaced at the same moment.
     pub fn reload(&self) -> Result<bool, CallerCertificateError> {
         let certificate = read_file(&self.files.certificate)?;
         let mut loaded_pem = self.loaded_pem.lock();

@@ -1,7 +1,7 @@
 //! Rotation of the operator key, which encrypts the secrets in the store.
 //!
-//! During a rotation, the secrets are encrypted with both keys, so gateways can switch to the new key in any
-//! order.
+//! During a rotation, the secrets are encrypted with both keys, so gateways can switch to the new
+//! key in any order.
 
 use std::path::Path;
 
@@ -16,14 +16,14 @@ use super::{
 };
 use crate::config::GatewayConfig;
 
-/// Adds a copy of the store's secrets that is encrypted with the key in the file `path`, and returns that
-/// key's fingerprint. Creates the key file if needed. Safe to call while gateways are running, and to repeat
-/// after an interruption.
+/// Adds a copy of the store's secrets that is encrypted with the key in the file `path`, and
+/// returns that key's fingerprint. Creates the key file if needed. Safe to call while gateways are
+/// running, and to repeat after an interruption.
 ///
 /// # Errors
 ///
-/// Fails if a key cannot be loaded, the configured key is wrong, or the store is unavailable or modified
-/// concurrently.
+/// Fails if a key cannot be loaded, the configured key is wrong, or the store is unavailable or
+/// modified concurrently.
 pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
     let key = load_operator_key(&config.operator_key, true)?;
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
@@ -49,8 +49,8 @@ pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<Str
     Ok(new_key.fingerprint())
 }
 
-/// Removes the copies of the store's secrets that are encrypted with any key but the configured one. Returns
-/// that key's fingerprint.
+/// Removes the copies of the store's secrets that are encrypted with any key but the configured
+/// one. Returns that key's fingerprint.
 ///
 /// # Errors
 ///
@@ -81,8 +81,8 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
     Ok(key.fingerprint())
 }
 
-/// Appends the ciphertext `added` to the space-separated list `sealed`, unless the list already has a
-/// ciphertext for `new_key`.
+/// Appends the ciphertext `added` to the space-separated list `sealed`, unless the list already has
+/// a ciphertext for `new_key`.
 fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String {
     match new_key.find_own_ciphertext(sealed) {
         "" => format!("{sealed} {added}"),
@@ -90,8 +90,8 @@ fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String
     }
 }
 
-/// Transforms every encrypted secret and writes an audit entry. Nothing is written unless all transforms
-/// succeed.
+/// Transforms every encrypted secret and writes an audit entry. Nothing is written unless all
+/// transforms succeed.
 async fn update_secrets(
     config: &GatewayConfig,
     action: &str,

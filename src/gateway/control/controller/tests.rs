@@ -1,4 +1,5 @@
-//! Cases that the simulation does not produce: lying voters, revocations, other groups' ports and older agents.
+//! Cases that the simulation does not produce: lying voters, revocations, other groups' ports and
+//! older agents.
 
 use warren_core::{
     config::{QuickStartDeclaration, Resource, SourceAcl},

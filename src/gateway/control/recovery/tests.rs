@@ -10,7 +10,8 @@ fn id(number: u64) -> AgentId {
     AgentId::from_random(number)
 }
 
-/// Returns a group of `voters` and one learner, 9, at index 10. The `connected` agents have its log and no quorum.
+/// Returns a group of `voters` and one learner, 9, at index 10. The `connected` agents have its log
+/// and no quorum.
 fn group(voters: u64, connected: &[u64]) -> Evidence {
     let set = VoterSet {
         epoch: 1,

@@ -17,12 +17,13 @@ use warren_core::{
 };
 use warren_proxy::registry::Registry;
 
-/// Delay before a request is also sent to the next member. A group replaces a hung leader faster than this.
+/// Delay before a request is also sent to the next member. A group replaces a hung leader faster
+/// than this.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for the group's first control session.
 const CONTROL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Timeout for a probe or log request. Clients wait 10 s in total, and one slow agent must not cost them the
-/// other agents' results.
+/// Timeout for a probe or log request. Clients wait 10 s in total, and one slow agent must not cost
+/// them the other agents' results.
 const AGENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for removing a member. It leaves ample time for a leader election.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -40,7 +41,8 @@ pub(super) enum GroupRequestError {
     Unreachable { members: usize, last: String },
 }
 
-/// Asks the group to remove a member. Tries the next member if one is unreachable, cannot decide or is slow.
+/// Asks the group to remove a member. Tries the next member if one is unreachable, cannot decide or
+/// is slow.
 ///
 /// # Errors
 ///
@@ -69,7 +71,8 @@ pub(super) async fn request_removal(
         .into_result(REMOVAL_TIMEOUT)
 }
 
-/// Has the connected members that a resource selects probe it concurrently, and returns their results.
+/// Has the connected members that a resource selects probe it concurrently, and returns their
+/// results.
 pub async fn probe_resource(
     registry: &Registry,
     group: GroupId,
@@ -123,8 +126,8 @@ pub async fn fetch_agent_log(
     Some(result.map(tonic::Response::into_inner))
 }
 
-/// Returns the members' control clients, waiting briefly if there is none. An agent reports that it is
-/// serving slightly before its control session is up.
+/// Returns the members' control clients, waiting briefly if there is none. An agent reports that it
+/// is serving slightly before its control session is up.
 async fn wait_for_control_clients(
     registry: &Registry,
     group: GroupId,
@@ -168,8 +171,8 @@ impl<T> HedgedResponse<T> {
     }
 }
 
-/// Sends a request to one member after another until `try_next` returns false for a response. The next member
-/// is tried when one fails, or in parallel when one is slow.
+/// Sends a request to one member after another until `try_next` returns false for a response. The
+/// next member is tried when one fails, or in parallel when one is slow.
 async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     members: Vec<(AgentId, C)>,
     deadline: Instant,

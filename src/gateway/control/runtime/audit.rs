@@ -39,7 +39,8 @@ pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) ->
     }
 }
 
-/// Returns the entries for a write that brings back what the store had lost: one for it, and one for each conflict.
+/// Returns the entries for a write that brings back what the store had lost: one for it, and one
+/// for each conflict.
 pub(super) fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
     let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
         changes: lines,

@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the gateway picks other ports after a peer has taken the ones that it had picked.
 const MAX_PORT_ATTEMPTS: u32 = 3;
 
-/// One edit in progress. Call [`Self::next`] and [`Self::commit`] in turn until the former says that it is done.
+/// One edit in progress. Call [`Self::next`] and [`Self::commit`] in turn until the former says
+/// that it is done.
 #[derive(Debug)]
 pub struct Editor<'a> {
     handle: &'a GroupHandle,
@@ -111,8 +112,9 @@ impl<'a> Editor<'a> {
         }
     }
 
-    /// Binds the ports that `settings` need, and commits them with the entry `audit`, whose actor is the author.
-    /// Returns the new config and the written entry, or `None` if nothing was committed.
+    /// Binds the ports that `settings` need, and commits them with the entry `audit`, whose actor
+    /// is the author. Returns the new config and the written entry, or `None` if nothing was
+    /// committed.
     ///
     /// # Errors
     ///
@@ -126,7 +128,8 @@ impl<'a> Editor<'a> {
     ) -> Result<Option<(Arc<SignedConfig>, ProvisionalEntry)>, CommitError> {
         let handle = self.handle;
         let ingress = &handle.services.ingress;
-        // A port cannot be bound in a transaction, so it is bound first, and accepts callers afterward.
+        // A port cannot be bound in a transaction, so it is bound first, and accepts callers
+        // afterward.
         let reservations = ingress
             .reserve_ports(handle.id, base, &mut settings, ports)
             .await?;
@@ -206,7 +209,8 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
     })
 }
 
-/// Returns whether the group's agents may change its config once more. The controller tries again later.
+/// Returns whether the group's agents may change its config once more. The controller tries again
+/// later.
 async fn admit_declaration(handle: &GroupHandle) -> Result<bool, CommitError> {
     let registry = &handle.services.registry;
     let tenant = registry.directory().tenant(handle.id);

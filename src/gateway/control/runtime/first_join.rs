@@ -1,8 +1,9 @@
 //! Decides which agent starts a group's first Raft log, or the next one after every member is gone.
 //!
-//! A default registration token does not show that an agent is at the site. Reaching a member does, but no member is
-//! left, and the agent that starts the next log receives the group's config and sessions. It therefore needs an
-//! admin's consent: an approval, a token option, or a token that was created after the members had gone.
+//! A default registration token does not show that an agent is at the site. Reaching a member does,
+//! but no member is left, and the agent that starts the next log receives the group's config and
+//! sessions. It therefore needs an admin's consent: an approval, a token option, or a token that
+//! was created after the members had gone.
 
 use std::collections::BTreeSet;
 
@@ -57,7 +58,8 @@ impl GroupHandle {
             if !may_replace(agent, &agents, &former) {
                 return Ok(FirstJoin::AwaitApproval);
             }
-            // A seed that asks again gets a later epoch, because others may have joined the log that it has lost.
+            // A seed that asks again gets a later epoch, because others may have joined the log
+            // that it has lost.
             if let Some(grant) = self
                 .grant(agent.id, GrantReason::Bootstrap, &evidence)
                 .await?
@@ -105,8 +107,8 @@ pub(super) async fn list_replacements(handle: &GroupHandle) -> Result<BTreeSet<A
     Ok(allowed.map(|agent| agent.id).collect())
 }
 
-/// Returns whether an agent that is not a known member may have the group's log. Until a restored store has caught up
-/// with the agents, their group looks new or abandoned.
+/// Returns whether an agent that is not a known member may have the group's log. Until a restored
+/// store has caught up with the agents, their group looks new or abandoned.
 fn may_have_unknown_log(agent: &AgentRecord, evidence: &Evidence) -> bool {
     let is_adopted = agent.history.is_adopted;
     if let Some(report) = evidence.report(agent.id) {

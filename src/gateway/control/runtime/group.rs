@@ -1,4 +1,5 @@
-//! Runs the controller of one group: feeds it the agents' reports, carries out its tasks, and applies its decisions.
+//! Runs the controller of one group: feeds it the agents' reports, carries out its tasks, and
+//! applies its decisions.
 
 use std::{
     collections::BTreeMap,
@@ -69,9 +70,11 @@ pub struct GroupHandle {
     wake: Notify,
     /// Notified after every input.
     changed: watch::Sender<()>,
-    /// Held from the read of the store to the write, so that this gateway's requests do not conflict.
+    /// Held from the read of the store to the write, so that this gateway's requests do not
+    /// conflict.
     pub(super) turn: tokio::sync::Mutex<()>,
-    /// Limits the config changes that agents cause, since each is written to the store and notifies every gateway.
+    /// Limits the config changes that agents cause, since each is written to the store and notifies
+    /// every gateway.
     pub(super) declarations: Mutex<RateLimit<()>>,
     stop: CancellationToken,
     started: Instant,
@@ -123,8 +126,8 @@ impl GroupHandle {
         read(&self.state.lock().controller)
     }
 
-    /// Reads the group's row from the store, so that this gateway has every change that was committed before the call.
-    /// Returns the stored config.
+    /// Reads the group's row from the store, so that this gateway has every change that was
+    /// committed before the call. Returns the stored config.
     ///
     /// # Errors
     ///
@@ -149,8 +152,8 @@ impl GroupHandle {
         true
     }
 
-    /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch since `evidence` was
-    /// gathered, or if another gateway has changed the site record.
+    /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch
+    /// since `evidence` was gathered, or if another gateway has changed the site record.
     ///
     /// # Errors
     ///
@@ -216,7 +219,8 @@ impl GroupHandle {
         self.has_existed.store(true, Relaxed);
     }
 
-    /// Returns whether the group is deleted if the registry lacks it. A new group takes a moment to get there.
+    /// Returns whether the group is deleted if the registry lacks it. A new group takes a moment to
+    /// get there.
     pub(super) fn may_be_deleted(&self) -> bool {
         self.has_existed.load(Relaxed) || self.started.elapsed() >= UNKNOWN_GROUP_TIMEOUT
     }

@@ -1,8 +1,8 @@
 //! Removes revoked agents from their groups' Raft membership.
 //!
-//! A revocation takes effect as soon as it is stored, but removing the member needs a quorum. That is often
-//! missing, because dead agents are the ones that get revoked. This task retries the removal once the group
-//! has a quorum again.
+//! A revocation takes effect as soon as it is stored, but removing the member needs a quorum. That
+//! is often missing, because dead agents are the ones that get revoked. This task retries the
+//! removal once the group has a quorum again.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,8 @@ use warren_store::{Store, audit_writer};
 use super::agent_requests::{GroupRequestError, request_removal};
 use crate::GatewayKey;
 
-/// How long to wait before a removal is proposed again. Even after a success, the voters may not all report it.
+/// How long to wait before a removal is proposed again. Even after a success, the voters may not
+/// all report it.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The author of removals in the audit log.
 const AUTHOR: &str = "gateway";
@@ -118,7 +119,8 @@ pub async fn remove_member(
         .map(|response| response.outcome)
     {
         Ok(Some(Outcome::Applied(_))) => Ok(()),
-        // The usual advice, to start the missing agents or to retry, does not apply to a revoked one.
+        // The usual advice, to start the missing agents or to retry, does not apply to a revoked
+        // one.
         Ok(Some(Outcome::Failed(failed))) if failed.reason.ends_with("quorum") => {
             Err("the remaining agents have no quorum".to_owned())
         }

@@ -42,7 +42,8 @@ pub(crate) enum EntryPoint {
     /// The resource's host name, on a gateway that has `trust_source_networks` set.
     #[strum(serialize = "host")]
     TrustedHostName,
-    /// Any other host name, a login at the main port, `CONNECT`, a caller tunnel or a dedicated port.
+    /// Any other host name, a login at the main port, `CONNECT`, a caller tunnel or a dedicated
+    /// port.
     #[strum(serialize = "token")]
     Authenticated,
     /// The gateway itself, which fetches a server's greeting or cancels a query.
@@ -57,7 +58,8 @@ pub(crate) struct GroupPolicy {
     pub(crate) locks: GroupLocks,
 }
 
-/// Why a caller may not use a resource. Both the caller and the resource's customer see these messages.
+/// Why a caller may not use a resource. Both the caller and the resource's customer see these
+/// messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum Denial {
     #[error("the source address is not in this resource's allowed networks")]
@@ -87,8 +89,8 @@ pub(crate) enum Denial {
 ///
 /// # Errors
 ///
-/// Returns the first rule that is violated. An anonymous caller that gets [`Denial::TokenRequired`] may go on to
-/// authenticate.
+/// Returns the first rule that is violated. An anonymous caller that gets [`Denial::TokenRequired`]
+/// may go on to authenticate.
 pub(super) fn decide(
     request: &AccessRequest,
     caller: Option<&CallerState>,

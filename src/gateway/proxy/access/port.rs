@@ -28,7 +28,8 @@ pub(crate) struct PortLease {
     pub(crate) key: ResourceKey,
     /// Ends when the caller expires or loses the port.
     pub(crate) credential: Arc<Credential>,
-    /// The resource's protocol when the store last had this lease. A change of type releases the port.
+    /// The resource's protocol when the store last had this lease. A change of type releases the
+    /// port.
     pub(crate) protocol: Mutex<Option<Protocol>>,
     /// In Unix seconds. An update of the caller can change it.
     expires_s: AtomicU64,

@@ -1,5 +1,6 @@
-//! Caller tunnels, which `warren connect` uses to multiplex sessions over one connection. When a tunnel
-//! breaks, its sessions resume on the next one. A client can replace its token without interrupting them.
+//! Caller tunnels, which `warren connect` uses to multiplex sessions over one connection. When a
+//! tunnel breaks, its sessions resume on the next one. A client can replace its token without
+//! interrupting them.
 
 use std::{
     collections::BTreeMap,
@@ -61,7 +62,8 @@ use client::TunnelClient;
 const MAX_TUNNELS: usize = 10_000;
 /// Maximum number of concurrent tunnels per token. Each client process opens one.
 const MAX_TUNNELS_PER_TOKEN: usize = 100;
-/// Maximum number of concurrent bulk connections of all callers. One tenant or token gets at most half of them.
+/// Maximum number of concurrent bulk connections of all callers. One tenant or token gets at most
+/// half of them.
 const MAX_BULK_CONNECTIONS: usize = 1024;
 /// How long a caller has to send its request, and to read the response, on a control session.
 const CONTROL_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,7 +79,8 @@ pub(super) struct CallerTunnels {
     bundles: Bundles,
     gateway: GatewayId,
     connection_seq: AtomicU64,
-    /// The open tunnels, and closed ones whose sessions wait to resume, by connection sequence number.
+    /// The open tunnels, and closed ones whose sessions wait to resume, by connection sequence
+    /// number.
     tunnels: Mutex<BTreeMap<u64, CallerTunnel>>,
     permits: Arc<Semaphore>,
     /// Keeps one tenant's tokens from taking all of `permits`.
@@ -123,7 +126,8 @@ impl CallerTunnels {
         }
     }
 
-    /// Refuses new sessions and waits up to `deadline` for open ones to end. Returns how many were reset.
+    /// Refuses new sessions and waits up to `deadline` for open ones to end. Returns how many were
+    /// reset.
     pub(super) async fn drain(&self, deadline: Duration) -> usize {
         handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
     }
@@ -276,7 +280,8 @@ impl CallerTunnels {
         });
     }
 
-    /// Adds a bulk connection to the tunnel that its hello names, which must belong to the same client.
+    /// Adds a bulk connection to the tunnel that its hello names, which must belong to the same
+    /// client.
     async fn serve_bulk_connection(
         &self,
         connection: NegotiatedTunnel<TlsStream>,
@@ -374,7 +379,8 @@ impl CallerTunnels {
         let _ = timeout(CONTROL_READ_TIMEOUT, copy(&mut session, &mut sink())).await;
     }
 
-    /// Reads a token from `session` and makes it the client's. After an error, the client keeps its old one.
+    /// Reads a token from `session` and makes it the client's. After an error, the client keeps its
+    /// old one.
     async fn renew_token(
         &self,
         session: &mut SessionStream,

@@ -1,7 +1,7 @@
 //! Serves HTTP `CONNECT` requests (RFC 9110, section 9.3.6), each of which opens one session.
 //!
-//! For a TCP resource, the gateway responds after the agent has reached the target, so the response can
-//! report a failure. Other resources report failures in their own protocol.
+//! For a TCP resource, the gateway responds after the agent has reached the target, so the response
+//! can report a failure. Other resources report failures in their own protocol.
 
 use std::{error::Error, net::SocketAddr};
 

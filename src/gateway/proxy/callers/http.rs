@@ -1,4 +1,5 @@
-//! The HTTP frontend. Each request is authenticated, load balanced and recorded as a session of its own.
+//! The HTTP frontend. Each request is authenticated, load balanced and recorded as a session of its
+//! own.
 //!
 //! Tokens are accepted only over TLS. The [`browser`] module has the rules for browsers.
 
@@ -113,7 +114,8 @@ pub(super) struct HttpFrontend {
     public_port: Option<u16>,
     /// Limits connections. One source address can take at most four fifths of the permits.
     connection_limiter: KeyedLimiter<IpAddr>,
-    /// Counts the connections that have had a request authorized. One tenant can have at most four fifths of them.
+    /// Counts the connections that have had a request authorized. One tenant can have at most four
+    /// fifths of them.
     tenant_limiter: KeyedLimiter<Tenant>,
     session_pool: HttpSessionPool,
 }
@@ -127,8 +129,8 @@ struct HttpConnection {
     is_tls: bool,
     /// The SNI host name if the caller connected to the main port, and otherwise `None`.
     server_name: Option<String>,
-    /// The ports that a request's `Host` header may name. Empty if the caller authenticated earlier, with a
-    /// caller tunnel or `CONNECT`.
+    /// The ports that a request's `Host` header may name. Empty if the caller authenticated
+    /// earlier, with a caller tunnel or `CONNECT`.
     ports: Vec<u16>,
     entry: EntryPoint,
     /// Set on a dedicated port.
@@ -136,7 +138,8 @@ struct HttpConnection {
     /// Whether other customers' resources share this connection's host name. That is the case on a
     /// resource's own port if the gateway has several customers.
     shares_host_with_customers: bool,
-    /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
+    /// Whether the caller authenticated before this connection began, with a caller tunnel or
+    /// `CONNECT`.
     is_preauthenticated: bool,
     /// Set for a connection on a caller tunnel.
     downstream: Option<RetirementHandle>,
@@ -145,7 +148,8 @@ struct HttpConnection {
     /// Canceled when the first request is authorized.
     authorized: CancellationToken,
     tenant_permit: Arc<OnceLock<Permit<Tenant>>>,
-    /// Cloned by each request in progress, so the reference count shows whether the connection is idle.
+    /// Cloned by each request in progress, so the reference count shows whether the connection is
+    /// idle.
     busy: Arc<()>,
     /// The number of requests so far.
     request_count: Arc<AtomicU64>,
@@ -155,8 +159,8 @@ struct HttpConnection {
 struct RequestPolicy {
     rewriter: OriginRewriter,
     requires_token: bool,
-    /// Whether the resource serves requests with the site's own privileges: its credentials, files or
-    /// commands.
+    /// Whether the resource serves requests with the site's own privileges: its credentials, files
+    /// or commands.
     is_privileged: bool,
     /// Whether the request's `Host` is safe from DNS rebinding.
     is_trusted_host: bool,
@@ -180,7 +184,8 @@ impl HttpFrontend {
         public_port: Option<u16>,
         max_unauthenticated: usize,
     ) -> Self {
-        // Unauthenticated connections hold these permits too, and must not use up those of valid callers.
+        // Unauthenticated connections hold these permits too, and must not use up those of valid
+        // callers.
         let connection_limiter = KeyedLimiter::fair_share(MAX_CONNECTIONS + max_unauthenticated, 4);
         Self {
             services,
@@ -296,7 +301,8 @@ impl HttpFrontend {
     }
 }
 
-/// Sets `TCP_NOTSENT_LOWAT`. With a large send buffer, a slow caller would appear to be stalled for minutes.
+/// Sets `TCP_NOTSENT_LOWAT`. With a large send buffer, a slow caller would appear to be stalled for
+/// minutes.
 fn limit_unsent_socket_bytes(socket: &TcpStream) {
     #[cfg(target_os = "linux")]
     if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
@@ -315,8 +321,8 @@ enum AcceptedStream {
 }
 
 impl HttpConnection {
-    /// Creates the connection's state. `authenticated` is set if the caller already presented its token, to
-    /// open a caller tunnel or in a `CONNECT` request.
+    /// Creates the connection's state. `authenticated` is set if the caller already presented its
+    /// token, to open a caller tunnel or in a `CONNECT` request.
     fn new(
         frontend: &Arc<HttpFrontend>,
         resource_key: ResourceKey,
@@ -373,7 +379,8 @@ impl HttpConnection {
         self.services().dispatcher.access(request, credential)
     }
 
-    /// Serves requests until the connection closes. `ticket` is held until the first request is authorized.
+    /// Serves requests until the connection closes. `ticket` is held until the first request is
+    /// authorized.
     async fn serve<S: GracefulClose>(
         self: Arc<Self>,
         downstream: DownstreamStream<S>,
@@ -447,8 +454,8 @@ impl HttpConnection {
         }
     }
 
-    /// Resolves when the connection should shut down gracefully, because it is idle, its dedicated port has
-    /// closed, or the gateway or the caller's tunnel is draining.
+    /// Resolves when the connection should shut down gracefully, because it is idle, its dedicated
+    /// port has closed, or the gateway or the caller's tunnel is draining.
     async fn wait_until_idle_or_draining(&self) {
         let idle = async {
             let mut idle_checks = 0;
@@ -486,7 +493,8 @@ impl HttpConnection {
     }
 
     async fn handle_request(&self, request: Request<DrainingBody>) -> Response<Body> {
-        // hyper omits the body of a response to `HEAD` only in HTTP/1. In HTTP/2, it is a protocol error.
+        // hyper omits the body of a response to `HEAD` only in HTTP/1. In HTTP/2, it is a protocol
+        // error.
         let omits_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let response = if is_signed(request.uri(), request.headers()) {
             let path = request.uri().path().to_owned();
@@ -528,8 +536,8 @@ impl HttpConnection {
             .as_deref()
             .filter(|name| !matches_server_name(name, &host))
         {
-            // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
-            // 421.
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one
+            // after a 421.
             let text = format!("this connection was established for a different host ({name})");
             return rejection_response(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", &text);
         }
@@ -557,7 +565,8 @@ impl HttpConnection {
         }
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
         let is_s3 = is_signed && policy.is_folder;
-        // Any page can send something that looks like a signature, and the browser would add its cookie.
+        // Any page can send something that looks like a signature, and the browser would add its
+        // cookie.
         let is_by_signature = is_s3 && !self.is_preauthenticated;
         if is_by_signature && let Some(response) = self.reject_signature_for_other_port(&host) {
             return response;
@@ -594,7 +603,8 @@ impl HttpConnection {
         let authenticated = match authenticated {
             Ok(authenticated) => authenticated,
             Err(mut error) => {
-                // `Authorization` can hold the application's own login. Without a token elsewhere, it was meant as one.
+                // `Authorization` can hold the application's own login. Without a token elsewhere,
+                // it was meant as one.
                 if has_login && matches!(error, CallerError::MissingToken) {
                     error = CallerError::NotAToken;
                 }
@@ -732,7 +742,8 @@ impl HttpConnection {
         })
     }
 
-    /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs none.
+    /// Authenticates and authorizes a request. Returns `None` if it has no credential and needs
+    /// none.
     async fn authenticate(
         &self,
         proof: Option<RequestProof<'_>>,
@@ -806,8 +817,8 @@ fn request_authority<B>(request: &Request<B>) -> String {
         .unwrap_or_default()
 }
 
-/// Responds to a cleartext request that needs a token. `GET` and `HEAD` are redirected to HTTPS, and others
-/// are rejected.
+/// Responds to a cleartext request that needs a token. `GET` and `HEAD` are redirected to HTTPS,
+/// and others are rejected.
 fn tls_required_response<B>(request: &Request<B>, host: &str) -> Response<Body> {
     count_rejected_request("tls_required");
     let path = request

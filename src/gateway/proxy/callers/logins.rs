@@ -1,7 +1,8 @@
-//! Serves clients that log in to a resource in its own protocol, with a caller token as the password.
+//! Serves clients that log in to a resource in its own protocol, with a caller token as the
+//! password.
 //!
-//! Each protocol's [`Frontend`] performs the handshake. This module enforces the limits on unauthenticated
-//! connections and provides what a frontend needs from the gateway.
+//! Each protocol's [`Frontend`] performs the handshake. This module enforces the limits on
+//! unauthenticated connections and provides what a frontend needs from the gateway.
 
 use std::{
     collections::BTreeMap,
@@ -40,8 +41,8 @@ use authorized_caller::LoginCaller;
 use frontend_context::ConnectionContext;
 use greeting_cache::GreetingCache;
 
-/// Maximum number of query cancellations with a valid key per second from one address. Bursts may be twice
-/// that.
+/// Maximum number of query cancellations with a valid key per second from one address. Bursts may
+/// be twice that.
 const CANCELS_PER_SECOND: u32 = 5;
 
 /// Runs the frontends of all login protocols.
@@ -251,7 +252,8 @@ fn report_handshake_error<T>(
     })
 }
 
-/// Prefixes a cancel key with the protocol's name, so that keys of different protocols cannot collide.
+/// Prefixes a cancel key with the protocol's name, so that keys of different protocols cannot
+/// collide.
 fn scoped_cancel_key(protocol: LoginProtocol, key: &[u8]) -> bytes::Bytes {
     [protocol.as_str().as_bytes(), b"/", key].concat().into()
 }

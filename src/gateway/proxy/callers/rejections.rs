@@ -22,8 +22,9 @@ pub(super) struct RejectionReporter {
 }
 
 impl RejectionReporter {
-    /// Reports a rejected caller in the metrics, the log and the list of failed sessions. Returns the context
-    /// for the caller's error message, which has a session ID only if the caller has a real token.
+    /// Reports a rejected caller in the metrics, the log and the list of failed sessions. Returns
+    /// the context for the caller's error message, which has a session ID only if the caller has a
+    /// real token.
     pub(super) fn report(
         &self,
         error: &CallerError,
@@ -89,9 +90,9 @@ impl RejectionReporter {
     }
 }
 
-/// Returns the resource and the caller's name to record, so that operators can tell whose token has expired.
-/// A resource's customer learns the name only if the token allowed that resource. Records without a resource
-/// are visible only with global scope.
+/// Returns the resource and the caller's name to record, so that operators can tell whose token has
+/// expired. A resource's customer learns the name only if the token allowed that resource. Records
+/// without a resource are visible only with global scope.
 fn attribute_rejection<'a>(
     error: &'a CallerError,
     requested: Option<&ResourceKey>,
@@ -114,8 +115,9 @@ fn attribute_rejection<'a>(
     (key, is_visible.then_some(caller.as_str()))
 }
 
-/// Returns a description of the rejection that the resource's customer may see. The caller may belong to
-/// another customer, so the text omits the caller's name, its resources and anything that it sent.
+/// Returns a description of the rejection that the resource's customer may see. The caller may
+/// belong to another customer, so the text omits the caller's name, its resources and anything that
+/// it sent.
 fn customer_visible_detail(error: &CallerError) -> String {
     let text = match error {
         CallerError::MissingToken => "the caller sent no token",

@@ -1,8 +1,9 @@
 //! Resolves the name that a caller requests to one of the resources that it may use.
 //!
-//! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. Its target's
-//! address also works, so that clients configured with that address need no change. So does an IP address to
-//! which the agents resolve the target, because servers such as JMX send their clients there.
+//! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. Its
+//! target's address also works, so that clients configured with that address need no change. So
+//! does an IP address to which the agents resolve the target, because servers such as JMX send
+//! their clients there.
 
 use std::{
     collections::BTreeSet,
@@ -37,8 +38,8 @@ pub(super) struct ResourceResolver {
     pub(super) revocations: Arc<RevocationTracker>,
     /// The parent domain of the resources' host names.
     pub(super) domain: Option<Domain>,
-    /// Whether clients in a resource's allowed networks may connect to the resource's host name without a
-    /// token.
+    /// Whether clients in a resource's allowed networks may connect to the resource's host name
+    /// without a token.
     pub(super) trust_source_networks: bool,
 }
 
@@ -49,8 +50,8 @@ pub(super) struct CallerEndpoint {
     resource: String,
     /// The target's port, so that `warren connect` can listen on the port that clients expect.
     port: u16,
-    /// Whether the target is a loopback address on the agent's host. If `warren connect` runs on that host,
-    /// it must not listen on the target's port, or it would connect to itself.
+    /// Whether the target is a loopback address on the agent's host. If `warren connect` runs on
+    /// that host, it must not listen on the target's port, or it would connect to itself.
     target_is_loopback: bool,
     /// The protocol in which `warren connect` reports errors to clients. `None` for a TCP resource.
     protocol: Option<&'static str>,
@@ -64,16 +65,17 @@ pub(super) struct CallerEndpoint {
 enum NameMatch {
     /// A full name that can denote only one resource, such as `acme/site/db`.
     Unique,
-    /// A full name that is ambiguous, because periods both separate its parts and occur within them, such as
-    /// `acme.site.db.v2`.
+    /// A full name that is ambiguous, because periods both separate its parts and occur within
+    /// them, such as `acme.site.db.v2`.
     Full,
-    /// A name that omits the customer, such as `site/db`. It can match resources of several customers.
+    /// A name that omits the customer, such as `site/db`. It can match resources of several
+    /// customers.
     Short,
 }
 
 impl ResourceResolver {
-    /// Resolves a resource name or a target address. `port` comes from a proxy request and applies only to an
-    /// address.
+    /// Resolves a resource name or a target address. `port` comes from a proxy request and applies
+    /// only to an address.
     pub(super) fn resolve(
         &self,
         principal: &Principal,
@@ -85,14 +87,15 @@ impl ResourceResolver {
         let is_allowed = |key: &ResourceKey| self.permits(&permissions, key);
         let (is_full_name, mut found) =
             self.best_matches(text, self.accessible_groups(principal), is_allowed);
-        // Any customer can choose names that spell a target's address, so a short name does not take
-        // precedence over one.
+        // Any customer can choose names that spell a target's address, so a short name does not
+        // take precedence over one.
         let address = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
         let port = address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_some() && !is_full_name && self.spans_customers(principal) {
-            // Any customer can choose its targets too, and so claim an address at another customer's site.
+            // Any customer can choose its targets too, and so claim an address at another
+            // customer's site.
             return Err(CallerError::CustomerNotNamed { requested: address });
         }
         if port.is_some() && !is_full_name {
@@ -117,8 +120,9 @@ impl ResourceResolver {
         }
     }
 
-    /// Finds the allowed resource whose target the agents resolve to `requested`, if that is `IP:PORT`. This is
-    /// the last resort, so that an agent's report cannot redirect a request that the config matches.
+    /// Finds the allowed resource whose target the agents resolve to `requested`, if that is
+    /// `IP:PORT`. This is the last resort, so that an agent's report cannot redirect a request that
+    /// the config matches.
     fn resolve_by_reported_address(
         &self,
         principal: &Principal,
@@ -170,8 +174,8 @@ impl ResourceResolver {
         })
     }
 
-    /// Finds the allowed resources in `groups` that match `text` most specifically. Returns whether `text`
-    /// matched as a full name, and those resources.
+    /// Finds the allowed resources in `groups` that match `text` most specifically. Returns whether
+    /// `text` matched as a full name, and those resources.
     fn best_matches(
         &self,
         text: &str,
@@ -260,9 +264,9 @@ impl ResourceResolver {
         }
     }
 
-    /// Returns the resource that a rejected caller named, without checking permissions. Returns `None` if the
-    /// name matches groups of several customers, because the rejection could then be recorded for the wrong
-    /// one.
+    /// Returns the resource that a rejected caller named, without checking permissions. Returns
+    /// `None` if the name matches groups of several customers, because the rejection could then be
+    /// recorded for the wrong one.
     pub(super) fn resolve_for_rejection_record(&self, text: &str) -> Option<ResourceKey> {
         let mut matches = self
             .best_matches(text, self.registry.directory().stored_group_ids(), |_| true)
@@ -363,8 +367,8 @@ impl ResourceResolver {
         permissions.allows(key, self.registry.directory().customer(key.group))
     }
 
-    /// Returns whether the caller may use the resources of more than one customer. Groups without a customer count as
-    /// one.
+    /// Returns whether the caller may use the resources of more than one customer. Groups without a
+    /// customer count as one.
     pub(super) fn spans_customers(&self, principal: &Principal) -> bool {
         let groups = self.accessible_groups(principal).into_iter();
         let mut customers = groups.map(|group| self.registry.directory().customer(group));

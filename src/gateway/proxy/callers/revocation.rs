@@ -1,4 +1,5 @@
-//! Tracks the tokens of connected callers, and updates their [`Credential`]s when the store's records change.
+//! Tracks the tokens of connected callers, and updates their [`Credential`]s when the store's
+//! records change.
 
 use std::{
     collections::BTreeMap,
@@ -16,8 +17,9 @@ use warren_store::{ResourceGrant, Store, clock::now_s};
 use crate::access::{CallerPermissions, CallerState, Credential, Denial, Principal};
 
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a caller tunnel outlives a rotated token. The new token does not exist before the old one becomes
-/// invalid, so the client needs this time to present it. It ends with the second revalidation after the one that starts it.
+/// How long a caller tunnel outlives a rotated token. The new token does not exist before the old
+/// one becomes invalid, so the client needs this time to present it. It ends with the second
+/// revalidation after the one that starts it.
 const ROTATION_GRACE: Duration = Duration::from_millis(900);
 /// How long an expired caller or revocation stays in the store, in seconds.
 const EXPIRED_RETENTION_S: u64 = 86_400;
@@ -31,8 +33,8 @@ pub(super) struct RevocationTracker {
     grace_until: Mutex<BTreeMap<[u8; 32], Instant>>,
 }
 
-/// The credential of a caller tunnel or of its sessions. It follows one token at a time, and can be moved to another
-/// until it ends.
+/// The credential of a caller tunnel or of its sessions. It follows one token at a time, and can be
+/// moved to another until it ends.
 #[derive(Debug)]
 struct Renewable {
     credential: Weak<Credential>,
@@ -85,7 +87,8 @@ impl RevocationTracker {
         )
     }
 
-    /// Revalidates tokens and deletes expired callers and revocations from the store. Never returns.
+    /// Revalidates tokens and deletes expired callers and revocations from the store. Never
+    /// returns.
     pub(super) async fn run(&self, store: &Store) {
         let mut revalidations = interval(REVALIDATE_INTERVAL);
         let mut purges = interval(PURGE_INTERVAL);
@@ -107,7 +110,8 @@ impl RevocationTracker {
         }
     }
 
-    /// Revalidates all tokens once. During a store outage, only expiry and the revocation journal count.
+    /// Revalidates all tokens once. During a store outage, only expiry and the revocation journal
+    /// count.
     async fn revalidate(&self, store: &Store) {
         self.connected
             .lock()
@@ -171,7 +175,8 @@ impl RevocationTracker {
         self.update_renewable(Instant::now());
     }
 
-    /// Copies the state of each token to the credentials that follow it, and forgets those that nobody holds.
+    /// Copies the state of each token to the credentials that follow it, and forgets those that
+    /// nobody holds.
     fn update_renewable(&self, now: Instant) {
         let mut grace_until = self.grace_until.lock();
         grace_until.retain(|_, until| now < *until);

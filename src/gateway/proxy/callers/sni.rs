@@ -6,8 +6,9 @@
 //! tcp--cache-….apps.example.com     TCP     only from allowed networks, with `trust_source_networks`
 //! ```
 //!
-//! [`warren_core::net::resource_hostname`] defines the host names. A client that names no resource but offers a
-//! login protocol's ALPN ID, as PostgreSQL's direct TLS and TDS 8.0 do, selects the resource in its login.
+//! [`warren_core::net::resource_hostname`] defines the host names. A client that names no resource
+//! but offers a login protocol's ALPN ID, as PostgreSQL's direct TLS and TDS 8.0 do, selects the
+//! resource in its login.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -48,7 +49,8 @@ enum SniDestination {
 }
 
 impl Callers {
-    /// Returns an error response if a request to the gateway itself has a `Host` in the resources' domain.
+    /// Returns an error response if a request to the gateway itself has a `Host` in the resources'
+    /// domain.
     pub(crate) fn reject_misdirected<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let header = request
             .headers()
@@ -60,8 +62,8 @@ impl Callers {
             return None;
         }
         Some(match self.services.resolver.resolve_host(host) {
-            // Browsers coalesce connections to hosts that share a certificate, and open a new one after a
-            // 421.
+            // Browsers coalesce connections to hosts that share a certificate, and open a new one
+            // after a 421.
             Some(_) => rejection_response(
                 StatusCode::MISDIRECTED_REQUEST,
                 "host_mismatch",

@@ -106,7 +106,8 @@ impl Authenticator {
         is_match: impl Fn(&[u8; 32]) -> bool,
         now_s: u64,
     ) -> Result<Principal, CallerError> {
-        // The timing of a lookup by hash reveals nothing about the token, and `is_match` takes constant time.
+        // The timing of a lookup by hash reveals nothing about the token, and `is_match` takes
+        // constant time.
         let user = match self.tokens.find(&hash).await {
             Ok(Some(TokenOwner::Caller(caller))) if is_match(&caller.token_hash) => {
                 return principal_from_caller_record(&caller, now_s);

@@ -1,20 +1,21 @@
-//! Looks up the tokens of callers and users, so that wrong tokens can neither overload the store nor lock out
-//! valid ones.
+//! Looks up the tokens of callers and users, so that wrong tokens can neither overload the store
+//! nor lock out valid ones.
 //!
 //! No lookup is ever refused. Each takes one of three paths:
 //!
-//! 1. A token that is valid in the in-memory snapshot is checked against the store, so revocation is
-//!    immediate.
-//! 2. Any other token is also checked against the store, within a small budget for the whole gateway.
-//! 3. Beyond the budget, the lookup waits for a snapshot that is read after it arrived, and is answered from
-//!    that. All waiting lookups share one read. A token created a moment ago, on any gateway, is therefore
-//!    found.
+//! 1. A token that is valid in the in-memory snapshot is checked against the store, so revocation
+//!    is immediate.
+//! 2. Any other token is also checked against the store, within a small budget for the whole
+//!    gateway.
+//! 3. Beyond the budget, the lookup waits for a snapshot that is read after it arrived, and is
+//!    answered from that. All waiting lookups share one read. A token created a moment ago, on any
+//!    gateway, is therefore found.
 //!
-//! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens have 256
-//! random bits, so no limit is needed against guessing.
+//! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens
+//! have 256 random bits, so no limit is needed against guessing.
 //!
-//! While the store is unavailable, its local copy answers instead. Either can be out of date, so the
-//! revocation journal has the last word.
+//! While the store is unavailable, its local copy answers instead. Either can be out of date, so
+//! the revocation journal has the last word.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,10 +29,11 @@ use warren_store::{
     CallerRecord, Credential, Store, StoreError, UserRecord, clock::now_s, with_cached_reads,
 };
 
-/// Maximum number of store lookups per second for tokens that are not valid in the in-memory snapshot.
+/// Maximum number of store lookups per second for tokens that are not valid in the in-memory
+/// snapshot.
 const DIRECT_LOOKUPS_PER_SECOND: u32 = 20;
-/// After the token snapshot is reloaded, the next reload waits this many times as long as the read took,
-/// clamped between `MIN_PAUSE` and `MAX_PAUSE`.
+/// After the token snapshot is reloaded, the next reload waits this many times as long as the read
+/// took, clamped between `MIN_PAUSE` and `MAX_PAUSE`.
 const PAUSE_FACTOR: u32 = 4;
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -55,7 +57,8 @@ pub struct TokenLookup(Arc<TokenLookupInner>);
 struct TokenLookupInner {
     store: Store,
     state: Mutex<TokenLookupState>,
-    /// The earliest time at which the token snapshot may be reloaded. The lock is held during a reload.
+    /// The earliest time at which the token snapshot may be reloaded. The lock is held during a
+    /// reload.
     not_before: tokio::sync::Mutex<Instant>,
 }
 
@@ -107,8 +110,8 @@ impl TokenLookup {
         Ok(owner.filter(|owner| !owner.has_unexpired_token(hash) || !self.is_revoked(*hash)))
     }
 
-    /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of the same
-    /// name.
+    /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of
+    /// the same name.
     pub async fn find_caller(
         &self,
         name: &Name,
@@ -137,11 +140,11 @@ impl TokenLookup {
             .is_revoked(&Credential::Token(hash), now_s())
     }
 
-    /// Finds a token's owner in the store or, if direct lookups are over their rate limit, in a freshly
-    /// reloaded snapshot.
+    /// Finds a token's owner in the store or, if direct lookups are over their rate limit, in a
+    /// freshly reloaded snapshot.
     ///
-    /// `in_snapshot` returns the hash of the matching token in a snapshot. `in_store` is the direct lookup,
-    /// and is awaited only if needed.
+    /// `in_snapshot` returns the hash of the matching token in a snapshot. `in_store` is the direct
+    /// lookup, and is awaited only if needed.
     async fn look_up(
         &self,
         in_snapshot: impl Fn(&TokenSnapshot) -> Option<TokenHash>,

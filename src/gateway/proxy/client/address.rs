@@ -1,8 +1,9 @@
-//! Learns a client's address from a trusted load balancer, by the PROXY protocol or `X-Forwarded-For`.
+//! Learns a client's address from a trusted load balancer, by the PROXY protocol or
+//! `X-Forwarded-For`.
 //!
-//! The address is replaced before anything else sees the connection or request, so every limit, allow list and
-//! record uses it. A trusted proxy may omit the PROXY header, because HTTP proxies and peer gateways often
-//! share its network.
+//! The address is replaced before anything else sees the connection or request, so every limit,
+//! allow list and record uses it. A trusted proxy may omit the PROXY header, because HTTP proxies
+//! and peer gateways often share its network.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -23,8 +24,8 @@ use crate::metrics::count_rejected_request;
 
 /// Timeout for a whole PROXY header.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a resource port waits for a trusted proxy's first byte. A client that is still silent then is
-/// waiting for the server to speak. Covers the retransmission of a lost header.
+/// How long a resource port waits for a trusted proxy's first byte. A client that is still silent
+/// then is waiting for the server to speak. Covers the retransmission of a lost header.
 pub(crate) const TRUSTED_SILENCE: Duration = Duration::from_millis(500);
 /// The same for any other address, from which a header is only looked for in order to refuse it.
 pub(crate) const UNTRUSTED_SILENCE: Duration = Duration::from_millis(25);
@@ -51,8 +52,8 @@ impl ProxyHeaderError {
     }
 }
 
-/// Discards the PROXY header of a trusted proxy and refuses any other, on a port that has no use for the
-/// client's address. Returns whether the connection is to be served.
+/// Discards the PROXY header of a trusted proxy and refuses any other, on a port that has no use
+/// for the client's address. Returns whether the connection is to be served.
 pub async fn skip_proxy_header(
     socket: &mut TcpStream,
     sender: SocketAddr,
@@ -86,12 +87,13 @@ pub(crate) fn request_address(
     )
 }
 
-/// Waits for a connection's first byte without consuming it. Returns `None` at the end of the stream.
+/// Waits for a connection's first byte without consuming it. Returns `None` at the end of the
+/// stream.
 ///
 /// # Errors
 ///
-/// Fails if the connection does, or starts with a PROXY header. That is reported here, and the error looks like
-/// a disconnect, so that the caller does not count it again.
+/// Fails if the connection does, or starts with a PROXY header. That is reported here, and the
+/// error looks like a disconnect, so that the caller does not count it again.
 pub(crate) async fn peek_first_byte(
     socket: &TcpStream,
     sender: SocketAddr,
@@ -105,10 +107,11 @@ pub(crate) async fn peek_first_byte(
     Ok((count > 0).then_some(first[0]))
 }
 
-/// Consumes the PROXY header of a connection from `sender`, if it has one, and returns the client's address.
-/// A connection that sends nothing for `silence` has no header.
+/// Consumes the PROXY header of a connection from `sender`, if it has one, and returns the client's
+/// address. A connection that sends nothing for `silence` has no header.
 ///
-/// Returns `None` if the connection must be closed: it was refused, evicted, or only a health check.
+/// Returns `None` if the connection must be closed: it was refused, evicted, or only a health
+/// check.
 pub(crate) async fn read_client_address(
     socket: &mut TcpStream,
     sender: SocketAddr,

@@ -1,7 +1,7 @@
 //! HTTP responses that report an error from Warren.
 //!
-//! Clients differ in what they show: the body, only the status line, or after `HEAD` only the headers. The
-//! message is therefore in all three.
+//! Clients differ in what they show: the body, only the status line, or after `HEAD` only the
+//! headers. The message is therefore in all three.
 
 use axum::{
     body::Body,
@@ -54,7 +54,8 @@ pub(crate) fn text_response(
     response
 }
 
-/// Puts an error's message in the reason phrase and in a header, and adds the session ID unless it is empty.
+/// Puts an error's message in the reason phrase and in a header, and adds the session ID unless it
+/// is empty.
 pub(crate) fn describe_in_head(head: &mut response::Parts, message: &str, session: &str) {
     let standard = head.status.canonical_reason().unwrap_or("Error");
     let phrase = error_header_value(&format!("{standard}: {message}"));

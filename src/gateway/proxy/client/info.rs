@@ -14,23 +14,25 @@ pub const REASON_HEADER: &str = "warren-reason";
 pub struct ClientInfo {
     pub address: SocketAddr,
     pub auth_state: ConnectionAuthState,
-    /// The agent identity in the client certificate, or why there is none. The certificate may have expired
-    /// or been revoked since the handshake.
+    /// The agent identity in the client certificate, or why there is none. The certificate may have
+    /// expired or been revoked since the handshake.
     pub identity: Result<PeerIdentity, IdentityError>,
 }
 
-/// Records whether a connection has authenticated, which happens when one of its requests presents a valid
-/// token.
+/// Records whether a connection has authenticated, which happens when one of its requests presents
+/// a valid token.
 #[derive(Debug, Clone, Default)]
 pub struct ConnectionAuthState(Arc<SetOnce<Option<Tenant>>>);
 
 impl ConnectionAuthState {
-    /// Waits until the connection is authenticated. Returns the tenant that it counts against, if any.
+    /// Waits until the connection is authenticated. Returns the tenant that it counts against, if
+    /// any.
     pub async fn wait_until_authenticated(&self) -> Option<Tenant> {
         *self.0.wait().await
     }
 
-    /// Marks the connection as authenticated by a token of `tenant`, which is `None` for global scope.
+    /// Marks the connection as authenticated by a token of `tenant`, which is `None` for global
+    /// scope.
     pub fn mark_authenticated(&self, tenant: Option<Tenant>) {
         // Only the first token counts.
         let _ = self.0.set(tenant);

@@ -1,4 +1,5 @@
-//! Recognizes the TCP health check of a load balancer: a connection that is closed at once, without data.
+//! Recognizes the TCP health check of a load balancer: a connection that is closed at once, without
+//! data.
 
 use std::{
     io,
@@ -7,11 +8,12 @@ use std::{
 
 use tokio::net::TcpStream;
 
-/// How soon after it has connected a health check closes. A client that gives up on a target waits longer.
+/// How soon after it has connected a health check closes. A client that gives up on a target waits
+/// longer.
 pub(crate) const TCP_CHECK_WINDOW: Duration = Duration::from_millis(250);
 
-/// Waits for the client's first byte or its close, and returns whether the client only checked the port.
-/// Consumes no data, and has no timeout.
+/// Waits for the client's first byte or its close, and returns whether the client only checked the
+/// port. Consumes no data, and has no timeout.
 ///
 /// # Errors
 ///

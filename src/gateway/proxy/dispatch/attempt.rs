@@ -17,12 +17,14 @@ pub(super) enum AttemptError {
         result: OpenResult,
         detail: String,
     },
-    /// Like [`Self::Rejected`], as a peer gateway has reported it. `detail` is the whole description.
+    /// Like [`Self::Rejected`], as a peer gateway has reported it. `detail` is the whole
+    /// description.
     RejectedAtPeer {
         result: OpenResult,
         detail: String,
     },
-    /// The tunnel broke. If `data_sent` is true, early data was in flight and may have reached the target.
+    /// The tunnel broke. If `data_sent` is true, early data was in flight and may have reached the
+    /// target.
     TunnelLost {
         data_sent: bool,
         detail: String,
@@ -42,8 +44,8 @@ pub(super) struct AttemptTunnel<'a> {
     pub(super) resume_timeout: Option<Duration>,
 }
 
-/// Opens a session on `tunnel`, and sends `preface` and the early data without waiting for the response. On
-/// success, all of `early` has been sent.
+/// Opens a session on `tunnel`, and sends `preface` and the early data without waiting for the
+/// response. On success, all of `early` has been sent.
 ///
 /// `session_id` is set to the session's ID in the tunnel once the request is sent.
 pub(super) async fn try_open_on_agent(
@@ -154,9 +156,9 @@ impl AttemptError {
         }
     }
 
-    /// Returns whether the session may be retried on another agent. It may not if the site's egress policy
-    /// denied it, the resource is full, the caller disconnected, or non-idempotent early data may already have
-    /// reached a target.
+    /// Returns whether the session may be retried on another agent. It may not if the site's egress
+    /// policy denied it, the resource is full, the caller disconnected, or non-idempotent early
+    /// data may already have reached a target.
     pub(super) fn may_retry(&self, is_idempotent: bool) -> bool {
         match self {
             Self::Rejected { result, .. } | Self::RejectedAtPeer { result, .. } => {
@@ -191,7 +193,8 @@ impl AttemptError {
         )
     }
 
-    /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
+    /// Describes the failure for users. `peer` names the agent or gateway that the session was sent
+    /// to.
     pub(super) fn describe(&self, peer: &str) -> String {
         match self {
             Self::Rejected { result, detail } if detail.is_empty() => {

@@ -1,4 +1,5 @@
-//! Sessions for callers that select a resource by name, instead of connecting to the resource's port.
+//! Sessions for callers that select a resource by name, instead of connecting to the resource's
+//! port.
 
 use std::{
     io,
@@ -48,7 +49,8 @@ pub(crate) enum SessionPurpose {
     Plain,
     /// A login. The preface holds what the agent needs to log in to the target.
     Login(Bytes),
-    /// A query cancellation. It is tried once and quickly, because a late one could hit a later statement.
+    /// A query cancellation. It is tried once and quickly, because a late one could hit a later
+    /// statement.
     Cancel(Bytes),
     /// One HTTP request. `routed` is its agent, if that has already been chosen.
     Request {
@@ -56,8 +58,8 @@ pub(crate) enum SessionPurpose {
         is_idempotent: bool,
         routed: Option<Box<ChosenAgent>>,
     },
-    /// A request for the server greeting that an agent has cached. The session reaches no target and does not
-    /// appear in the session list.
+    /// A request for the server greeting that an agent has cached. The session reaches no target
+    /// and does not appear in the session list.
     CachedGreeting,
 }
 
@@ -102,8 +104,8 @@ impl Dispatcher {
             .await
     }
 
-    /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The request's first
-    /// bytes are sent as early data.
+    /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The
+    /// request's first bytes are sent as early data.
     pub(crate) async fn open_request_session(
         &self,
         stream: &PendingStream,
@@ -176,7 +178,8 @@ impl Dispatcher {
         }
     }
 
-    /// Makes it possible to close `session` between transactions. `downstream` is set for a caller on a tunnel.
+    /// Makes it possible to close `session` between transactions. `downstream` is set for a caller
+    /// on a tunnel.
     pub(crate) fn track_activity(
         &self,
         session: &mut CallerSession,
@@ -210,8 +213,8 @@ impl Dispatcher {
         self.record_open_failure(&session.recorder, &session.access.request.key, error)
     }
 
-    /// Returns the context for an error message to the caller of a session. The names of the customer, the
-    /// group and the resource go to authenticated callers only.
+    /// Returns the context for an error message to the caller of a session. The names of the
+    /// customer, the group and the resource go to authenticated callers only.
     pub(crate) fn failure_context(
         &self,
         hop: FailureHop,
@@ -363,8 +366,8 @@ impl DispatcherInner {
 }
 
 impl CallerSession {
-    /// Proxies between the caller's stream and the session until both directions finish or the caller
-    /// loses access. `early` holds bytes that were already read from the stream.
+    /// Proxies between the caller's stream and the session until both directions finish or the
+    /// caller loses access. `early` holds bytes that were already read from the stream.
     pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes) {
         let gate = self.gate();
         let Self {
@@ -507,7 +510,8 @@ fn revoked_outcome(denial: Denial) -> (SessionOutcome, String) {
     )
 }
 
-/// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).
+/// Returns the outcome of a relay between a caller's session (first) and an agent's session
+/// (second).
 fn session_outcome_of_relay(end: RelayOutcome) -> (SessionOutcome, String) {
     match end {
         RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),

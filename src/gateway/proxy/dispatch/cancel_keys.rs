@@ -1,7 +1,8 @@
 //! The keys by which database clients cancel queries of open sessions.
 //!
-//! A cancellation arrives on a new connection, which a load balancer can send to any gateway. A gateway that
-//! does not know a key therefore asks its peers. An unknown key never reaches an agent.
+//! A cancellation arrives on a new connection, which a load balancer can send to any gateway. A
+//! gateway that does not know a key therefore asks its peers. An unknown key never reaches an
+//! agent.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,8 @@ use crate::{
 
 /// Name of the control session in which a peer gateway looks up a key.
 pub(crate) const CANCEL_LOOKUP: &str = "cancel-key";
-/// Timeout for a lookup at peer gateways. It is short, because a late cancellation could hit a later query.
+/// Timeout for a lookup at peer gateways. It is short, because a late cancellation could hit a
+/// later query.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent lookups at peer gateways. Further ones wait in order of arrival.
 const MAX_LOOKUPS: usize = 64;
@@ -38,7 +40,8 @@ const MAX_MESSAGE_BYTES: u64 = 1_024;
 pub(crate) struct CancelTarget {
     pub(crate) resource_key: ResourceKey,
     pub(crate) caller: Arc<str>,
-    /// The database server's own connection ID, if the cancel key is an alias of that ID. Otherwise 0.
+    /// The database server's own connection ID, if the cancel key is an alias of that ID.
+    /// Otherwise 0.
     pub(crate) connection_id: u32,
 }
 
@@ -170,8 +173,8 @@ impl CancelKeys {
         }
     }
 
-    /// Returns the session that has this key. Returns `None` if several sessions have it, since picking one
-    /// could cancel the wrong query.
+    /// Returns the session that has this key. Returns `None` if several sessions have it, since
+    /// picking one could cancel the wrong query.
     fn get(&self, key: &Bytes) -> Option<CancelTarget> {
         let targets = self.targets.lock();
         let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));

@@ -12,7 +12,8 @@ use super::early_write_stream::PendingStream;
 
 /// Maximum amount of buffered early data, in bytes. Further bytes wait in the caller's socket.
 pub(super) const MAX_EARLY_DATA_BYTES: usize = 64 << 10;
-/// Size of the first read, in bytes. Most first messages are short. Later reads use [`MAX_READ_BYTES`].
+/// Size of the first read, in bytes. Most first messages are short. Later reads use
+/// [`MAX_READ_BYTES`].
 const FIRST_READ_BYTES: usize = 1 << 10;
 const MAX_READ_BYTES: usize = 16 << 10;
 
@@ -26,8 +27,8 @@ pub(super) enum EarlyDataSource<'a> {
     CallerTunnel(&'a IncomingSession),
     /// An HTTP request that is being written.
     Request(&'a PendingStream),
-    /// A caller that sends nothing until it gets a response. The code that opens the session must detect a
-    /// disconnect itself.
+    /// A caller that sends nothing until it gets a response. The code that opens the session must
+    /// detect a disconnect itself.
     Silent,
 }
 
@@ -50,8 +51,8 @@ impl EarlyData {
         matches!(&self.chunks[..], [line] if is_ssh_identification(line))
     }
 
-    /// Reads and buffers more early data. Stays pending once the caller has finished sending or the buffer is
-    /// full. Cancel safe. An error means that the caller has disconnected.
+    /// Reads and buffers more early data. Stays pending once the caller has finished sending or the
+    /// buffer is full. Cancel safe. An error means that the caller has disconnected.
     pub(super) async fn read_more(&mut self, caller: EarlyDataSource<'_>) -> io::Result<Bytes> {
         match caller {
             EarlyDataSource::Socket(socket) => self.read_from_socket(socket).await,
@@ -129,8 +130,9 @@ impl EarlyData {
     }
 }
 
-/// Reads the bytes that are available without blocking. A short read means that the socket is empty, so this
-/// function then clears tokio's readiness flag, which saves the next read a system call.
+/// Reads the bytes that are available without blocking. A short read means that the socket is
+/// empty, so this function then clears tokio's readiness flag, which saves the next read a system
+/// call.
 fn read_available_bytes(socket: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut all = None;
     let outcome = socket.try_io(Interest::READABLE, || {

@@ -1,7 +1,7 @@
 //! A stream that an HTTP client can write to while its session is still being opened.
 //!
-//! The client writes its request immediately, and the dispatcher sends those bytes as early data, which saves
-//! a round trip. Once the session is open, reads and writes go straight to it.
+//! The client writes its request immediately, and the dispatcher sends those bytes as early data,
+//! which saves a round trip. Once the session is open, reads and writes go straight to it.
 
 use std::{
     collections::VecDeque,
@@ -22,8 +22,8 @@ use warren_tunnel::SessionStream;
 
 use super::early_data::MAX_EARLY_DATA_BYTES;
 
-/// A stream that buffers writes until its session is open. The HTTP client and the dispatcher each hold a
-/// clone.
+/// A stream that buffers writes until its session is open. The HTTP client and the dispatcher each
+/// hold a clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PendingStream(Arc<Mutex<PendingStreamState>>);
 
@@ -43,8 +43,8 @@ struct PendingStreamState {
 }
 
 impl Drop for PendingStreamState {
-    /// Closes the session gracefully in the background if the client has shut down its write side. Simply
-    /// dropping the session before the agent has finished would reset it.
+    /// Closes the session gracefully in the background if the client has shut down its write side.
+    /// Simply dropping the session before the agent has finished would reset it.
     fn drop(&mut self) {
         if let (Some(session), true, Ok(runtime)) = (
             self.session.take(),
@@ -124,7 +124,8 @@ impl AsyncWrite for PendingStream {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
-    /// Always returns `true`, so that hyper does not copy each request body into its own buffer first.
+    /// Always returns `true`, so that hyper does not copy each request body into its own buffer
+    /// first.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -153,8 +154,8 @@ impl AsyncWrite for PendingStream {
         Pin::new(session).poll_write_vectored(cx, slices)
     }
 
-    /// Sends the buffered bytes. Returns `Pending` until the session is open, which makes the HTTP client
-    /// poll again.
+    /// Sends the buffered bytes. Returns `Pending` until the session is open, which makes the HTTP
+    /// client poll again.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().poll_session(cx).map_ok(drop)
     }

@@ -1,7 +1,7 @@
 //! Forwards a session to a peer gateway that has tunnels to the group.
 //!
-//! None of the caller's bytes are sent until the peer has reached the target, so a failed attempt can always
-//! be retried on the next peer.
+//! None of the caller's bytes are sent until the peer has reached the target, so a failed attempt
+//! can always be retried on the next peer.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -84,8 +84,8 @@ impl DispatcherInner {
 }
 
 impl SessionForwarder<'_> {
-    /// Tries the reachable peers in order until one accepts the session. Returns an error if a peer's
-    /// rejection is final. Cancel safe.
+    /// Tries the reachable peers in order until one accepts the session. Returns an error if a
+    /// peer's rejection is final. Cancel safe.
     pub(super) async fn try_peers(
         &self,
         early: &EarlyData,
@@ -156,8 +156,8 @@ impl SessionForwarder<'_> {
         Ok(ForwardOutcome::Declined(last))
     }
 
-    /// Tries to open the session on one agent through the peers, starting with the one that has reported it.
-    /// Returns `None` if none of them can use the agent.
+    /// Tries to open the session on one agent through the peers, starting with the one that has
+    /// reported it. Returns `None` if none of them can use the agent.
     pub(super) async fn try_agent_at_peers(
         &self,
         agent: AgentId,
@@ -179,7 +179,8 @@ impl SessionForwarder<'_> {
         }
     }
 
-    /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check again.
+    /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check
+    /// again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
         let ResourceKey { group, resource } = &self.access.request.key;
         self.dispatcher
@@ -198,8 +199,9 @@ impl SessionForwarder<'_> {
         )
     }
 
-    /// Returns whether a peer gateway's rejection makes trying other peers pointless, because it came from the
-    /// target, the site's policy or the only agent that they may use, and not from a lack of agents.
+    /// Returns whether a peer gateway's rejection makes trying other peers pointless, because it
+    /// came from the target, the site's policy or the only agent that they may use, and not from a
+    /// lack of agents.
     fn is_final_rejection(&self, failed: &AttemptError) -> bool {
         use OpenResult as R;
         match failed {

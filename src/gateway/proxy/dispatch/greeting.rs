@@ -1,7 +1,8 @@
-//! Waits for the greeting of a server that speaks first, so that a refusal can be retried on another agent.
+//! Waits for the greeting of a server that speaks first, so that a refusal can be retried on
+//! another agent.
 //!
-//! Servers such as OpenSSH and Postfix accept a connection before they turn its source address away. The
-//! caller is waiting for the greeting anyway, so this adds no delay.
+//! Servers such as OpenSSH and Postfix accept a connection before they turn its source address
+//! away. The caller is waiting for the greeting anyway, so this adds no delay.
 
 use std::{io, pin::pin, time::Duration};
 
@@ -17,8 +18,9 @@ use super::{
 /// After this time, the session counts as open without a greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns how the server has refused the session, if it did so before any of the caller's data can have taken
-/// effect. Consumes nothing that the server sent, and keeps sending early data meanwhile.
+/// Returns how the server has refused the session, if it did so before any of the caller's data can
+/// have taken effect. Consumes nothing that the server sent, and keeps sending early data
+/// meanwhile.
 ///
 /// # Errors
 ///

@@ -1,7 +1,9 @@
-//! Counts the sessions of a lingering process toward the limits of its successor, and toward their agents' load.
+//! Counts the sessions of a lingering process toward the limits of its successor, and toward their
+//! agents' load.
 //!
-//! The old process checks access itself, since it has the store. It sends its sessions as JSON lines, each of which
-//! is a session's number with its [`SessionUsage`], or with `null` once it has ended.
+//! The old process checks access itself, since it has the store. It sends its sessions as JSON
+//! lines, each of which is a session's number with its [`SessionUsage`], or with `null` once it has
+//! ended.
 
 use std::{
     collections::BTreeMap,
@@ -83,7 +85,8 @@ impl Dispatcher {
         !self.inner.lingering.is_empty()
     }
 
-    /// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial this process.
+    /// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial
+    /// this process.
     pub fn expect_agents_to_reconnect(&self) {
         self.inner
             .agents_expected_by

@@ -72,9 +72,9 @@ impl DispatcherInner {
         routed: Option<Box<ChosenAgent>>,
     ) -> Result<OpenedSession, DispatchError> {
         let key = &access.request.key;
-        // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close that has
-        // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
-        // socket on open.
+        // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close
+        // that has already arrived, which saves a failed attempt. A tunnel that still has not
+        // noticed checks its socket on open.
         tokio::task::yield_now().await;
         let group = self.registry.get_or_create_group(key.group);
         let resource_slot = if options.takes_resource_slot {
@@ -171,8 +171,9 @@ impl SessionOpener<'_> {
         };
         // The last failure is more useful than "no agent is available".
         let error = self.last_error.take().unwrap_or(no_agent);
-        // An agent may have moved to a peer that has not reported it yet. That does not help if the target failed,
-        // unless a peer has declined an agent that it would use only as a last resort.
+        // An agent may have moved to a peer that has not reported it yet. That does not help if the
+        // target failed, unless a peer has declined an agent that it would use only as a last
+        // resort.
         let has_target_failed = !self.missed.is_empty() || !self.refused.is_empty();
         if !self.options.may_forward || has_target_failed && self.declined.is_empty() {
             return Err(error);
@@ -249,7 +250,8 @@ impl SessionOpener<'_> {
         Ok(Some(self.complete(chosen, attempt, accepted, observer)))
     }
 
-    /// Asks the agent to open the session. Returns `None` if it is at no peer gateway that would take the session.
+    /// Asks the agent to open the session. Returns `None` if it is at no peer gateway that would
+    /// take the session.
     async fn request_session(
         &mut self,
         chosen: &ChosenAgent,
@@ -321,7 +323,8 @@ impl SessionOpener<'_> {
         wait_for_refusal(stream, observer, &mut self.early, self.caller).await
     }
 
-    /// Returns whether a healthy agent can be tried after the server has refused `agent`, and makes it the next.
+    /// Returns whether a healthy agent can be tried after the server has refused `agent`, and makes
+    /// it the next.
     fn choose_agent_after_refusal(&mut self, agent: AgentId) -> bool {
         self.tried.push(agent);
         self.refused.push(agent);

@@ -12,8 +12,8 @@ use warren_tunnel::{FirstRead, ResetReason, SessionMeter, SessionStream};
 
 use crate::registry::GroupEntry;
 
-/// How many deadlines may pass while the caller is idle or still sending. After that, the session says nothing
-/// about its agent.
+/// How many deadlines may pass while the caller is idle or still sending. After that, the session
+/// says nothing about its agent.
 const MAX_SENDING_ROUNDS: usize = 4;
 /// How long the task that watches a byte stream waits for its first byte.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,8 +87,8 @@ impl ResponseObserver {
             .record_response(&self.session, response, Instant::now());
     }
 
-    /// Returns `true` once the caller has waited for the target until the deadline, and `false` if it is not
-    /// waiting.
+    /// Returns `true` once the caller has waited for the target until the deadline, and `false` if
+    /// it is not waiting.
     async fn wait_for_deadline(&self) -> bool {
         // The caller's request may follow a moment after its connection.
         let head_start = self.expectation.deadline / 5;

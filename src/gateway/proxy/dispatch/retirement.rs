@@ -1,7 +1,8 @@
-//! Collects the reasons to retire a database session, that is, to close it between two transactions.
+//! Collects the reasons to retire a database session, that is, to close it between two
+//! transactions.
 //!
-//! Only the gateway that the client has logged in to tracks its transactions. If that gateway has forwarded the
-//! session, the peer knows the agent, and passes its own reasons on over the tunnel.
+//! Only the gateway that the client has logged in to tracks its transactions. If that gateway has
+//! forwarded the session, the peer knows the agent, and passes its own reasons on over the tunnel.
 
 use std::{sync::Arc, time::Instant};
 
@@ -19,7 +20,8 @@ use crate::{
     sessions::SessionOutcome,
 };
 
-/// A session's gate, and the task that tells it when to close. As a separate task, it adds no work to copying.
+/// A session's gate, and the task that tells it when to close. As a separate task, it adds no work
+/// to copying.
 #[derive(Debug)]
 pub(super) struct Retirement {
     pub(super) gate: IdleGate,
@@ -50,7 +52,8 @@ impl Retirement {
         }
     }
 
-    /// Returns the session's outcome if the gate has closed it. How the two sides then disconnect is irrelevant.
+    /// Returns the session's outcome if the gate has closed it. How the two sides then disconnect
+    /// is irrelevant.
     pub(super) fn outcome(&self) -> Option<(SessionOutcome, String)> {
         self.gate
             .retirement_reason()

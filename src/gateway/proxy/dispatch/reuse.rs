@@ -1,7 +1,7 @@
 //! Reuses an open session for later HTTP requests.
 //!
-//! The balancer still chooses an agent for each request. If the caller has an idle session on that agent, the
-//! request uses it instead of opening a new one.
+//! The balancer still chooses an agent for each request. If the caller has an idle session on that
+//! agent, the request uses it instead of opening a new one.
 
 use std::{
     sync::Arc,
@@ -50,8 +50,9 @@ pub(crate) struct ReusableSession {
 }
 
 impl Dispatcher {
-    /// Chooses the agent for a request that may reuse a session. Returns `None` if opening a new session should
-    /// choose instead. The choice must be used either way, or the agent would lose its turn.
+    /// Chooses the agent for a request that may reuse a session. Returns `None` if opening a new
+    /// session should choose instead. The choice must be used either way, or the agent would lose
+    /// its turn.
     pub(crate) fn route_request(&self, access: &Access) -> Option<Box<ChosenAgent>> {
         if self.inner.sessions.is_tracing() {
             // Agents emit one span per session, so tracing needs a session for each request.
@@ -71,8 +72,8 @@ impl Dispatcher {
         }
     }
 
-    /// Starts a request on an idle session of the chosen agent. `take` must return an idle session for the given
-    /// route, if there is one.
+    /// Starts a request on an idle session of the chosen agent. `take` must return an idle session
+    /// for the given route, if there is one.
     ///
     /// # Errors
     ///

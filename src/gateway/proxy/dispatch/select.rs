@@ -17,8 +17,8 @@ use crate::{
     sessions::SessionFailure,
 };
 
-/// How long a session waits for a resource that the connected agents have not reported. It may have just been
-/// created through a peer gateway.
+/// How long a session waits for a resource that the connected agents have not reported. It may have
+/// just been created through a peer gateway.
 const UNKNOWN_RESOURCE_WAIT: Duration = Duration::from_millis(500);
 
 /// Where a session goes.
@@ -31,8 +31,9 @@ pub(super) enum SelectedRoute {
 impl DispatcherInner {
     /// Selects the route for the first attempt.
     ///
-    /// If no agent is known to be available, waits for one while asking the peer gateways to choose one. If only
-    /// unhealthy agents are available (panic routing), asks the peers once before using one of them.
+    /// If no agent is known to be available, waits for one while asking the peer gateways to choose
+    /// one. If only unhealthy agents are available (panic routing), asks the peers once before
+    /// using one of them.
     pub(super) async fn select_route(
         &self,
         group: &GroupEntry,
@@ -70,8 +71,8 @@ impl DispatcherInner {
                 }
                 Err(no_agent) => no_agent,
             };
-            // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
-            // stale.
+            // An unknown resource is conclusive only while agents are connected. Otherwise, the
+            // view may be stale.
             let is_conclusive =
                 no_agent.failure == SessionFailure::UnknownResource && group.can_serve_locally();
             unknown_since =
@@ -115,8 +116,8 @@ impl DispatcherInner {
         }
     }
 
-    /// Asks the peer gateways, but gives up as soon as an agent becomes available, since a peer may be
-    /// slow to decline. Returns `Continue` with the last rejection if no peer accepts.
+    /// Asks the peer gateways, but gives up as soon as an agent becomes available, since a peer may
+    /// be slow to decline. Returns `Continue` with the last rejection if no peer accepts.
     async fn forward_unless_agent_appears(
         &self,
         group: &GroupEntry,

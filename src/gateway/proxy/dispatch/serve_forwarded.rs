@@ -1,7 +1,7 @@
 //! Serves sessions that a peer gateway has forwarded to this one.
 //!
-//! They are dispatched like local sessions, but are never forwarded again and never wait for an agent. The
-//! peer does the waiting, and asks again.
+//! They are dispatched like local sessions, but are never forwarded again and never wait for an
+//! agent. The peer does the waiting, and asks again.
 
 use std::{
     net::SocketAddr,
@@ -118,7 +118,8 @@ impl DispatcherInner {
                 "timed out waiting for an agent to respond",
             )
         };
-        // The peer sends the preface right behind the request, so a timeout means that it has failed.
+        // The peer sends the preface right behind the request, so a timeout means that it has
+        // failed.
         let Ok(Ok(preface)) = timeout(request.deadline, incoming.read_preface()).await else {
             return Self::reject_incoming(incoming, recorder, timed_out());
         };
@@ -192,7 +193,8 @@ impl DispatcherInner {
     }
 }
 
-/// Asks the gateway that has forwarded a session to retire it when that is due, and stores the reason in `sent`.
+/// Asks the gateway that has forwarded a session to retire it when that is due, and stores the
+/// reason in `sent`.
 async fn request_retirement(
     triggers: RetirementTriggers,
     origin: RetirementHandle,

@@ -11,8 +11,8 @@ use warren_core::{
 };
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 
-/// The factor for the fair-share limiter. A value of 4 lets one tenant or source address use at most four
-/// fifths of the session limit.
+/// The factor for the fair-share limiter. A value of 4 lets one tenant or source address use at
+/// most four fifths of the session limit.
 const FAIR_SHARE_FACTOR: usize = 4;
 
 #[derive(Debug)]
@@ -38,8 +38,8 @@ impl SessionLimiter {
         }
     }
 
-    /// Acquires a permit for one session, unless the source address or the tenant has used up its share, or the
-    /// tenant is a customer and has reached its `quota`.
+    /// Acquires a permit for one session, unless the source address or the tenant has used up its
+    /// share, or the tenant is a customer and has reached its `quota`.
     pub(super) fn try_acquire(
         &self,
         tenant: Tenant,

@@ -347,7 +347,8 @@ async fn caller_is_reset_without_agent_or_resource() {
         fixture.first_record().await.outcome.as_str(),
         "no_agent_available"
     );
-    // A connected agent settles that there is no such resource, so the caller does not wait for another.
+    // A connected agent settles that there is no such resource, so the caller does not wait for
+    // another.
     let fixture = DispatchFixture::with_agent_wait_timeout(Duration::from_secs(3_600));
     let member = connect_agent(&fixture.registry, 1, echo_handler).await;
     group_at(1, &[1], &["other"]).report(&fixture.registry, &member.tunnel);

@@ -16,12 +16,13 @@ use warren_net::{
     preauth_pool::Pool,
 };
 
-/// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn tasks
-/// faster than they run, which starves established tunnels and sessions.
+/// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn
+/// tasks faster than they run, which starves established tunnels and sessions.
 const ACCEPTS_PER_YIELD: usize = 8;
 
-/// Passes each accepted connection to `on_accept` until `stop` is canceled. Sockets inherit the listener's
-/// options. If `pool` is given, the loop first waits for the connections that the pool has evicted to close.
+/// Passes each accepted connection to `on_accept` until `stop` is canceled. Sockets inherit the
+/// listener's options. If `pool` is given, the loop first waits for the connections that the pool
+/// has evicted to close.
 pub(crate) async fn accept_loop(
     listener: &Listener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),
@@ -47,9 +48,9 @@ pub(crate) async fn accept_loop(
     }
 }
 
-/// Like [`accept_loop`], but refuses connections while `open` is false, without releasing the address. This
-/// works only on Linux. Other systems keep accepting. `on_listen` gets the error, if any, of each attempt to
-/// listen again.
+/// Like [`accept_loop`], but refuses connections while `open` is false, without releasing the
+/// address. This works only on Linux. Other systems keep accepting. `on_listen` gets the error, if
+/// any, of each attempt to listen again.
 pub(super) async fn pausable_accept_loop(
     mut listener: Listener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),

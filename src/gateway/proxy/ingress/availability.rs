@@ -1,10 +1,10 @@
 //! Makes a resource's port refuse connections while no agent can serve it.
 //!
-//! Health checks and clients with a list of hosts treat an accepted connection as success, so a later reset
-//! comes too late for them. A port therefore refuses connections, as the target's own port would, while every
-//! agent reports the target as down or no agent has been connected for longer than callers wait. A resource
-//! can opt out with `when_down`. Ports whose protocol the gateway terminates stay open, so that callers get
-//! an error message.
+//! Health checks and clients with a list of hosts treat an accepted connection as success, so a
+//! later reset comes too late for them. A port therefore refuses connections, as the target's own
+//! port would, while every agent reports the target as down or no agent has been connected for
+//! longer than callers wait. A resource can opt out with `when_down`. Ports whose protocol the
+//! gateway terminates stay open, so that callers get an error message.
 
 use std::{
     collections::BTreeMap,
@@ -65,9 +65,9 @@ struct GroupPortCheck {
     no_agent_since: BTreeMap<Name, Instant>,
 }
 
-/// Pauses or resumes the listeners of each group that has changed since the checks in `before`, or of every
-/// group if `all` is set. Returns the new checks. Skipping unchanged groups keeps a small group's updates
-/// from triggering a scan of a large group.
+/// Pauses or resumes the listeners of each group that has changed since the checks in `before`, or
+/// of every group if `all` is set. Returns the new checks. Skipping unchanged groups keeps a small
+/// group's updates from triggering a scan of a large group.
 async fn check_groups(
     ingress: &IngressInner,
     mut before: BTreeMap<GroupId, GroupPortCheck>,

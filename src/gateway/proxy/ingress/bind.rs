@@ -11,8 +11,8 @@ use super::IngressError;
 /// TCP keepalive drops a dead client of the gateway's main port after this long.
 const DEAD_CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Parses `IP:PORT` or `localhost:PORT`. An IPv4-mapped address becomes the IPv4 address, so that port
-/// quarantine and the store see one spelling of it.
+/// Parses `IP:PORT` or `localhost:PORT`. An IPv4-mapped address becomes the IPv4 address, so that
+/// port quarantine and the store see one spelling of it.
 ///
 /// # Errors
 /// Fails if the text has another form.
@@ -40,9 +40,9 @@ pub fn bind(address: SocketAddr) -> Result<Listener, IngressError> {
     .map_err(|source| bind_error(address, source))
 }
 
-/// Like [`bind`], for a resource's port. Accepted sockets send a reset when they close, even if this process
-/// is killed, so that a caller cannot mistake a truncated response for a complete one. Only a clean close in
-/// both directions disables the reset.
+/// Like [`bind`], for a resource's port. Accepted sockets send a reset when they close, even if
+/// this process is killed, so that a caller cannot mistake a truncated response for a complete one.
+/// Only a clean close in both directions disables the reset.
 pub(super) fn bind_resource_port(
     address: SocketAddr,
     dead_peer_timeout: Duration,

@@ -1,4 +1,5 @@
-//! Dedicated ports: a listener for one caller and one resource, which exists only while the caller is valid.
+//! Dedicated ports: a listener for one caller and one resource, which exists only while the caller
+//! is valid.
 //!
 //! ```text
 //! choose ─▶ bind ─▶ claim in the store ─▶ listening on every gateway ─▶ released ─▶ quarantined ─▶ free
@@ -7,10 +8,11 @@
 //! The store decides who has each port. Every gateway keeps a copy of that table, from which it
 //! chooses ports ([`lease`]), and follows the store's changes ([`sync`]).
 //!
-//! A port has no credential of its own, so serving it from an outdated copy could connect one customer's
-//! client to another customer's resource. A gateway with a shared store therefore opens a session only if it
-//! read the table less than [`MAX_STALENESS`] before the connection arrived, which is shorter than the time
-//! before a port is reused. [`outage`] decides how long the open sessions continue without the store.
+//! A port has no credential of its own, so serving it from an outdated copy could connect one
+//! customer's client to another customer's resource. A gateway with a shared store therefore opens
+//! a session only if it read the table less than [`MAX_STALENESS`] before the connection arrived,
+//! which is shorter than the time before a port is reused. [`outage`] decides how long the open
+//! sessions continue without the store.
 
 use std::{
     collections::BTreeMap,
@@ -134,7 +136,8 @@ impl DedicatedState {
             group,
             resource: resource.clone(),
         };
-        // The store releases a resource's dedicated ports when its type changes, so the type does not matter here.
+        // The store releases a resource's dedicated ports when its type changes, so the type does
+        // not matter here.
         let owner = PortOwner {
             tenant: record.tenant,
             group,
@@ -238,7 +241,8 @@ impl IngressInner {
         lease: &Arc<PortLease>,
     ) {
         let protocol = self.dispatcher.protocol(&lease.key);
-        // If the protocol differs, only a later read shows whether the lease is from before or after the change.
+        // If the protocol differs, only a later read shows whether the lease is from before or
+        // after the change.
         let is_same_protocol = protocol == *lease.protocol.lock();
         if is_same_protocol && self.is_port_table_fresh(MAX_STALENESS) {
             return self.accept_for_lease(socket, from, lease.clone(), protocol);
@@ -290,8 +294,8 @@ impl IngressInner {
         }
     }
 
-    /// Returns whether the copy of the table is at most `max_age` old. A store that no other gateway uses
-    /// cannot reassign a port behind this one's back.
+    /// Returns whether the copy of the table is at most `max_age` old. A store that no other
+    /// gateway uses cannot reassign a port behind this one's back.
     fn is_port_table_fresh(&self, max_age: Duration) -> bool {
         !self.store.is_shared() || self.dispatcher.peers().port_sync().is_fresh(max_age)
     }

@@ -24,7 +24,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDOVER_DELAY: Duration = Duration::from_millis(100);
 
 impl Ingress {
-    /// Closes the group's listeners whose address or protocol is not that of their resource in `config`.
+    /// Closes the group's listeners whose address or protocol is not that of their resource in
+    /// `config`.
     pub fn close_stale_ports(&self, group: GroupId, config: &SignedConfig) {
         let mut listeners = self.inner.listeners.lock();
         let stale = listeners.extract_if(.., |key, listener| {
@@ -57,8 +58,8 @@ impl Ingress {
         }
     }
 
-    /// Starts a listener for each resource in `config` that has a port and no listener. An address that is in use is
-    /// retried in the background.
+    /// Starts a listener for each resource in `config` that has a port and no listener. An address
+    /// that is in use is retried in the background.
     pub fn open_ports(&self, group: GroupId, config: &SignedConfig) {
         for (name, known) in config
             .resources()
@@ -91,7 +92,8 @@ impl Ingress {
         }
     }
 
-    /// Waits until the ports that a change has given up are closed, and those that it has handed over are open.
+    /// Waits until the ports that a change has given up are closed, and those that it has handed
+    /// over are open.
     pub async fn wait_for_port_changes(&self, group: GroupId, has_released_dedicated_ports: bool) {
         self.inner.wait_for_closing_sockets().await;
         let listeners = self
@@ -152,8 +154,8 @@ impl IngressInner {
         }
     }
 
-    /// Starts accepting on a listener's address, with the reserved socket if there is one. Does nothing if the listener
-    /// is already bound, or gone.
+    /// Starts accepting on a listener's address, with the reserved socket if there is one. Does
+    /// nothing if the listener is already bound, or gone.
     fn bind_listener(self: &Arc<Self>, key: &ResourceKey) -> Result<(), IngressError> {
         let mut listeners = self.listeners.lock();
         let Some(listener) = listeners.get_mut(key).filter(|listener| !listener.is_bound) else {

@@ -1,11 +1,13 @@
-//! Decides who may have which port, for resources' listen addresses and for dedicated ports. Performs no I/O.
+//! Decides who may have which port, for resources' listen addresses and for dedicated ports.
+//! Performs no I/O.
 //!
-//! Clients keep using an address after its resource has lost it. A retired address therefore goes back to the same
-//! resource with the same type early, and to any other only after its quarantine. An address on which the gateway has
-//! received tokens never becomes a TCP port of the same tenant, whose site would receive them.
+//! Clients keep using an address after its resource has lost it. A retired address therefore goes
+//! back to the same resource with the same type early, and to any other only after its quarantine.
+//! An address on which the gateway has received tokens never becomes a TCP port of the same tenant,
+//! whose site would receive them.
 //!
-//! For listen addresses, users with global scope are exempt from these rules, and from the quota that leaves ports
-//! for other tenants.
+//! For listen addresses, users with global scope are exempt from these rules, and from the quota
+//! that leaves ports for other tenants.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,9 +23,11 @@ use warren_store::{
 
 use super::{IngressError, LeaseError};
 
-/// A tenant may hold this many ports for each one that is still free, which leaves a fifth for others.
+/// A tenant may hold this many ports for each one that is still free, which leaves a fifth for
+/// others.
 const HELD_PER_FREE_PORT: usize = 4;
-/// A reused dedicated port is chosen at random among this many of the oldest, so that gateways rarely choose the same.
+/// A reused dedicated port is chosen at random among this many of the oldest, so that gateways
+/// rarely choose the same.
 const REUSE_CHOICES: usize = 16;
 
 /// The current or last use of the addresses that count toward one range.
@@ -81,7 +85,8 @@ impl PortAllocator {
             .filter(|port| self.range.contains(*port))
     }
 
-    /// Returns the free ports on `host`: first those that were never used, then those retired longest ago.
+    /// Returns the free ports on `host`: first those that were never used, then those retired
+    /// longest ago.
     pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
         let mut free: Vec<_> = self
             .ports_from(random)
@@ -121,8 +126,8 @@ impl PortAllocator {
 
     /// Chooses a dedicated port on `host` that is not in `skipped`.
     ///
-    /// When ports are scarce, a resource reuses its own during their quarantine. The rate of leases is therefore
-    /// not limited to the size of the range per quarantine period.
+    /// When ports are scarce, a resource reuses its own during their quarantine. The rate of leases
+    /// is therefore not limited to the size of the range per quarantine period.
     pub(super) fn choose_dedicated(
         &self,
         request: &LeaseRequest,
@@ -136,7 +141,8 @@ impl PortAllocator {
                 .and_then(|used| self.charged_to(used))
                 .is_none()
         };
-        // Reserved ports count as held, so that one large request cannot take the rest of the range.
+        // Reserved ports count as held, so that one large request cannot take the rest of the
+        // range.
         let reserved = request.reserved.iter().copied().filter(is_free).count();
         let exceeded = self
             .exceeded_quota(request.owner.tenant, reserved)
@@ -186,7 +192,8 @@ impl PortAllocator {
         ]
     }
 
-    /// Returns the number of ports that the tenant holds, if it may not have another after `pending` more.
+    /// Returns the number of ports that the tenant holds, if it may not have another after
+    /// `pending` more.
     fn exceeded_quota(&self, tenant: Tenant, pending: usize) -> Option<usize> {
         let held = self
             .uses
@@ -197,7 +204,8 @@ impl PortAllocator {
             .then_some(held)
     }
 
-    /// Quarantined ports count too, or else repeatedly creating and deleting could quarantine every port.
+    /// Quarantined ports count too, or else repeatedly creating and deleting could quarantine every
+    /// port.
     fn charged_to(&self, port_use: &PortUse) -> Option<Tenant> {
         match port_use {
             PortUse::Active(tenant) => Some(*tenant),

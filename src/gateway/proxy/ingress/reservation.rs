@@ -1,5 +1,5 @@
-//! Binds the listen addresses of a config change before it is committed, so that a port that is in use fails the
-//! change. A reserved socket accepts no callers until the config has its address.
+//! Binds the listen addresses of a config change before it is committed, so that a port that is in
+//! use fails the change. A reserved socket accepts no callers until the config has its address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,14 +28,16 @@ use super::{
 pub struct PortPolicy {
     /// Whether the tenant's quota applies, and the quarantine of other resources' ports.
     pub has_quota: bool,
-    /// Whether the ports come from an old revision. Nobody has chosen them, so the rules of `has_quota` apply to those that
-    /// the group no longer has.
+    /// Whether the ports come from an old revision. Nobody has chosen them, so the rules of
+    /// `has_quota` apply to those that the group no longer has.
     pub is_rollback: bool,
-    /// Whether the change fails if no free port is left. Otherwise, the resource gets one later, within the quota.
+    /// Whether the change fails if no free port is left. Otherwise, the resource gets one later,
+    /// within the quota.
     pub is_required: bool,
 }
 
-/// An address that is bound for a resource. Dropping this frees it, unless its listener has started.
+/// An address that is bound for a resource. Dropping this frees it, unless its listener has
+/// started.
 #[derive(Debug)]
 pub struct Reservation {
     ingress: Arc<IngressInner>,
@@ -47,7 +49,8 @@ pub struct Reservation {
 pub struct PortBinder {
     ingress: Arc<IngressInner>,
     allocator: PortAllocator,
-    /// The ports on each host that have not been tried yet. Listing them takes too long to do for each resource.
+    /// The ports on each host that have not been tried yet. Listing them takes too long to do for
+    /// each resource.
     free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
 }
 
@@ -94,13 +97,14 @@ impl Reservation {
 }
 
 impl Ingress {
-    /// Binds the new addresses in `settings`, which are changes to `base`. Replaces each port 0 with the port that the
-    /// resource already has on that host, or else with a free one. A resource that changes its type loses its port.
+    /// Binds the new addresses in `settings`, which are changes to `base`. Replaces each port 0
+    /// with the port that the resource already has on that host, or else with a free one. A
+    /// resource that changes its type loses its port.
     ///
     /// # Errors
     ///
-    /// Fails if an address is in use or not allowed by `policy`, if a required port cannot be found, or if the store
-    /// cannot be read.
+    /// Fails if an address is in use or not allowed by `policy`, if a required port cannot be
+    /// found, or if the store cannot be read.
     pub async fn reserve_ports(
         &self,
         group: GroupId,
@@ -218,7 +222,8 @@ impl Ingress {
         })
     }
 
-    /// Gives each resource that asks for any port the one that it has. Returns the addresses that resources give up.
+    /// Gives each resource that asks for any port the one that it has. Returns the addresses that
+    /// resources give up.
     fn keep_or_release_ports(
         &self,
         base: &SignedConfig,

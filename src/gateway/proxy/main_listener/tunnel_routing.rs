@@ -1,4 +1,5 @@
-//! Routes each tunnel request to its handler, or to the peer gateway or old process that the client asks for.
+//! Routes each tunnel request to its handler, or to the peer gateway or old process that the client
+//! asks for.
 
 use std::{error::Error, slice};
 
@@ -30,7 +31,8 @@ struct TunnelClient {
 }
 
 impl MainListener {
-    /// Answers a request for a tunnel. `info` describes the sender of this request on `sender`'s connection.
+    /// Answers a request for a tunnel. `info` describes the sender of this request on `sender`'s
+    /// connection.
     pub(super) async fn route_tunnel(
         &self,
         request: &mut Request<Incoming>,
@@ -95,8 +97,8 @@ impl MainListener {
             .await
     }
 
-    /// Forwards or declines a request that is not meant for this gateway. Returns `None` to handle it here,
-    /// which is also how a client that fails to authenticate gets its usual error.
+    /// Forwards or declines a request that is not meant for this gateway. Returns `None` to handle
+    /// it here, which is also how a client that fails to authenticate gets its usual error.
     async fn apply_selector(
         &self,
         request: &mut Request<Incoming>,
@@ -130,7 +132,8 @@ impl MainListener {
         }
     }
 
-    /// Forwards the request to the gateway `to`, or to this one's `predecessor`. Returns `None` if that fails.
+    /// Forwards the request to the gateway `to`, or to this one's `predecessor`. Returns `None` if
+    /// that fails.
     async fn forward(
         &self,
         request: &mut Request<Incoming>,

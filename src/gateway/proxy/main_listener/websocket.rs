@@ -1,7 +1,8 @@
-//! Accepts a TLS connection inside a WebSocket, from a client behind a load balancer that terminates TLS.
+//! Accepts a TLS connection inside a WebSocket, from a client behind a load balancer that
+//! terminates TLS.
 //!
-//! The outer connection grants nothing. The inner one starts unauthenticated, with the same deadlines and limits
-//! as a new TCP connection from the client's address.
+//! The outer connection grants nothing. The inner one starts unauthenticated, with the same
+//! deadlines and limits as a new TCP connection from the client's address.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -37,7 +38,8 @@ impl MainListener {
             sampled!(warn, remote_addr = %from, error = text, "WebSocket transport refused");
             text_response(status, reason.as_str(), text)
         };
-        // A web page could otherwise send any request to a private gateway from its visitor's address.
+        // A web page could otherwise send any request to a private gateway from its visitor's
+        // address.
         if request.headers().contains_key(ORIGIN) {
             let refusal = BrowserRefusal::CrossOrigin;
             count_rejected_request(refusal.reason());

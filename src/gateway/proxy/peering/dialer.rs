@@ -41,7 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a tunnel to a peer's old process is checked for sessions.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// A peer without an `internal_url` is dialed through the load balancer, which may pick another gateway.
+/// A peer without an `internal_url` is dialed through the load balancer, which may pick another
+/// gateway.
 const MAX_DIAL_ATTEMPTS: usize = 8;
 
 /// Dials the peer gateways, and reconnects when a tunnel breaks.
@@ -72,15 +73,15 @@ struct PeerEndpoint {
 
 #[derive(Debug)]
 struct DialTask {
-    /// Whether the store lists the gateway as alive at this address. If not, it is not dialed again, but an
-    /// open tunnel stays up.
+    /// Whether the store lists the gateway as alive at this address. If not, it is not dialed
+    /// again, but an open tunnel stays up.
     is_alive: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl PeerConnector {
-    /// Creates the dialer. `tls` presents this gateway's certificate, and `budget` limits the sessions'
-    /// memory.
+    /// Creates the dialer. `tls` presents this gateway's certificate, and `budget` limits the
+    /// sessions' memory.
     pub fn new(
         peers: PeerGateways,
         store: Store,
@@ -232,8 +233,8 @@ impl PeerGatewayDialer {
         }
     }
 
-    /// Dials a peer, verifies and registers the tunnel, and waits until it closes. Returns `None` if the peer hands
-    /// over to a new process first.
+    /// Dials a peer, verifies and registers the tunnel, and waits until it closes. Returns `None`
+    /// if the peer hands over to a new process first.
     async fn run_tunnel(
         &self,
         gateway: GatewayId,
@@ -264,7 +265,8 @@ impl PeerGatewayDialer {
         Ok(closed)
     }
 
-    /// Runs a tunnel for the sessions of a peer's old process. Those of its current one resume on the regular tunnel.
+    /// Runs a tunnel for the sessions of a peer's old process. Those of its current one resume on
+    /// the regular tunnel.
     async fn run_to_resume(&self, gateway: GatewayId, address: &str, process: &Hello) {
         if !self.bundles.has_successor(process) {
             return;
@@ -331,8 +333,8 @@ pub(super) async fn dial_peer(
 }
 
 impl PeerGateways {
-    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many had to be
-    /// reset.
+    /// Stops forwarding new sessions, and gives open ones `deadline` to finish. Returns how many
+    /// had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         match self.inner.bundles.get() {
             Some(bundles) => {

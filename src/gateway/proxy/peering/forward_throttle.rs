@@ -1,7 +1,8 @@
 //! Throttles attempts to forward sessions that the peer gateways keep declining.
 //!
-//! A thousand callers may be waiting for the same resource, and the peers' response to one applies to all. So
-//! only one caller asks per interval. As soon as a peer accepts a session, all of them may ask.
+//! A thousand callers may be waiting for the same resource, and the peers' response to one applies
+//! to all. So only one caller asks per interval. As soon as a peer accepts a session, all of them
+//! may ask.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,8 +19,8 @@ const MAX_TRACKED_RESOURCES: usize = 10_000;
 pub(crate) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
 
 impl ForwardThrottle {
-    /// Allows one attempt per interval to forward a resource's sessions to peer gateways. If the attempt is
-    /// throttled, the error is the time at which the next one is allowed.
+    /// Allows one attempt per interval to forward a resource's sessions to peer gateways. If the
+    /// attempt is throttled, the error is the time at which the next one is allowed.
     pub(crate) fn try_acquire(
         &self,
         group: GroupId,

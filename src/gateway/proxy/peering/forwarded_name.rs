@@ -1,6 +1,8 @@
-//! The name in the request for a forwarded session: `GROUP/RESOURCE ENTRY PROTOCOL CALLER AGENT`, with `-` for none.
+//! The name in the request for a forwarded session: `GROUP/RESOURCE ENTRY PROTOCOL CALLER AGENT`,
+//! with `-` for none.
 //!
-//! It has what the peer needs to repeat the access decision, because either gateway may have the later policy.
+//! It has what the peer needs to repeat the access decision, because either gateway may have the
+//! later policy.
 
 use std::fmt;
 

@@ -3,8 +3,8 @@
 //! ```text
 //! client ══ TLS ══▶ load balancer ══▶ this gateway ══ mTLS ══▶ the gateway that holds the client's sessions
 //! ```
-//! This gateway repeats the upgrade request and then copies bytes. The peer authorizes the client as if it had
-//! connected directly.
+//! This gateway repeats the upgrade request and then copies bytes. The peer authorizes the client
+//! as if it had connected directly.
 
 use std::{
     error::Error,
@@ -67,8 +67,8 @@ pub(crate) enum ForwardTunnelError {
 
 impl PeerGateways {
     /// Forwards the tunnel request of an authenticated client to `gateway`, or to this gateway's
-    /// `predecessor`. Returns the response for the client, and a future that copies the tunnel's bytes until it closes.
-    /// The peer's tunnel limits bound these.
+    /// `predecessor`. Returns the response for the client, and a future that copies the tunnel's
+    /// bytes until it closes. The peer's tunnel limits bound these.
     pub(crate) async fn forward_tunnel<B>(
         &self,
         gateway: GatewayId,
@@ -102,8 +102,8 @@ impl PeerGateways {
     }
 }
 
-/// Returns the client that a peer gateway's request speaks for and its certificate, or `None` if the request is the
-/// peer's own.
+/// Returns the client that a peer gateway's request speaks for and its certificate, or `None` if
+/// the request is the peer's own.
 pub(crate) fn forwarded_client(
     headers: &HeaderMap,
     peer: &ClientInfo,
@@ -126,7 +126,8 @@ pub(crate) fn forwarded_client(
     ))
 }
 
-/// Copies only the client's credentials and its choice of process, so that it cannot set the headers that the peer trusts.
+/// Copies only the client's credentials and its choice of process, so that it cannot set the
+/// headers that the peer trusts.
 fn forwarded_headers(
     original: &HeaderMap,
     address: SocketAddr,
@@ -151,7 +152,8 @@ fn forwarded_headers(
     headers
 }
 
-/// Copies both directions until either ends. The tunnel's own pings detect an end that has gone silent.
+/// Copies both directions until either ends. The tunnel's own pings detect an end that has gone
+/// silent.
 async fn copy_tunnel(
     upgrading: PendingUpgrade,
     peer: DialedStream,

@@ -1,4 +1,5 @@
-//! Accepts tunnels from peer gateways, and serves the sessions and admin API requests that they forward.
+//! Accepts tunnels from peer gateways, and serves the sessions and admin API requests that they
+//! forward.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -127,8 +128,8 @@ impl PeerListener {
         }
     }
 
-    /// Handles a tunnel request from a peer whose certificate TLS has verified. On success, responds with 101
-    /// and spawns a task for the tunnel. `api` serves forwarded API requests.
+    /// Handles a tunnel request from a peer whose certificate TLS has verified. On success,
+    /// responds with 101 and spawns a task for the tunnel. `api` serves forwarded API requests.
     pub(crate) async fn handle_upgrade<B>(
         &self,
         request: &mut Request<B>,
@@ -187,7 +188,8 @@ impl PeerListener {
         self.inner.authorize_peer(identity).await.is_ok()
     }
 
-    /// For tests: checks whether the peer gateway is authorized. The error is the rejection's metric label.
+    /// For tests: checks whether the peer gateway is authorized. The error is the rejection's
+    /// metric label.
     #[cfg(test)]
     async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
         self.inner
@@ -202,7 +204,8 @@ impl PeerListener {
         self.inner.accept_sessions(tunnel, api).await;
     }
 
-    /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to be reset.
+    /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to
+    /// be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         handshake_drain::drain_tunnels(&self.inner.bundles, &self.tunnels(), deadline).await
     }
@@ -225,9 +228,9 @@ impl PeerListenerInner {
         self.draining.is_cancelled() && !self.bundles.has_handed_over()
     }
 
-    /// Checks that the peer is registered in the store, since a certificate can outlive its gateway. While
-    /// the store is unavailable, previously admitted peers are accepted, so that forwarding survives a
-    /// reconnect.
+    /// Checks that the peer is registered in the store, since a certificate can outlive its
+    /// gateway. While the store is unavailable, previously admitted peers are accepted, so that
+    /// forwarding survives a reconnect.
     async fn authorize_peer(&self, identity: &GatewayIdentity) -> Result<(), PeerTunnelRejection> {
         let GatewayIdentity { gateway, validity } = *identity;
         if gateway == self.own {

@@ -1,5 +1,5 @@
-//! Brings a gateway's copy of the dedicated ports up to date on demand, here or at its peers, and fetches
-//! the leases from a peer during a store outage.
+//! Brings a gateway's copy of the dedicated ports up to date on demand, here or at its peers, and
+//! fetches the leases from a peer during a store outage.
 
 use std::{
     collections::BTreeMap,
@@ -21,8 +21,9 @@ use crate::metrics::{DedicatedPortEvent, count_dedicated_port_event};
 
 /// Name of the control session in which a peer gateway asks this one to read the dedicated ports.
 pub(crate) const PORT_SYNC: &str = "sync-ports";
-/// Name of the control session in which a peer gateway asks for the current leases. The response is one byte,
-/// followed by the port and token hash of each lease. It is empty if this gateway cannot read the store.
+/// Name of the control session in which a peer gateway asks for the current leases. The response is
+/// one byte, followed by the port and token hash of each lease. It is empty if this gateway cannot
+/// read the store.
 pub(crate) const LEASE_LIST: &str = "list-leases";
 const LEASE_BYTES: usize = 2 + 32;
 const MAX_LEASE_LIST_BYTES: u64 = 1 + 65_536 * LEASE_BYTES as u64;
@@ -43,14 +44,15 @@ pub(crate) trait LeaseTable: Send + Sync {
 #[derive(Debug, Default)]
 pub(crate) struct PortSync {
     requested: Notify,
-    /// When the last successful read began. Every change that was committed earlier has been applied.
+    /// When the last successful read began. Every change that was committed earlier has been
+    /// applied.
     read_at: watch::Sender<Option<Instant>>,
     table: OnceLock<Weak<dyn LeaseTable>>,
 }
 
 impl PortSync {
-    /// Waits until a read that began at most `max_age` before this call has been applied. Returns `false` after
-    /// a timeout. Concurrent calls share a read.
+    /// Waits until a read that began at most `max_age` before this call has been applied. Returns
+    /// `false` after a timeout. Concurrent calls share a read.
     pub(crate) async fn wait_until_fresh(&self, max_age: Duration) -> bool {
         let now = Instant::now();
         let is_fresh = |read_at: &Option<Instant>| read_at.is_some_and(|at| at + max_age >= now);
@@ -64,8 +66,8 @@ impl PortSync {
             .is_ok_and(|read| read.is_ok())
     }
 
-    /// Waits for a read that begins after this call. Fails at once during a store outage, so that a peer does
-    /// not wait for this gateway with each of its requests.
+    /// Waits for a read that begins after this call. Fails at once during a store outage, so that a
+    /// peer does not wait for this gateway with each of its requests.
     async fn read_for_peer(&self) -> bool {
         self.is_fresh(READ_TIMEOUT) && self.wait_until_fresh(Duration::ZERO).await
     }
@@ -95,8 +97,8 @@ impl PeerGateways {
         &self.inner.port_sync
     }
 
-    /// Waits until the peers have opened the ports that were saved before this call. A peer that does not
-    /// respond in time opens them at its next poll of the store.
+    /// Waits until the peers have opened the ports that were saved before this call. A peer that
+    /// does not respond in time opens them at its next poll of the store.
     pub(crate) async fn sync_ports_at_peers(&self) {
         let requests = self.available().into_iter().map(|peer| async move {
             if !matches!(timeout(PEER_TIMEOUT, request_sync(peer.tunnel)).await, Ok(Some(()))) {
@@ -131,7 +133,8 @@ impl PeerGateways {
         None
     }
 
-    /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the store.
+    /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the
+    /// store.
     pub(crate) async fn serve_lease_list(self, incoming: IncomingSession) {
         let session = incoming.accept();
         let sync = self.port_sync();

@@ -1,7 +1,8 @@
 //! Connects a gateway with the processes that it has replaced in hot restarts.
 //!
-//! Each of them listens on a loopback port. It is queried about its sessions like a peer gateway, and the tunnels on
-//! which those sessions resume are forwarded to it. It is never given a new session.
+//! Each of them listens on a loopback port. It is queried about its sessions like a peer gateway,
+//! and the tunnels on which those sessions resume are forwarded to it. It is never given a new
+//! session.
 
 use std::{convert::Infallible, time::Duration};
 

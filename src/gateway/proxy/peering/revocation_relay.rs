@@ -1,4 +1,5 @@
-//! Lets a gateway that has lost the store read new revocations and locks through a peer that has not.
+//! Lets a gateway that has lost the store read new revocations and locks through a peer that has
+//! not.
 
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use warren_tunnel::{IncomingSession, OpenRequest, TunnelHandle};
 
 use super::PeerGateways;
 
-/// Name of the control session. The request is a row number, as 8 bytes in network order. The response is
-/// [`RESPONSE_PREFIX`] and the rows from there, or empty if this gateway cannot read the store either.
+/// Name of the control session. The request is a row number, as 8 bytes in network order. The
+/// response is [`RESPONSE_PREFIX`] and the rows from there, or empty if this gateway cannot read
+/// the store either.
 pub(crate) const REVOCATION_LIST: &str = "list-revocations";
 const RESPONSE_PREFIX: &str = "ok\n";
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;

@@ -1,5 +1,5 @@
-//! What all gateways together know about an agent from routing sessions to it: how many it has, and whether it
-//! is ejected or slow.
+//! What all gateways together know about an agent from routing sessions to it: how many it has, and
+//! whether it is ejected or slow.
 //!
 //! A session counts at the gateway that chose its agent. Each gateway publishes only its own part.
 
@@ -18,8 +18,9 @@ use warren_core::{
 
 use super::{Registry, group::GroupEntryState, remote_agents::MAX_REPORT_AGE};
 
-/// The age from which a session counts in the balancing of peer gateways. If they reacted to shorter ones, which
-/// have ended by the time they hear of them, they would all swing between agents together.
+/// The age from which a session counts in the balancing of peer gateways. If they reacted to
+/// shorter ones, which have ended by the time they hear of them, they would all swing between
+/// agents together.
 const SETTLED_AGE: Duration = Duration::from_secs(3);
 /// Maximum number of resources that are named for one agent, in a report that all tenants share.
 const MAX_NAMED_RESOURCES: usize = 16;
@@ -95,7 +96,8 @@ fn describe_resources(evidence: &BTreeMap<Name, String>) -> Option<String> {
 pub(super) struct GroupUsage {
     created: Instant,
     own: BTreeMap<AgentId, Arc<Mutex<SessionCounts>>>,
-    /// The sessions that peers have routed over this gateway's tunnels. They are known here before they are reported.
+    /// The sessions that peers have routed over this gateway's tunnels. They are known here before
+    /// they are reported.
     carried: BTreeMap<AgentId, Arc<Mutex<SessionCounts>>>,
     /// The sum of the peers' reports, and when they were read.
     peers: Option<(Instant, BTreeMap<AgentId, AgentUsage>)>,

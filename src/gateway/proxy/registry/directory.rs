@@ -87,7 +87,8 @@ impl GroupDirectory<'_> {
         self.registry.get_group(group)?.customer()
     }
 
-    /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
+    /// Returns whether the groups belong to more than one customer. Groups without a customer count
+    /// as one.
     pub(crate) fn has_multiple_customers(self) -> bool {
         let groups = self.registry.inner.groups.read();
         let mut customers = groups

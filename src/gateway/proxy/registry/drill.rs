@@ -1,7 +1,9 @@
-//! Failover drills, in which an operator takes one agent out of service to see the effect on callers.
+//! Failover drills, in which an operator takes one agent out of service to see the effect on
+//! callers.
 //!
-//! A drill exists only in this process's memory and expires on its own, so neither a lost command nor a
-//! gateway restart can leave an agent out of service. It ends early if no other agent remains available.
+//! A drill exists only in this process's memory and expires on its own, so neither a lost command
+//! nor a gateway restart can leave an agent out of service. It ends early if no other agent remains
+//! available.
 
 use std::time::{Duration, Instant};
 
@@ -30,8 +32,9 @@ pub(super) struct Drill {
     agent: AgentId,
     mode: DrillMode,
     until: Instant,
-    /// Whether the group's other agents are assumed to be connected to peer gateways. True if this gateway
-    /// had none of the group's tunnels when the drill began, and no other agent has served through it since.
+    /// Whether the group's other agents are assumed to be connected to peer gateways. True if this
+    /// gateway had none of the group's tunnels when the drill began, and no other agent has served
+    /// through it since.
     others_at_peers: bool,
 }
 

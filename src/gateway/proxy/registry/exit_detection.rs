@@ -1,8 +1,9 @@
 //! Determines whether an agent that has lost its tunnels is still running.
 //!
-//! The agent's sessions wait for it to reconnect, which is pointless if its process has exited. The gateway
-//! cannot detect an exit, but the agent's peers can, because its port refuses their connections. The gateway
-//! requires a majority of them to agree, and ignores them while the agent has a tunnel.
+//! The agent's sessions wait for it to reconnect, which is pointless if its process has exited. The
+//! gateway cannot detect an exit, but the agent's peers can, because its port refuses their
+//! connections. The gateway requires a majority of them to agree, and ignores them while the agent
+//! has a tunnel.
 
 use warren_core::id::AgentId;
 

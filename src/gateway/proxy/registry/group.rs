@@ -56,7 +56,8 @@ pub(crate) struct GroupEntry {
 #[derive(Debug)]
 pub(super) struct GroupEntryState {
     pub(super) members: BTreeMap<AgentId, AgentEntry>,
-    /// The tunnels that only carry their open sessions, because one of their ends has handed over. By tunnel ID.
+    /// The tunnels that only carry their open sessions, because one of their ends has handed over.
+    /// By tunnel ID.
     lingering: BTreeMap<u64, Arc<AgentTunnel>>,
     pub(super) inputs: Arc<RoutingInputs>,
     /// Outlives the tunnels, so that listeners stay open during an outage.
@@ -74,7 +75,8 @@ pub(super) struct GroupEntryState {
 #[derive(Debug)]
 pub(super) struct AgentEntry {
     pub(super) tunnels: Vec<Arc<AgentTunnel>>,
-    /// The ID of the first tunnel since the agent had none, or restarted. `latest` is never from before that.
+    /// The ID of the first tunnel since the agent had none, or restarted. `latest` is never from
+    /// before that.
     pub(super) arrival: u64,
     pub(super) latest: Option<Arc<Snapshot>>,
     /// What the last snapshot counts toward the tenant's quota.
@@ -222,7 +224,8 @@ impl GroupEntry {
             .count_session(agent, is_for_peer, Instant::now())
     }
 
-    /// Returns a counter that increases with each revocation, before the group's watchers are notified.
+    /// Returns a counter that increases with each revocation, before the group's watchers are
+    /// notified.
     pub(crate) fn revocation_count(&self) -> u64 {
         self.revocations.load(Relaxed)
     }
@@ -314,8 +317,8 @@ impl GroupEntry {
         }
     }
 
-    /// Tells the load balancer that a session reached the target in `elapsed`, after the agents in `failed` had
-    /// not.
+    /// Tells the load balancer that a session reached the target in `elapsed`, after the agents in
+    /// `failed` had not.
     pub(crate) fn record_target_reached(
         &self,
         session: &RoutedSession,
@@ -435,7 +438,8 @@ impl GroupEntry {
         self.state.lock().view().cloned()
     }
 
-    /// Returns whether an agent that serves `resource` has resolved one of its targets to `address`.
+    /// Returns whether an agent that serves `resource` has resolved one of its targets to
+    /// `address`.
     pub(crate) fn resolves_to(&self, resource: &Name, address: SocketAddr) -> bool {
         let state = self.state.lock();
         let Some(view) = state.view() else {
@@ -523,8 +527,8 @@ impl GroupEntry {
         )
     }
 
-    /// Returns the members' control clients, the leader's first. Agents that are not members are left out,
-    /// because their responses cannot be trusted.
+    /// Returns the members' control clients, the leader's first. Agents that are not members are
+    /// left out, because their responses cannot be trusted.
     pub(super) fn control_clients(&self) -> Vec<(AgentId, ControlClient<Channel>)> {
         let state = self.state.lock();
         let leader = state.table.leader;
@@ -617,8 +621,8 @@ impl AgentEntry {
         }
     }
 
-    /// Closes the tunnels that `new` replaces. Fails if `new` is stale or would exceed the agent's tunnel
-    /// limit. Returns whether the agent has just connected or restarted.
+    /// Closes the tunnels that `new` replaces. Fails if `new` is stale or would exceed the agent's
+    /// tunnel limit. Returns whether the agent has just connected or restarted.
     fn replace_old_tunnels(&mut self, new: &AgentTunnel) -> Result<bool, TunnelAdmissionError> {
         let same = |old: &AgentTunnel| old.hello.boot_id == new.hello.boot_id;
         // During a hot restart, two generations have tunnels in the same slots.
@@ -629,8 +633,8 @@ impl AgentEntry {
             .tunnels
             .iter()
             .any(|old| same_slot(old) && old.hello.connection_seq >= new.hello.connection_seq);
-        // If two processes share an identity, the one that started later wins. Otherwise, they would keep
-        // closing each other's tunnels.
+        // If two processes share an identity, the one that started later wins. Otherwise, they
+        // would keep closing each other's tunnels.
         let alive = |old: &AgentTunnel| old.liveness_and_draining().0 != Liveness::Dead;
         let superseded = self
             .tunnels
@@ -651,8 +655,8 @@ impl AgentEntry {
         }
         let restarted = self.tunnels.iter().any(|old| !same(old));
         if restarted {
-            // The new process may know less than the old one reported, and must not wait for the old one's
-            // control permit.
+            // The new process may know less than the old one reported, and must not wait for the
+            // old one's control permit.
             self.latest = None;
             self.control = None;
             self.control_lock = Arc::new(Semaphore::new(1));

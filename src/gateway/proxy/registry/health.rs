@@ -31,10 +31,11 @@ mod failing_targets;
 
 use failing_targets::{collect_failing_targets, describe_down_targets};
 
-/// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
+/// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a
+/// second.
 const MAX_EVALUATION_AGE_MS: u64 = 2_000;
-/// How long an agent may still appear to be online after its successor has enrolled, in seconds. Two agents
-/// that overlap for longer are different hosts with the same name.
+/// How long an agent may still appear to be online after its successor has enrolled, in seconds.
+/// Two agents that overlap for longer are different hosts with the same name.
 const MAX_SUCCESSOR_OVERLAP_S: u64 = 60;
 
 type ObservedAgents = BTreeMap<AgentId, AgentObservation>;
@@ -129,8 +130,8 @@ impl GroupFacts {
         self.enrolled.get(&id).is_some_and(|agent| agent.ephemeral)
     }
 
-    /// Returns the conditions that the gateway's tasks have raised for the group. Offline log holders need no
-    /// repair if the gateway is about to remove them in favor of a connected agent.
+    /// Returns the conditions that the gateway's tasks have raised for the group. Offline log
+    /// holders need no repair if the gateway is about to remove them in favor of a connected agent.
     fn raised_for_group(
         &self,
         view: Option<&RoutingTable>,
@@ -158,7 +159,8 @@ impl GroupFacts {
         raised
     }
 
-    /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped being seen.
+    /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped
+    /// being seen.
     fn successor_of(&self, id: AgentId) -> Option<AgentId> {
         let old = self.enrolled.get(&id)?;
         let namesakes = self
@@ -322,8 +324,8 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
 
 /// Returns the agents that have no tunnel to this gateway, but have one to a peer.
 ///
-/// There are none unless some member is connected here. Otherwise this gateway's view is out of date, and it
-/// forwards requests for the group's status.
+/// There are none unless some member is connected here. Otherwise this gateway's view is out of
+/// date, and it forwards requests for the group's status.
 fn find_remote_agents(
     observed: &GroupObservation,
     facts: &GroupFacts,
@@ -480,8 +482,8 @@ fn selected_agents(
         .collect()
 }
 
-/// Counts, for each agent, the resources that it cannot reach although another serving agent can. A target
-/// that no agent reaches is not counted against any of them.
+/// Counts, for each agent, the resources that it cannot reach although another serving agent can. A
+/// target that no agent reaches is not counted against any of them.
 fn count_unreachable_resources_by_agent(
     view: &RoutingTable,
     seen: Option<&ObservedAgents>,
@@ -558,7 +560,8 @@ fn evaluate_resources(
                 .is_some()
         };
         let is_down = |id: &&AgentId| match known.resource.probe {
-            // Without health checks, a failed session makes a target suspect, and nothing makes it down.
+            // Without health checks, a failed session makes a target suspect, and nothing makes it
+            // down.
             HealthCheckMode::Off => view.resource_status(**id, name) != HealthState::Up,
             _ => down_by_resource
                 .get(name)
@@ -609,7 +612,8 @@ fn evaluate_resources(
     result
 }
 
-/// Names the agents among `selected` that report the wrong directory for a folder, unless none or all of them do.
+/// Names the agents among `selected` that report the wrong directory for a folder, unless none or
+/// all of them do.
 fn describe_wrong_folders(
     view: &RoutingTable,
     seen: Option<&ObservedAgents>,
@@ -749,8 +753,8 @@ mod tests {
         }
     }
 
-    /// Returns the status of the first two of three agents, given each one's health for a resource. The third
-    /// agent is disconnected.
+    /// Returns the status of the first two of three agents, given each one's health for a resource.
+    /// The third agent is disconnected.
     fn status(reported: [HealthState; 3]) -> [MemberStatus; 2] {
         let mut view = group_at(1, &[1, 2, 3], &["db"]);
         for (number, status) in (1..).zip(reported) {
@@ -1101,8 +1105,8 @@ mod tests {
         use MemberStatus::{Active, Degraded};
         assert_eq!(status([Down, Up, Up]), [Degraded, Active]);
         assert_eq!(status([Down, Down, Down]), [Active, Active]);
-        // Neither a disconnected agent's stale report nor a suspect result proves that the target is
-        // reachable.
+        // Neither a disconnected agent's stale report nor a suspect result proves that the target
+        // is reachable.
         assert_eq!(status([Down, Down, Up]), [Active, Active]);
         assert_eq!(status([Down, Suspect, Down]), [Active, Active]);
     }

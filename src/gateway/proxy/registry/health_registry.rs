@@ -32,7 +32,8 @@ pub enum ConditionSubject {
     Resource(Name),
 }
 
-/// The conditions of a group, its agents and its resources. A subject without conditions has no entry.
+/// The conditions of a group, its agents and its resources. A subject without conditions has no
+/// entry.
 pub type ConditionsBySubject = BTreeMap<ConditionSubject, ConditionSet>;
 
 /// Why resource ports are not listening, by group and resource.
@@ -101,8 +102,8 @@ impl<'a> HealthRegistry<'a> {
         })
     }
 
-    /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
-    /// number of `enrolled` agents.
+    /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a
+    /// different number of `enrolled` agents.
     pub fn cached_group_health(
         self,
         group: GroupId,
@@ -145,8 +146,8 @@ impl<'a> HealthRegistry<'a> {
         })
     }
 
-    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the state whose
-    /// changes the traffic history marks.
+    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the
+    /// state whose changes the traffic history marks.
     pub fn refresh_health(
         self,
         group: GroupId,
@@ -210,8 +211,8 @@ impl<'a> HealthRegistry<'a> {
         &self.facts().conditions
     }
 
-    /// Raises a condition if there is a `detail`, and clears it otherwise. Only a transition is logged. Does
-    /// nothing for an unknown group.
+    /// Raises a condition if there is a `detail`, and clears it otherwise. Only a transition is
+    /// logged. Does nothing for an unknown group.
     pub fn set_condition(
         self,
         group: GroupId,

@@ -1,7 +1,8 @@
 //! Paces what this gateway sends to a group that has a bandwidth limit.
 //!
-//! The agents enforce the limit by withholding flow control credit. That does not keep a new or idle session
-//! from sending its whole window in one burst, which would fill the link's queue. Pacing here does.
+//! The agents enforce the limit by withholding flow control credit. That does not keep a new or
+//! idle session from sending its whole window in one burst, which would fill the link's queue.
+//! Pacing here does.
 
 use std::collections::BTreeMap;
 

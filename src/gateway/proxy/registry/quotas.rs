@@ -17,7 +17,8 @@ pub struct QuotaTable {
 }
 
 impl QuotaTable {
-    /// Sets the limits from the gateway's config. Unless that has one for sessions, it is a quarter of `max_sessions`.
+    /// Sets the limits from the gateway's config. Unless that has one for sessions, it is a quarter
+    /// of `max_sessions`.
     pub fn set_defaults(&self, mut defaults: Quotas, max_sessions: usize) {
         defaults
             .0

@@ -1,7 +1,8 @@
-//! Agents that have a tunnel only to a peer gateway. Sessions reach them by forwarding, so they are not down.
+//! Agents that have a tunnel only to a peer gateway. Sessions reach them by forwarding, so they are
+//! not down.
 //!
-//! Each gateway publishes its own agents in the store. It never republishes a peer's report, so a stale
-//! entry cannot circulate between gateways.
+//! Each gateway publishes its own agents in the store. It never republishes a peer's report, so a
+//! stale entry cannot circulate between gateways.
 
 use std::{
     collections::BTreeMap,
@@ -46,8 +47,8 @@ pub struct RemoteAgent {
     /// The details of the agent's conditions, by code.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub conditions: BTreeMap<String, String>,
-    /// The agent's failing health checks, or `None` if there are too many. The Raft log has them later, and only
-    /// with quorum.
+    /// The agent's failing health checks, or `None` if there are too many. The Raft log has them
+    /// later, and only with quorum.
     pub failing: Option<BTreeMap<Name, HealthRecord>>,
     /// The first of the failing targets that the agent reports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -89,7 +90,8 @@ impl RemoteAgent {
     }
 }
 
-/// Describes the agents of `group` that accept sessions over a tunnel to this gateway, for its peers.
+/// Describes the agents of `group` that accept sessions over a tunnel to this gateway, for its
+/// peers.
 pub fn describe_local_agents(
     group: &GroupObservation,
     health: &HealthEvaluation,
@@ -137,8 +139,9 @@ pub fn describe_local_agents(
 }
 
 impl Registry {
-    /// Returns whether this gateway should handle the group's requests rather than forward them. That takes a
-    /// tunnel from a member, or from any agent of the group if no peer gateway has a member.
+    /// Returns whether this gateway should handle the group's requests rather than forward them.
+    /// That takes a tunnel from a member, or from any agent of the group if no peer gateway has a
+    /// member.
     pub fn can_serve_locally(&self, group: GroupId) -> bool {
         self.get_group(group)
             .is_some_and(|entry| entry.can_serve_locally())
@@ -150,8 +153,8 @@ impl Registry {
             .is_some_and(|entry| entry.state.lock().has_member_at_peer())
     }
 
-    /// Replaces the agents that are connected to peer gateways. Pass only those of peers to which this gateway
-    /// can forward sessions.
+    /// Replaces the agents that are connected to peer gateways. Pass only those of peers to which
+    /// this gateway can forward sessions.
     pub fn set_remote_agents(&self, mut agents: RemoteAgents) {
         for entry in self.all_groups() {
             let new = agents.remove(&entry.id).unwrap_or_default();
@@ -223,7 +226,8 @@ impl GroupEntryState {
         recent.flat_map(|(_, agents)| agents)
     }
 
-    /// Returns the agents that peer gateways have recently reported, including any that are connected here too.
+    /// Returns the agents that peer gateways have recently reported, including any that are
+    /// connected here too.
     pub(super) fn agents_at_peers(&self, now: Instant) -> BTreeMap<AgentId, RemoteAgent> {
         let mut agents: BTreeMap<_, _> = self
             .recent_remote_agents(now)

@@ -1,4 +1,5 @@
-//! Limits the CPU time, memory and store writes that the reports of one group or one tenant can cause.
+//! Limits the CPU time, memory and store writes that the reports of one group or one tenant can
+//! cause.
 
 use std::{
     collections::BTreeMap,
@@ -20,8 +21,8 @@ use warren_core::{
 
 use super::Registry;
 
-/// Snapshot processing pauses only after it has used this much CPU time. This lets small snapshots through
-/// without delay, even when all members report a change at once.
+/// Snapshot processing pauses only after it has used this much CPU time. This lets small snapshots
+/// through without delay, even when all members report a change at once.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(50);
 /// Processing one group's snapshots may take `1 / GROUP_CPU_DIVISOR` of a thread's time.
 const GROUP_CPU_DIVISOR: u32 = 10;
@@ -104,7 +105,8 @@ impl Registry {
         }
     }
 
-    /// Waits until the gateway may fetch a config, which can be large, from one of the group's agents.
+    /// Waits until the gateway may fetch a config, which can be large, from one of the group's
+    /// agents.
     pub async fn wait_for_fetch_permit(&self, group: GroupId) -> Option<OwnedSemaphorePermit> {
         self.tenant_report_budget(group)
             .fetches
@@ -129,7 +131,8 @@ impl CpuShare {
         }
     }
 
-    /// Waits for earlier snapshots to be processed, and then for any pause that their cost requires.
+    /// Waits for earlier snapshots to be processed, and then for any pause that their cost
+    /// requires.
     pub(crate) async fn acquire(&self) -> ReportPermit<'_> {
         let mut spent = self.spent.lock().await;
         if *spent >= PAUSE_THRESHOLD {
@@ -150,8 +153,8 @@ impl Default for ReportBudget {
 }
 
 impl ReportBudget {
-    /// Rate-limits store writes for one agent. Returns `None` if a write is allowed now, and otherwise how
-    /// long to wait.
+    /// Rate-limits store writes for one agent. Returns `None` if a write is allowed now, and
+    /// otherwise how long to wait.
     pub(crate) fn throttle_store_write(&self, agent: AgentId, now: Instant) -> Option<Duration> {
         let mut last_writes = self.last_writes.lock();
         last_writes.retain(|_, at| now.duration_since(*at) < STORE_WRITE_INTERVAL);

@@ -23,7 +23,8 @@ use crate::sessions::{SessionAttempt, SessionRecord};
 const SUBSTITUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Registry {
-    /// Returns whether no agent of the group has more than its share of any resource that can be rebalanced.
+    /// Returns whether no agent of the group has more than its share of any resource that can be
+    /// rebalanced.
     pub fn is_balanced(&self, group: GroupId) -> bool {
         let Some(group) = self.get_group(group) else {
             return true;
@@ -42,10 +43,12 @@ impl Registry {
             .any(|(name, known)| has_excess(name, &known.resource))
     }
 
-    /// Retires the database sessions by which the group's agents exceed their shares, and returns their number.
+    /// Retires the database sessions by which the group's agents exceed their shares, and returns
+    /// their number.
     ///
-    /// `open` holds this gateway's open sessions of the group, newest first. Those are retired first, because old
-    /// sessions are more likely to be streams or to hold state. Every gateway must do the same for its own.
+    /// `open` holds this gateway's open sessions of the group, newest first. Those are retired
+    /// first, because old sessions are more likely to be streams or to hold state. Every gateway
+    /// must do the same for its own.
     pub fn rebalance(&self, group: GroupId, open: &[SessionRecord], dry_run: bool) -> u32 {
         let Some(group) = self.get_group(group) else {
             return 0;
@@ -53,7 +56,8 @@ impl Registry {
         let now = Instant::now();
         let state = group.state.lock();
         let excess = match self.is_lingering() {
-            // This process no longer knows the agents' loads. Its clients reconnect to the successor, which does.
+            // This process no longer knows the agents' loads. Its clients reconnect to the
+            // successor, which does.
             true => open
                 .iter()
                 .filter(|session| state.can_move(session))
@@ -89,8 +93,8 @@ impl Registry {
 }
 
 impl GroupEntry {
-    /// Waits until an operator drains `agent`, and another agent can serve `resource`. Without one, the client
-    /// could not reconnect. A drill does not count. `jitter` is from 0 to 1.
+    /// Waits until an operator drains `agent`, and another agent can serve `resource`. Without one,
+    /// the client could not reconnect. A drill does not count. `jitter` is from 0 to 1.
     pub(crate) async fn wait_until_drained_by_operator(
         &self,
         registry: &Registry,
@@ -133,7 +137,8 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
-    /// Selects this gateway's part of each agent's excess, in proportion to the agent's sessions that it carries.
+    /// Selects this gateway's part of each agent's excess, in proportion to the agent's sessions
+    /// that it carries.
     fn select_excess_sessions<'a>(
         &self,
         open: &'a [SessionRecord],
@@ -164,7 +169,8 @@ impl GroupEntryState {
         selected
     }
 
-    /// Returns the part of the agent's sessions, from 0 to 1, that the other agents of `resource` should have.
+    /// Returns the part of the agent's sessions, from 0 to 1, that the other agents of `resource`
+    /// should have.
     fn excess_fraction(
         &self,
         agent: AgentId,
@@ -222,7 +228,8 @@ impl GroupEntryState {
         }
     }
 
-    /// Returns the healthy agents, at any gateway, among which new sessions to `resource` are distributed.
+    /// Returns the healthy agents, at any gateway, among which new sessions to `resource` are
+    /// distributed.
     fn eligible_agents(&self, resource: &Name, now: Instant) -> Vec<Candidate> {
         let Some(known) = self.table.resources.get(resource) else {
             return Vec::new();

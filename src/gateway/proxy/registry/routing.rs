@@ -1,4 +1,5 @@
-//! Chooses the agent and tunnel for a session, by passing the registry's state to the load balancer.
+//! Chooses the agent and tunnel for a session, by passing the registry's state to the load
+//! balancer.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -32,7 +33,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) caller: u64,
     /// The only agent that may be chosen, if a peer gateway has asked for one.
     pub(crate) only: Option<AgentId>,
-    /// Whether agents at peer gateways may be chosen, except for those that the peers have `declined` to use.
+    /// Whether agents at peer gateways may be chosen, except for those that the peers have
+    /// `declined` to use.
     pub(crate) may_forward: bool,
     pub(crate) declined: &'a [AgentId],
 }
@@ -71,8 +73,8 @@ pub(crate) enum RouteResult {
 pub(crate) enum ResourceAvailability {
     /// Some agent may reach the target, or the resource is not known yet.
     Available,
-    /// Every available agent on this gateway reports the target as down. `everywhere` is true if all of the
-    /// selected members report it as down.
+    /// Every available agent on this gateway reports the target as down. `everywhere` is true if
+    /// all of the selected members report it as down.
     Down { everywhere: bool },
     /// No selected agent is available on this gateway.
     NoAgent,
@@ -99,8 +101,8 @@ pub(crate) struct ChosenAgent {
     pub(crate) shapers: Option<(ShaperPair, ShaperPair)>,
 }
 
-/// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing time, so
-/// that callers that arrive together are spread across agents.
+/// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing
+/// time, so that callers that arrive together are spread across agents.
 #[derive(Debug)]
 pub(crate) struct AgentLease {
     /// `None` if the agent is reached through a peer gateway.
@@ -129,7 +131,8 @@ impl Drop for AgentLease {
 }
 
 impl GroupEntry {
-    /// Chooses an agent for a session and takes a lease on it. `random` must be a fresh random number.
+    /// Chooses an agent for a session and takes a lease on it. `random` must be a fresh random
+    /// number.
     pub(crate) fn route(
         &self,
         request: RouteRequest<'_>,
@@ -172,7 +175,8 @@ impl GroupEntryState {
         if local.peek().is_none() {
             return ResourceAvailability::NoAgent;
         }
-        // One successful probe does not mark a target as up yet, but it is enough to let callers try.
+        // One successful probe does not mark a target as up yet, but it is enough to let callers
+        // try.
         let is_recovering = |member: &AgentEntry| {
             let own = member.snapshot();
             own.is_some_and(|own| {
@@ -331,8 +335,8 @@ impl GroupEntryState {
         ) {
             return false;
         }
-        // The peers' reports take a second or two, and stop during a store outage. Asking the peers is the only way
-        // to know sooner, which is worth a round trip before a standby is used.
+        // The peers' reports take a second or two, and stop during a store outage. Asking the peers
+        // is the only way to know sooner, which is worth a round trip before a standby is used.
         let may_be_unreported =
             policy == Policy::ActiveStandby || !self.has_recent_peer_reports(now);
         self.remote_agent(agent, now).is_some()
@@ -363,8 +367,8 @@ impl GroupEntryState {
         }
     }
 
-    /// Describes a member that is at a peer gateway. That gateway has later news of its revision, host and
-    /// admission, and declines a session that it would not give to the agent itself.
+    /// Describes a member that is at a peer gateway. That gateway has later news of its revision,
+    /// host and admission, and declines a session that it would not give to the agent itself.
     pub(super) fn remote_candidate(
         &self,
         resource: &Name,

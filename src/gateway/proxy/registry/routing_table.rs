@@ -1,7 +1,8 @@
-//! A group's routing table: the config and members that its controller has decided on, with their current health.
+//! A group's routing table: the config and members that its controller has decided on, with their
+//! current health.
 //!
-//! Health does not wait for any agreement. Each agent's resource health comes from that agent, and the leader, quorum
-//! and member health are what most voters report.
+//! Health does not wait for any agreement. Each agent's resource health comes from that agent, and
+//! the leader, quorum and member health are what most voters report.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -85,7 +86,8 @@ impl RoutedResource {
         Some((name, resource))
     }
 
-    /// Returns the settings by which agents accept sessions. While a new selector is pending, that is the old one.
+    /// Returns the settings by which agents accept sessions. While a new selector is pending, that
+    /// is the old one.
     pub(super) fn serving(&self, installed: Revision) -> &Resource {
         let is_old_serving = self.required_revision(installed) < self.target_revision;
         self.replaced
@@ -107,8 +109,9 @@ impl RoutedResource {
         }
     }
 
-    /// Returns the revision that an agent needs to serve the resource. While a new target is pending, the old one
-    /// serves, unless the access rule has changed too: the new rule was not meant for the old target.
+    /// Returns the revision that an agent needs to serve the resource. While a new target is
+    /// pending, the old one serves, unless the access rule has changed too: the new rule was not
+    /// meant for the old target.
     pub(super) fn required_revision(&self, installed: Revision) -> Revision {
         if self.access_revision > installed {
             self.target_revision
@@ -133,8 +136,9 @@ impl RoutingTable {
             })
     }
 
-    /// Returns the members that a resource with this name and these settings selects, most preferred first: by
-    /// position in the selector, then by tier, name and ID. The order is the same on every gateway.
+    /// Returns the members that a resource with this name and these settings selects, most
+    /// preferred first: by position in the selector, then by tier, name and ID. The order is the
+    /// same on every gateway.
     pub fn selected_agents(&self, name: &Name, resource: &Resource) -> Vec<AgentId> {
         let ranked = self.members.iter().filter_map(|(id, member)| {
             let rank = resource

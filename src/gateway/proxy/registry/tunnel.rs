@@ -18,7 +18,8 @@ use warren_tunnel::{CloseReason, Hello, Liveness, TunnelClosed, TunnelHandle, Tu
 
 use super::TunnelObservation;
 
-/// Maximum number of tunnels from one agent to one gateway. An agent has up to 8, and one more while it replaces one.
+/// Maximum number of tunnels from one agent to one gateway. An agent has up to 8, and one more
+/// while it replaces one.
 pub(crate) const MAX_TUNNELS_PER_AGENT: usize = 9;
 /// Maximum number of those tunnels that are lingering.
 pub(super) const MAX_LINGERING_TUNNELS_PER_AGENT: usize =

@@ -72,7 +72,8 @@ impl AccessLog {
         }
     }
 
-    /// Builds the entry for a session that has just ended, or returns `None` if the access log is off.
+    /// Builds the entry for a session that has just ended, or returns `None` if the access log is
+    /// off.
     pub(super) fn entry_for(&self, active: &ActiveSession) -> Option<Box<AccessLogEntry>> {
         if matches!(self, Self::Off) {
             return None;
@@ -127,7 +128,8 @@ impl AccessLog {
 
 impl AccessLogEntry {
     fn write_json(&self, gateway: GatewayId, text: &mut Vec<u8>) {
-        /// An access log entry in JSON form. It has the same fields as `warren sessions list --output json`.
+        /// An access log entry in JSON form. It has the same fields as
+        /// `warren sessions list --output json`.
         #[derive(Serialize)]
         struct JsonEntry<'a> {
             id: String,

@@ -12,8 +12,8 @@ use warren_net::line_appender::{AppenderOptions, LineAppender, LogRotation, rota
 
 use super::SessionRecord;
 
-/// Maximum age of the records that are loaded at startup. It is limited because records contain callers'
-/// addresses.
+/// Maximum age of the records that are loaded at startup. It is limited because records contain
+/// callers' addresses.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Size at which the file is rotated, in bytes. Roughly ten thousand sessions.
@@ -21,8 +21,8 @@ const MAX_FILE_BYTES: usize = 8 << 20;
 /// Number of routing candidates saved per attempt, in addition to the chosen agent.
 const MAX_CANDIDATES: usize = 8;
 
-/// Loads the records at `path`, oldest first, and returns them with an appender for new ones. The appender is
-/// `None` if the file cannot be opened, and the gateway then runs without it.
+/// Loads the records at `path`, oldest first, and returns them with an appender for new ones. The
+/// appender is `None` if the file cannot be opened, and the gateway then runs without it.
 pub(super) fn load_and_open(
     path: &Path,
     now: SystemTime,
@@ -58,8 +58,8 @@ pub(super) fn load_and_open(
     (records, appender.inspect_err(failed).ok())
 }
 
-/// Returns a copy of the record with shorter candidate lists. Each attempt lists every agent, and a group may
-/// have hundreds.
+/// Returns a copy of the record with shorter candidate lists. Each attempt lists every agent, and a
+/// group may have hundreds.
 pub(super) fn truncate_candidates(record: &SessionRecord) -> Box<SessionRecord> {
     let mut record = Box::new(record.clone());
     for attempt in &mut record.attempts {
@@ -80,7 +80,8 @@ fn format_line(record: &SessionRecord, text: &mut Vec<u8>) {
     }
 }
 
-/// Parses one line. Returns `None` if it has expired, was cut short by a crash or has an unknown format.
+/// Parses one line. Returns `None` if it has expired, was cut short by a crash or has an unknown
+/// format.
 fn parse_line(line: &[u8], now: SystemTime) -> Option<SessionRecord> {
     let record: SessionRecord = serde_json::from_slice(line).ok()?;
     let age = now.duration_since(record.closed?).unwrap_or_default();

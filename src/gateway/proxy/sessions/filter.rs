@@ -43,7 +43,8 @@ pub struct SessionFilter {
     pub ended: bool,
     /// Exclude open sessions.
     pub omit_open: bool,
-    /// Count the sessions in intervals of this length, instead of returning them. `limit` does not apply.
+    /// Count the sessions in intervals of this length, instead of returning them. `limit` does not
+    /// apply.
     pub count_interval_s: Option<NonZeroU64>,
     /// Only sessions that come after this position in the list.
     pub after: Option<SessionListPosition>,
@@ -92,7 +93,8 @@ impl SessionFilter {
     }
 }
 
-/// A position in the session list, for pagination. It stays valid after that session ends or is evicted.
+/// A position in the session list, for pagination. It stays valid after that session ends or is
+/// evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionListPosition {
     pub id: u64,

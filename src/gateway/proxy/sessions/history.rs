@@ -1,6 +1,8 @@
-//! Bounded in-memory history of ended sessions, with separate buffers for closed, failed and rejected ones.
+//! Bounded in-memory history of ended sessions, with separate buffers for closed, failed and
+//! rejected ones.
 //!
-//! A full buffer evicts from the tenant that has the most records in it, so no tenant can erase the history of another.
+//! A full buffer evicts from the tenant that has the most records in it, so no tenant can erase the
+//! history of another.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

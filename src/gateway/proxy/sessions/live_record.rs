@@ -12,7 +12,8 @@ use super::{SessionAttempt, SessionMeters, SessionRecord, SessionUsage, spans::T
 pub(super) struct ActiveSession {
     /// The session's record. It is boxed, so that it can move to the history without a copy.
     pub(super) record: Box<SessionRecord>,
-    /// A copy of `record.group`, so that a search can skip other groups without following the pointer.
+    /// A copy of `record.group`, so that a search can skip other groups without following the
+    /// pointer.
     pub(super) group: GroupId,
     /// The group's session metrics. `None` for a forwarded session, which the peer gateway counts.
     pub(super) meters: Option<Arc<SessionMeters>>,
@@ -21,8 +22,8 @@ pub(super) struct ActiveSession {
     pub(super) label: Arc<str>,
     /// The peer gateway's span, for a forwarded session.
     pub(super) parent_span: Option<SpanId>,
-    /// Bytes sent to the target and to the caller by earlier requests on a reused session. They are excluded
-    /// from this record.
+    /// Bytes sent to the target and to the caller by earlier requests on a reused session. They are
+    /// excluded from this record.
     pub(super) bytes_before_reuse: (u64, u64),
     /// Bytes sent to the target and to the caller that have already been added to the metrics.
     pub(super) bytes_in_metrics: (u64, u64),
@@ -36,10 +37,11 @@ impl ActiveSession {
         self.meters.is_some()
     }
 
-    /// Returns whether a peer gateway's record of this session is the one that counts toward totals.
+    /// Returns whether a peer gateway's record of this session is the one that counts toward
+    /// totals.
     ///
-    /// A forwarded session has a record on two gateways. Once it is open, only the second knows the agent. If
-    /// it never opens, only the first knows the final outcome.
+    /// A forwarded session has a record on two gateways. Once it is open, only the second knows the
+    /// agent. If it never opens, only the first knows the final outcome.
     pub(super) fn is_counted_by_peer(&self) -> bool {
         if self.meter.is_some() {
             self.record.member.is_none()

@@ -48,7 +48,8 @@ pub enum SessionFailure {
 }
 
 impl SessionFailure {
-    /// Returns the result for rejecting a session that arrived on a caller's or a peer gateway's tunnel.
+    /// Returns the result for rejecting a session that arrived on a caller's or a peer gateway's
+    /// tunnel.
     pub(crate) const fn open_result(self) -> OpenResult {
         match self {
             Self::AgentRejected(result) => result,
@@ -103,7 +104,8 @@ impl SessionOutcome {
         }
     }
 
-    /// Returns whether the session failed to open or was reset. A caller that disconnects is not a failure.
+    /// Returns whether the session failed to open or was reset. A caller that disconnects is not a
+    /// failure.
     pub(crate) const fn is_failure(self) -> bool {
         !matches!(
             self,

@@ -28,7 +28,8 @@ pub struct SessionRecord {
     pub member: Option<AgentId>,
     /// The agent's name or, for a forwarded session, `via` and the peer gateway's ID.
     pub member_name: String,
-    /// The targets that the resource had when the agent was chosen, in order of preference. Empty without an agent.
+    /// The targets that the resource had when the agent was chosen, in order of preference. Empty
+    /// without an agent.
     #[serde(default)]
     pub targets: Arc<[String]>,
     /// When the caller connected.
@@ -46,12 +47,14 @@ pub struct SessionRecord {
     pub attempts: Vec<SessionAttempt>,
     /// The trace ID, which the agent also receives.
     pub trace: [u8; 16],
-    /// The session has ended, and a peer gateway's record of it is the one that counts toward totals.
+    /// The session has ended, and a peer gateway's record of it is the one that counts toward
+    /// totals.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_counted_by_peer: bool,
 }
 
-/// What an open session counts toward. After a hot restart, the next version reads its serialized form.
+/// What an open session counts toward. After a hot restart, the next version reads its serialized
+/// form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SessionUsage {
     pub(crate) group: GroupId,

@@ -21,8 +21,8 @@ use super::{
     failed_sessions_file, live_record::ActiveSession,
 };
 
-/// A handle for updating a running session's record. Dropping it without calling [`SessionRecorder::end`]
-/// records a gateway shutdown or a caller disconnect.
+/// A handle for updating a running session's record. Dropping it without calling
+/// [`SessionRecorder::end`] records a gateway shutdown or a caller disconnect.
 #[derive(Debug)]
 pub struct SessionRecorder {
     pub(super) log: SessionLog,
@@ -59,8 +59,8 @@ impl SessionRecorder {
         self.update(|active| active.record.caller_name = Some(name));
     }
 
-    /// Sets a summary of the request, such as `POST /reindex`. The record's detail starts with it, whatever
-    /// the outcome.
+    /// Sets a summary of the request, such as `POST /reindex`. The record's detail starts with it,
+    /// whatever the outcome.
     pub(crate) fn set_request_summary(&self, request: String) {
         self.update(|active| active.record.detail = request);
     }
@@ -75,7 +75,8 @@ impl SessionRecorder {
         name.as_deref().unwrap_or_default().to_owned()
     }
 
-    /// Returns how messages to the caller refer to the session's agent. Only authenticated callers get its name.
+    /// Returns how messages to the caller refer to the session's agent. Only authenticated callers
+    /// get its name.
     pub(crate) fn agent_label(&self) -> String {
         let mut label = "the agent".to_owned();
         self.update(|active| {
@@ -126,8 +127,8 @@ impl SessionRecorder {
         }
     }
 
-    /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted are
-    /// excluded.
+    /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted
+    /// are excluded.
     pub(crate) fn record_reused(&self, attempt: SessionAttempt, meter: Arc<SessionMeter>) {
         self.update_and_emit_attempt_spans(|active| {
             active.push_attempt(attempt);

@@ -1,7 +1,7 @@
 //! Records of connections that the gateway rejected before it opened a session.
 //!
-//! Anyone can cause these records. They are rate-limited, have a history of their own so that they cannot
-//! displace sessions, and are never written to disk.
+//! Anyone can cause these records. They are rate-limited, have a history of their own so that they
+//! cannot displace sessions, and are never written to disk.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -15,15 +15,15 @@ use warren_core::{
 
 use super::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord};
 
-/// The placeholder group ID in the record of a rejected connection that named no known resource. Only users
-/// with global scope see such records.
+/// The placeholder group ID in the record of a rejected connection that named no known resource.
+/// Only users with global scope see such records.
 pub const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 
 /// Limits how many rejections are recorded.
 #[derive(Debug)]
 pub(super) struct RejectionLimits {
-    /// Rate limit per resource, source address and reason, so that one retrying client cannot use up the
-    /// resource's whole limit.
+    /// Rate limit per resource, source address and reason, so that one retrying client cannot use
+    /// up the resource's whole limit.
     per_source: RateLimit<(GroupId, Name, IpAddr, &'static str)>,
     per_resource: RateLimit<(GroupId, Name)>,
 }
@@ -38,7 +38,8 @@ impl Default for RejectionLimits {
 }
 
 impl RejectionLimits {
-    /// Returns whether to keep the record. If so, adds the number of suppressed records to its detail.
+    /// Returns whether to keep the record. If so, adds the number of suppressed records to its
+    /// detail.
     pub(super) fn admit(&mut self, record: &mut SessionRecord, now: Instant) -> bool {
         let source = client_source_address(record.caller.ip());
         let reason = record.outcome.as_str();
@@ -60,8 +61,9 @@ impl RejectionLimits {
 }
 
 impl SessionLog {
-    /// Records a rejected connection. The resource's customer can read `detail`, so it must not name anything
-    /// of another customer. Returns the record's ID, even if the record is suppressed.
+    /// Records a rejected connection. The resource's customer can read `detail`, so it must not
+    /// name anything of another customer. Returns the record's ID, even if the record is
+    /// suppressed.
     pub(crate) fn record_rejection(
         &self,
         resource_key: Option<&ResourceKey>,
@@ -72,7 +74,8 @@ impl SessionLog {
         self.record_caller_rejection(resource_key, from, None, reason, detail)
     }
 
-    /// Like [`Self::record_rejection`], with the caller's name if the resource's customer may see it.
+    /// Like [`Self::record_rejection`], with the caller's name if the resource's customer may see
+    /// it.
     pub(crate) fn record_caller_rejection(
         &self,
         resource_key: Option<&ResourceKey>,

@@ -1,5 +1,5 @@
-//! Searches the session log in batches. Opening or ending any session needs the log's lock, so a search must
-//! not hold it for long.
+//! Searches the session log in batches. Opening or ending any session needs the log's lock, so a
+//! search must not hold it for long.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,8 +19,8 @@ pub(super) const BATCH_SIZE: usize = 50;
 /// The number of sessions by the start of their interval, in Unix seconds, and their outcome code.
 pub type SessionCounts = BTreeMap<(u64, &'static str), u32>;
 
-/// An incremental search that advances with each [`step`](Self::step). Finds open sessions first, then ended
-/// ones, newest first.
+/// An incremental search that advances with each [`step`](Self::step). Finds open sessions first,
+/// then ended ones, newest first.
 #[derive(Debug)]
 pub struct SessionSearch<'a> {
     log: &'a SessionLog,
@@ -28,7 +28,8 @@ pub struct SessionSearch<'a> {
     phase: SearchPhase,
     found: Vec<SessionRecord>,
     counts: SessionCounts,
-    /// IDs of the open sessions found so far, so that one that ends during the search is not found twice.
+    /// IDs of the open sessions found so far, so that one that ends during the search is not found
+    /// twice.
     open: BTreeSet<u64>,
 }
 
@@ -36,8 +37,8 @@ pub struct SessionSearch<'a> {
 enum SearchPhase {
     /// Scanning the open sessions with IDs below this one.
     Open(u64),
-    /// Looking for the ended session at which the previous page stopped. If that session has been evicted,
-    /// the search continues from `by_time`, the position found by its end time.
+    /// Looking for the ended session at which the previous page stopped. If that session has been
+    /// evicted, the search continues from `by_time`, the position found by its end time.
     Seeking {
         page_end: SessionListPosition,
         cursor: HistoryCursor,
@@ -91,7 +92,8 @@ impl<'a> SessionSearch<'a> {
         !matches!(self.phase, SearchPhase::Done)
     }
 
-    /// Completes the search. Returns the matching sessions, and the number of open sessions of local callers.
+    /// Completes the search. Returns the matching sessions, and the number of open sessions of
+    /// local callers.
     pub fn finish(mut self) -> (Vec<SessionRecord>, usize) {
         while self.step() {}
         let log = self.log.state.lock();
@@ -177,8 +179,8 @@ impl<'a> SessionSearch<'a> {
 }
 
 impl SearchPhase {
-    /// Finds the previous page's last session by ID and time. The time alone is unreliable if the clock was
-    /// set back.
+    /// Finds the previous page's last session by ID and time. The time alone is unreliable if the
+    /// clock was set back.
     fn seek_page_end(
         log: &SessionLogState,
         page_end: SessionListPosition,

@@ -194,7 +194,8 @@ impl ForwardAttempt {
     fn span(&self, trace: TraceId, record: u64, gateway: u64) -> Span {
         let id = match self.session_id {
             Some(number) => SpanId::for_attempt(trace, gateway, number),
-            // A session may have several forwarding attempts. The start time makes their IDs unique.
+            // A session may have several forwarding attempts. The start time makes their IDs
+            // unique.
             None => SpanId::for_unsent_attempt(trace, gateway, record, unix_nanos(self.start)),
         };
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![

@@ -12,7 +12,8 @@ use super::SessionRecord;
 /// Further words are ignored, because a search runs under the session log's lock.
 const MAX_WORDS: usize = 8;
 
-/// Matches the sessions that contain every word of a text, ignoring ASCII case. IDs must match in full.
+/// Matches the sessions that contain every word of a text, ignoring ASCII case. IDs must match in
+/// full.
 #[derive(Debug, Clone, Default)]
 pub struct TextSearch(Vec<SearchWord>);
 

@@ -1,10 +1,11 @@
 //! A day of traffic history in bounded memory, for the console and `warren top`.
 //!
-//! The session log hands over a [`TrafficSample`] every [`SAMPLE_INTERVAL_S`] seconds, taken from the counters
-//! that also feed the Prometheus metrics. This module performs no I/O and never reads the clock.
+//! The session log hands over a [`TrafficSample`] every [`SAMPLE_INTERVAL_S`] seconds, taken from
+//! the counters that also feed the Prometheus metrics. This module performs no I/O and never reads
+//! the clock.
 //!
-//! Every limit is per group, so one customer cannot displace another's history. A series takes 7 kB, and a
-//! group has one for its total and one for each agent that had traffic in the last day.
+//! Every limit is per group, so one customer cannot displace another's history. A series takes 7
+//! kB, and a group has one for its total and one for each agent that had traffic in the last day.
 
 use std::collections::BTreeMap;
 
@@ -31,13 +32,17 @@ const CURRENT: Resolution = Resolution {
     step_s: SAMPLE_INTERVAL_S,
     steps: 5,
 };
-/// Maximum number of agents per group with a series of their own. Others count only toward the total.
+/// Maximum number of agents per group with a series of their own. Others count only toward the
+/// total.
 const MAX_AGENT_SERIES: usize = 32;
-/// When a group has [`MAX_AGENT_SERIES`], a new agent replaces one that has been idle for this many seconds.
+/// When a group has [`MAX_AGENT_SERIES`], a new agent replaces one that has been idle for this many
+/// seconds.
 const MIN_IDLE_BEFORE_EVICTION_S: u64 = 60;
-/// Maximum number of edges per group with rates of their own. Others count only toward the group's rates.
+/// Maximum number of edges per group with rates of their own. Others count only toward the group's
+/// rates.
 const MAX_EDGES: usize = 512;
-/// If the clock is set back by more seconds than this, the history starts over. Otherwise, it waits.
+/// If the clock is set back by more seconds than this, the history starts over. Otherwise, it
+/// waits.
 const MAX_CLOCK_REGRESSION_S: u64 = 60;
 
 /// The period that a series covers.
@@ -114,7 +119,8 @@ impl TrafficSample {
     }
 }
 
-/// The steps of a series. They are aligned to the Unix epoch, so the series of several gateways can be added.
+/// The steps of a series. They are aligned to the Unix epoch, so the series of several gateways can
+/// be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeline {
     /// Start of the first step, in Unix seconds.
@@ -128,7 +134,8 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Returns how many seconds of `count` steps from step `first` were recorded. Divide by it to get a rate.
+    /// Returns how many seconds of `count` steps from step `first` were recorded. Divide by it to
+    /// get a rate.
     pub fn recorded_s(&self, first: usize, count: usize) -> u64 {
         let start_s = self.start_s + first as u64 * self.step_s;
         let end_s = start_s + count as u64 * self.step_s;
@@ -150,7 +157,8 @@ pub struct TrafficHistory {
 }
 
 impl TrafficHistory {
-    /// Adds a sample that was taken at `now_s`, and drops what has expired or belongs to a deleted group.
+    /// Adds a sample that was taken at `now_s`, and drops what has expired or belongs to a deleted
+    /// group.
     pub fn record(
         &mut self,
         sample: TrafficSample,
@@ -233,7 +241,8 @@ impl TrafficHistory {
         self.timeline_at(range.resolution())
     }
 
-    /// Returns how many seconds the counts of [`GroupHistory::current`] and [`GroupHistory::edges`] cover.
+    /// Returns how many seconds the counts of [`GroupHistory::current`] and [`GroupHistory::edges`]
+    /// cover.
     pub fn current_window_s(&self) -> u64 {
         self.timeline_at(CURRENT).recorded_s(0, CURRENT.steps)
     }
@@ -296,7 +305,8 @@ impl GroupHistory {
         self.failures.entries()
     }
 
-    /// Returns the time of the last failure in milliseconds since the Unix epoch, or 0 if there has been none.
+    /// Returns the time of the last failure in milliseconds since the Unix epoch, or 0 if there has
+    /// been none.
     pub const fn last_failure_ms(&self) -> u64 {
         self.failures.last_ms()
     }

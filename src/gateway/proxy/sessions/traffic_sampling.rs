@@ -1,7 +1,7 @@
 //! Feeds the byte metrics and the traffic history from the sessions' counters.
 //!
-//! Open sessions are read periodically, and each session once more when it ends, so copying data does no
-//! extra work.
+//! Open sessions are read periodically, and each session once more when it ends, so copying data
+//! does no extra work.
 
 use std::time::UNIX_EPOCH;
 
@@ -45,7 +45,8 @@ impl SessionLog {
 }
 
 impl ActiveSession {
-    /// Counts the rest of a session whose record has its outcome. `is_listed` says whether the record is kept.
+    /// Counts the rest of a session whose record has its outcome. `is_listed` says whether the
+    /// record is kept.
     pub(super) fn count_ended(&mut self, sample: &mut TrafficSample, is_listed: bool) {
         let Some(edge) = self.count_progress(sample) else {
             return;
@@ -56,8 +57,8 @@ impl ActiveSession {
         }
     }
 
-    /// Counts what the session has done since the last call. Returns its edge, or `None` if the session
-    /// belongs in a peer gateway's history.
+    /// Counts what the session has done since the last call. Returns its edge, or `None` if the
+    /// session belongs in a peer gateway's history.
     fn count_progress<'a>(&mut self, sample: &'a mut TrafficSample) -> Option<&'a mut EdgeSample> {
         let (bytes_to_target, bytes_to_caller) = self.update_byte_metrics();
         if self.is_counted_by_peer() {
@@ -86,7 +87,8 @@ impl ActiveSession {
 }
 
 impl SessionRecord {
-    /// Describes a failed session or a rejected connection. `is_listed` says whether the record is kept.
+    /// Describes a failed session or a rejected connection. `is_listed` says whether the record is
+    /// kept.
     pub(super) fn to_recent_failure(&self, is_listed: bool) -> RecentFailure {
         let closed = self
             .closed

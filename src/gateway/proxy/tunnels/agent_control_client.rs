@@ -1,8 +1,9 @@
 //! The gateway's client for an agent's control service: gRPC over a session in the agent's tunnel.
 //!
-//! One tunnel per agent carries the control session, and another takes over if it fails. The agent streams
-//! snapshots of its group to the registry, and the group's controller uses the same channel to install configs. The
-//! gateway sends back trust updates, so that members can reject revoked agents on their own.
+//! One tunnel per agent carries the control session, and another takes over if it fails. The agent
+//! streams snapshots of its group to the registry, and the group's controller uses the same channel
+//! to install configs. The gateway sends back trust updates, so that members can reject revoked
+//! agents on their own.
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
@@ -71,8 +72,9 @@ enum ControlError {
     WrongAgent(AgentId),
 }
 
-/// Runs the agent's control session on `tunnel`, and restarts it when it ends. Waits while another of the
-/// agent's tunnels carries the control session. The caller drops this future when the tunnel closes.
+/// Runs the agent's control session on `tunnel`, and restarts it when it ends. Waits while another
+/// of the agent's tunnels carries the control session. The caller drops this future when the tunnel
+/// closes.
 pub(crate) async fn run_control_sessions(
     registry: Registry,
     store: Store,
@@ -197,7 +199,8 @@ async fn send_trust_updates(
             .as_ref()
             .filter(|grant| grant.seed == tunnel.agent);
         update.grant = grant.map(ToString::to_string).unwrap_or_default();
-        // The index changes with every log entry. An agent needs it only to check its log when it connects.
+        // The index changes with every log entry. An agent needs it only to check its log when it
+        // connects.
         let is_same = |last: &v1::UpdateTrustRequest| {
             *last
                 == v1::UpdateTrustRequest {

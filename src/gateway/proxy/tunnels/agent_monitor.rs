@@ -1,7 +1,8 @@
 //! Compares the agents that are connected with the store's records, once a second.
 //!
-//! This task records which agents are online, finds clones whose other copy uses another gateway, repairs
-//! what a restored store has forgotten about running agents, and removes ephemeral agents that are gone.
+//! This task records which agents are online, finds clones whose other copy uses another gateway,
+//! repairs what a restored store has forgotten about running agents, and removes ephemeral agents
+//! that are gone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +36,8 @@ mod sweep_policy;
 use sweep_policy::{OfflineAgent, OnlineAgent, sweep_reason};
 
 const TICK: Duration = Duration::from_secs(1);
-/// After a longer pause between two ticks, the gateway no longer knows how long agents have been offline.
+/// After a longer pause between two ticks, the gateway no longer knows how long agents have been
+/// offline.
 const MAX_TICK_GAP: Duration = Duration::from_secs(15);
 /// Maximum age of the agent records, for changes that the store does not announce.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -49,7 +51,8 @@ const RESTORED_CONDITION_S: u64 = 86_400;
 const ROLLBACK_CONDITION: Duration = Duration::from_secs(3_600);
 /// Maximum number of tunnels that are checked for a clone per reload.
 const MAX_CLONE_CHECKS: usize = 64;
-/// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run behind.
+/// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run
+/// behind.
 const SWEPT_RETENTION_S: u64 = 86_400;
 /// Maximum number of records that are deleted per reload.
 const MAX_PURGES: usize = 100;
@@ -68,7 +71,8 @@ pub struct AgentMonitor {
     /// The agents that are not revoked, by group.
     groups: BTreeMap<GroupId, BTreeMap<AgentId, AgentRecord>>,
     change_counter: u64,
-    /// The agents that were connected to this gateway when that was last saved, with their boot IDs.
+    /// The agents that were connected to this gateway when that was last saved, with their boot
+    /// IDs.
     published: BTreeMap<AgentId, u64>,
     /// The agents whose last-seen time has yet to be saved.
     seen: BTreeSet<AgentId>,
@@ -98,8 +102,8 @@ fn take_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
     is_due
 }
 
-/// Returns whether an address that an agent reports may be stored. PostgreSQL rejects some text, and one failed
-/// write ends the round for every group.
+/// Returns whether an address that an agent reports may be stored. PostgreSQL rejects some text,
+/// and one failed write ends the round for every group.
 fn is_peer_address(address: &str) -> bool {
     !address.contains(char::is_control) && address.parse::<Target>().is_ok()
 }
@@ -151,14 +155,16 @@ impl AgentMonitor {
                     error = &error as &dyn Error,
                     "failed to compare the connected agents with the store"
                 );
-                // Agents may be unable to connect while the store fails, so that time does not count.
+                // Agents may be unable to connect while the store fails, so that time does not
+                // count.
                 self.presence.clear();
             }
         }
     }
 
     async fn tick(&mut self) -> Result<()> {
-        // List the tunnels first, so that the store has a record of each agent unless it has lost one.
+        // List the tunnels first, so that the store has a record of each agent unless it has lost
+        // one.
         let local: LocalAgents = self
             .registry
             .tunnels()
@@ -256,7 +262,8 @@ impl AgentMonitor {
         for tunnel in local.values() {
             let Some(agent) = self.admitted(tunnel) else {
                 if self.store.agents().get(tunnel.agent).await?.is_none() {
-                    // The agent receives the reason when it reconnects, and then authenticates again.
+                    // The agent receives the reason when it reconnects, and then authenticates
+                    // again.
                     info!(agent = %tunnel.agent, "closing the tunnels of an agent that is not in the store");
                     self.registry.disconnect_agent(
                         tunnel.group,
@@ -274,7 +281,8 @@ impl AgentMonitor {
         join_all(checks).await.into_iter().collect()
     }
 
-    /// Saves when agents were last seen, and tells the other gateways which ones are connected here.
+    /// Saves when agents were last seen, and tells the other gateways which ones are connected
+    /// here.
     async fn publish_presence(&mut self, local: &LocalAgents, republish: bool) -> Result<()> {
         let connected: BTreeMap<AgentId, u64> = local
             .iter()
@@ -314,7 +322,8 @@ impl AgentMonitor {
         Ok(())
     }
 
-    /// Relearns the peer addresses of the agents that a restored store had forgotten. They send them only rarely.
+    /// Relearns the peer addresses of the agents that a restored store had forgotten. They send
+    /// them only rarely.
     async fn relearn_peer_addresses(&mut self) -> Result<()> {
         let agents = self.groups.values_mut().flat_map(BTreeMap::values_mut);
         for agent in
@@ -339,7 +348,8 @@ impl AgentMonitor {
         Ok(())
     }
 
-    /// Revokes the ephemeral agents that are gone. Another task then removes them from their groups.
+    /// Revokes the ephemeral agents that are gone. Another task then removes them from their
+    /// groups.
     async fn sweep(&mut self, local: &LocalAgents) -> Result<()> {
         self.update_presence(local).await?;
         let mut gone = Vec::new();

@@ -1,7 +1,8 @@
 //! Tracks which process holds each agent's identity, and tells a restore from a clone.
 //!
-//! Every tunnel request and enrollment call names the agent's process and certificate. The `classify` module
-//! compares them with the store's record. This module gathers the evidence, and saves and reports the result.
+//! Every tunnel request and enrollment call names the agent's process and certificate. The
+//! `classify` module compares them with the store's record. This module gathers the evidence, and
+//! saves and reports the result.
 
 use std::{error::Error, time::Duration};
 
@@ -30,7 +31,8 @@ mod classify;
 pub use classify::IdentityAccess;
 use classify::{IdentityAnomaly, PresentedIdentity, classify_identity};
 
-/// How long a process has to show that it is still running. A restart after a power loss waits this long.
+/// How long a process has to show that it is still running. A restart after a power loss waits this
+/// long.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request waits for a store operation. A slow store must not delay tunnels.
 const STORE_WAIT: Duration = Duration::from_millis(500);
@@ -57,7 +59,8 @@ pub enum IdentityEvent {
 }
 
 impl IdentityEvent {
-    /// Exports every event's counter as 0, because `rate()` misses the first increment of a new series.
+    /// Exports every event's counter as 0, because `rate()` misses the first increment of a new
+    /// series.
     pub(crate) fn register_metrics() {
         let all = [
             Self::Cloned,
@@ -113,8 +116,9 @@ impl IdentityTracker {
         Self { registry, store }
     }
 
-    /// Records that a process presented `agent`'s identity, and returns what that process may do. Takes at
-    /// most three seconds. A store failure is only logged, because a later request brings the same evidence.
+    /// Records that a process presented `agent`'s identity, and returns what that process may do.
+    /// Takes at most three seconds. A store failure is only logged, because a later request brings
+    /// the same evidence.
     pub async fn observe(
         &self,
         agent: &AgentRecord,
@@ -161,8 +165,8 @@ impl IdentityTracker {
         decision.access
     }
 
-    /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at another
-    /// gateway is a clone. Disconnects a known copy if the holder is at another gateway.
+    /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at
+    /// another gateway is a clone. Disconnects a known copy if the holder is at another gateway.
     pub(crate) async fn check_established(&self, tunnel: &AgentTunnel) -> Result<()> {
         let Some(agent) = self.store.agents().get(tunnel.agent).await? else {
             return Ok(());
@@ -208,8 +212,8 @@ impl IdentityTracker {
         audit_writer::write(&self.store, "gateway", action, &subject, detail).await;
     }
 
-    /// Returns whether the holder of a cloned identity, if it is not `instance`, has a tunnel to any gateway of
-    /// a shared store. Returns `false` if the store does not answer in time.
+    /// Returns whether the holder of a cloned identity, if it is not `instance`, has a tunnel to
+    /// any gateway of a shared store. Returns `false` if the store does not answer in time.
     async fn is_holder_online(
         &self,
         agent: &AgentRecord,
@@ -226,7 +230,8 @@ impl IdentityTracker {
         matches!(connected, Ok(Ok(processes)) if processes.contains(&(agent.id, holder)))
     }
 
-    /// Returns the boot ID of another process with this identity that answers on a tunnel to this gateway.
+    /// Returns the boot ID of another process with this identity that answers on a tunnel to this
+    /// gateway.
     async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
         let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
         tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);

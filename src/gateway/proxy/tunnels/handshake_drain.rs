@@ -42,8 +42,8 @@ pub(crate) async fn upgrade_and_handshake(
         .with_socket_features())
 }
 
-/// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get `deadline` to
-/// finish. Returns how many had to be reset.
+/// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get
+/// `deadline` to finish. Returns how many had to be reset.
 pub(crate) async fn drain_tunnels(
     bundles: &Bundles,
     tunnels: &[TunnelHandle],

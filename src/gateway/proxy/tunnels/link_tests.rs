@@ -24,7 +24,8 @@ use crate::client::error_response::text_response;
 /// Limits on the tests that are running or cooling down.
 const MAX_TESTS: usize = 8;
 const MAX_TESTS_PER_GROUP: usize = 3;
-/// How long a finished test keeps its permit, so that an agent cannot make the gateway send without pause.
+/// How long a finished test keeps its permit, so that an agent cannot make the gateway send without
+/// pause.
 const COOLDOWN: Duration = Duration::from_secs(30);
 
 /// Returns the response to an MTU test, or `None` if the request is not one.

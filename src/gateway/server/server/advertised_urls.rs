@@ -8,7 +8,8 @@ use warren_gateway_config::config::GatewayConfig;
 /// What a gateway advertises, according to its config.
 #[derive(Debug, Clone)]
 pub(super) enum UrlAdvertisement {
-    /// A URL that is derived from the listen address says nothing about how agents reach the gateway.
+    /// A URL that is derived from the listen address says nothing about how agents reach the
+    /// gateway.
     Nothing,
     /// The operator has named one URL for agents.
     Only(String),
@@ -26,8 +27,8 @@ impl UrlAdvertisement {
         }
     }
 
-    /// Returns the distinct URLs, in an order on which all gateways agree. While the peers' URLs are unknown, there
-    /// are none, because a partial list would move agents away from the peers.
+    /// Returns the distinct URLs, in an order on which all gateways agree. While the peers' URLs
+    /// are unknown, there are none, because a partial list would move agents away from the peers.
     pub(super) fn urls(&self, of_peers: Option<BTreeSet<String>>) -> Vec<String> {
         match (self, of_peers) {
             (Self::Only(url), _) => vec![url.clone()],

@@ -1,4 +1,5 @@
-//! Starts the event task, and provides the alerts about the gateway's own certificates and conditions.
+//! Starts the event task, and provides the alerts about the gateway's own certificates and
+//! conditions.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,7 +7,8 @@ use warren_alerting::{Alert, EventTask};
 
 use super::GatewayComponents;
 
-/// How long before the CA expires its alert fires. A new root needs time to reach every agent and user.
+/// How long before the CA expires its alert fires. A new root needs time to reach every agent and
+/// user.
 const CA_EXPIRY_THRESHOLD: Duration = Duration::from_secs(90 * 86_400);
 const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
 

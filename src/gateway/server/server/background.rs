@@ -30,20 +30,20 @@ use super::{
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between group status updates. Determines the precision of a status's start time.
 const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reloads of the enrolled agents, for metrics and alerts. A group status request reads them
-/// from the store directly.
+/// Interval between reloads of the enrolled agents, for metrics and alerts. A group status request
+/// reads them from the store directly.
 const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(10);
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay before a renewed caller-facing certificate is used.
 const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of groups to process before yielding to other tasks.
 const GROUPS_PER_YIELD: usize = 16;
-/// Interval between checks of the gateway's certificate. It is short because the wall clock jumps when a
-/// suspended host resumes.
+/// Interval between checks of the gateway's certificate. It is short because the wall clock jumps
+/// when a suspended host resumes.
 const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Periodically updates group status, metrics and the advertised URLs, and renews the gateway's certificate.
-/// Runs until aborted and never waits for the store.
+/// Periodically updates group status, metrics and the advertised URLs, and renews the gateway's
+/// certificate. Runs until aborted and never waits for the store.
 pub(super) async fn run_maintenance(
     components: GatewayComponents,
     advertisement: UrlAdvertisement,
@@ -184,8 +184,8 @@ pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertifica
     }
 }
 
-/// Writes heartbeats to a shared store until this process resigns. Deregisters the gateway unless a successor has
-/// taken over.
+/// Writes heartbeats to a shared store until this process resigns. Deregisters the gateway unless a
+/// successor has taken over.
 pub(super) async fn send_heartbeats(components: GatewayComponents) {
     let store = &components.state.store;
     if !store.is_shared() {
@@ -227,7 +227,8 @@ pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
                 "failed to list enrolled agents"
             ),
         }
-        // If the store is unavailable, set the previous counts again so that the gauges do not expire.
+        // If the store is unavailable, set the previous counts again so that the gauges do not
+        // expire.
         cloned
             .iter()
             .for_each(|(label, count)| metrics::set_cloned_agents(label, *count));
@@ -240,7 +241,8 @@ fn new_ticker(period: Duration) -> Interval {
     ticker
 }
 
-/// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in each group.
+/// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in
+/// each group.
 async fn load_enrolled_agents(
     components: &GatewayComponents,
 ) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
@@ -269,8 +271,8 @@ async fn load_enrolled_agents(
     Ok(cloned.collect())
 }
 
-/// Recomputes the status of every group, so that the registry and the traffic history record when it changes.
-/// The notifier has usually recomputed it already, unless it is waiting for the store.
+/// Recomputes the status of every group, so that the registry and the traffic history record when
+/// it changes. The notifier has usually recomputed it already, unless it is waiting for the store.
 async fn update_group_statuses(components: &GatewayComponents) {
     for (index, group) in components
         .registry
@@ -304,8 +306,8 @@ struct GaugeLabels {
     series: BTreeSet<GaugeSeries>,
 }
 
-/// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too, because idle
-/// ones expire after a few minutes.
+/// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too,
+/// because idle ones expire after a few minutes.
 async fn update_gauges(
     components: &GatewayComponents,
     exported: &mut BTreeMap<GroupId, GaugeLabels>,

@@ -4,8 +4,9 @@
 //! commit: stop accepting, send clients to the successor ─▶ serve the callers that were already connected
 //!     ─▶ close the ports, route nothing more ─▶ wait for the sessions
 //! ```
-//! Both processes use the store at once, as two gateways do, so the old one has nothing to release. It goes on
-//! checking its sessions' access, and accepts the tunnels on which they resume on a loopback port.
+//! Both processes use the store at once, as two gateways do, so the old one has nothing to release.
+//! It goes on checking its sessions' access, and accepts the tunnels on which they resume on a
+//! loopback port.
 
 use std::{io, net::Ipv4Addr, sync::Arc, time::Duration};
 
@@ -25,9 +26,11 @@ use warren_proxy::{main_listener::MainListener, peering::PeerGatewayDialer};
 
 use super::GatewayComponents;
 
-/// How much longer than [`MIN_LINGER_TIME`] the old process waits for callers that are still logging in.
+/// How much longer than [`MIN_LINGER_TIME`] the old process waits for callers that are still
+/// logging in.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Grace period for a request to open its session, after its HTTP connection begins a graceful shutdown.
+/// Grace period for a request to open its session, after its HTTP connection begins a graceful
+/// shutdown.
 const REQUEST_DELAY: Duration = Duration::from_secs(1);
 /// How long the response may take to an admin request that has ended the last session.
 const RESPONSE_DELAY: Duration = Duration::from_millis(500);
@@ -42,7 +45,8 @@ struct HandoverInner {
     components: GatewayComponents,
     config: Arc<GatewayConfig>,
     dialer: PeerGatewayDialer,
-    /// The loopback port and its server, between [`GatewayHandover::release`] and the end of the handover.
+    /// The loopback port and its server, between [`GatewayHandover::release`] and the end of the
+    /// handover.
     loopback: Mutex<Option<(Listener, Arc<MainListener>)>>,
 }
 
@@ -93,7 +97,8 @@ impl GatewayHandover {
         *self.0.loopback.lock() = None;
     }
 
-    /// Sends agents, peers and clients to the successor. The gateway stops once its sessions have ended.
+    /// Sends agents, peers and clients to the successor. The gateway stops once its sessions have
+    /// ended.
     pub fn commit(&self) {
         let components = &self.0.components;
         components.inbound_peers.announce_handover();
@@ -108,7 +113,8 @@ impl GatewayHandover {
         }
     }
 
-    /// Continues from where the predecessor left off. Call this before [`Gateway::run`](super::Gateway::run).
+    /// Continues from where the predecessor left off. Call this before
+    /// [`Gateway::run`](super::Gateway::run).
     pub fn take_over(&self, predecessor: ReleasedState) {
         self.0
             .components
@@ -117,7 +123,8 @@ impl GatewayHandover {
         self.0.components.dispatcher.expect_agents_to_reconnect();
     }
 
-    /// Reports this process's sessions to the successor at the other end of `link`, until it closes.
+    /// Reports this process's sessions to the successor at the other end of `link`, until it
+    /// closes.
     pub async fn report_sessions(
         &self,
         link: impl AsyncRead + AsyncWrite + Unpin,
@@ -125,8 +132,8 @@ impl GatewayHandover {
         self.0.components.dispatcher.report_to_successor(link).await
     }
 
-    /// The other end of [`Self::report_sessions`]. Meanwhile, also passes requests and tunnels on to the predecessor
-    /// `generation`, which listens on the loopback `port`.
+    /// The other end of [`Self::report_sessions`]. Meanwhile, also passes requests and tunnels on
+    /// to the predecessor `generation`, which listens on the loopback `port`.
     ///
     /// # Errors
     ///
@@ -146,7 +153,8 @@ impl GatewayHandover {
         }
     }
 
-    /// Waits until the sessions have ended after [`Self::commit`], or this process has lingered for too long.
+    /// Waits until the sessions have ended after [`Self::commit`], or this process has lingered for
+    /// too long.
     pub(super) async fn linger(&self) {
         let GatewayComponents {
             state,

@@ -1,17 +1,19 @@
-//! Decides when a gateway has lost every route to agents, so that its load balancer should prefer its peers.
+//! Decides when a gateway has lost every route to agents, so that its load balancer should prefer
+//! its peers.
 //!
-//! A load balancer also keeps agents away from a gateway that is not ready. Having no agents is therefore never
-//! enough: there must be a peer that can take them.
+//! A load balancer also keeps agents away from a gateway that is not ready. Having no agents is
+//! therefore never enough: there must be a peer that can take them.
 
 use std::time::{Duration, Instant};
 
 use warren_core::group::timing::Timing;
 
-/// How long every route must be lost. A peer that has crashed counts as having agents for 10 s, and its agents need
-/// this gateway to be ready.
+/// How long every route must be lost. A peer that has crashed counts as having agents for 10 s, and
+/// its agents need this gateway to be ready.
 const ISOLATION_DELAY: Duration = Duration::from_secs(15);
-/// Without the store, an isolated gateway cannot tell whether its peers are any better off. After this time, it
-/// lets agents try to connect again. The time doubles with each round in which none does.
+/// Without the store, an isolated gateway cannot tell whether its peers are any better off. After
+/// this time, it lets agents try to connect again. The time doubles with each round in which none
+/// does.
 const FIRST_UNCONFIRMED_ISOLATION: Duration = Duration::from_secs(60);
 const MAX_DOUBLINGS: u32 = 2;
 
@@ -67,7 +69,8 @@ impl IsolationDetector {
 mod tests {
     use super::*;
 
-    /// Returns the seconds in which the gateway is isolated, given its routes for so many seconds each.
+    /// Returns the seconds in which the gateway is isolated, given its routes for so many seconds
+    /// each.
     fn isolated_seconds(periods: &[(Routes, u64)]) -> Vec<u64> {
         let start = Instant::now();
         let mut detector = IsolationDetector::default();

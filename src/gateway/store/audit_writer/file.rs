@@ -25,7 +25,8 @@ pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<(
     Ok(())
 }
 
-/// Adds an entry to the file, if there is one. Only entries that a config change writes by itself need this call.
+/// Adds an entry to the file, if there is one. Only entries that a config change writes by itself
+/// need this call.
 pub fn copy_to_file(store: &Store, entry: &AuditRecord) {
     if let Some(file) = store.audit_file.get() {
         file.append(Box::new(entry.clone()));

@@ -1,11 +1,11 @@
 //! Group commit for SQLite's write-ahead log.
 //!
-//! SQLite commits one transaction at a time and would sync after each, which at 3 ms per sync allows about
-//! 300 changes per second. Instead, it commits without syncing, and each change then waits here. One sync
-//! covers all changes that were committed before it began.
+//! SQLite commits one transaction at a time and would sync after each, which at 3 ms per sync
+//! allows about 300 changes per second. Instead, it commits without syncing, and each change then
+//! waits here. One sync covers all changes that were committed before it began.
 //!
-//! SQLite keeps its locks in another file (`-shm`), so opening and closing the log here releases none of
-//! them.
+//! SQLite keeps its locks in another file (`-shm`), so opening and closing the log here releases
+//! none of them.
 
 use std::{
     fs::File,
@@ -36,8 +36,8 @@ struct WalInner {
 struct SyncProgress {
     /// Number of changes that are on disk.
     changes: u64,
-    /// The inode of the log file when its directory was last synced. It can change, because SQLite creates a
-    /// new log file after all connections have closed.
+    /// The inode of the log file when its directory was last synced. It can change, because SQLite
+    /// creates a new log file after all connections have closed.
     log_inode: Option<u64>,
 }
 
@@ -102,7 +102,8 @@ fn sync_directory(log: &Path) -> io::Result<()> {
         .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
-/// Always returns `None`. The inode only decides when to sync the directory, which Windows cannot do.
+/// Always returns `None`. The inode only decides when to sync the directory, which Windows cannot
+/// do.
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
 fn file_inode(_: &File) -> io::Result<Option<u64>> {

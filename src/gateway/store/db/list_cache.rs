@@ -1,8 +1,8 @@
 //! Caches the lists of all groups and all agents, on SQLite only.
 //!
-//! Most API requests need one of these lists, and SQLite passes rows from its worker thread one at a time.
-//! Triggers increment a version on every change by any process, so a cached list is never stale. On
-//! PostgreSQL, such a counter would make all gateways wait for each other.
+//! Most API requests need one of these lists, and SQLite passes rows from its worker thread one at
+//! a time. Triggers increment a version on every change by any process, so a cached list is never
+//! stale. On PostgreSQL, such a counter would make all gateways wait for each other.
 
 use std::sync::Arc;
 

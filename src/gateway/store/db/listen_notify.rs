@@ -1,7 +1,7 @@
 //! Receives change notifications from other gateways through PostgreSQL's `LISTEN` and `NOTIFY`.
 //!
-//! A broken or unresponsive connection is replaced without waiting for it to close. Notifications can
-//! be lost meanwhile, so subscribers must also poll the change counter.
+//! A broken or unresponsive connection is replaced without waiting for it to close. Notifications
+//! can be lost meanwhile, so subscribers must also poll the change counter.
 
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
@@ -80,8 +80,8 @@ async fn listen(
     notifications: &watch::Sender<u64>,
 ) -> sqlx::Result<Infallible> {
     let timed_out = |_| sqlx::Error::PoolTimedOut;
-    // A shared pool would hold on to a dropped listener's connection until the server responds, possibly
-    // forever.
+    // A shared pool would hold on to a dropped listener's connection until the server responds,
+    // possibly forever.
     let pool = postgres::single_connection_pool(url)?;
     let connect = async {
         let mut listener = PgListener::connect_with(&pool).await?;

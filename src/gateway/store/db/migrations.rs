@@ -10,8 +10,8 @@ use sqlx::{
 use super::{Database, DatabasePool, sql};
 use crate::{Result, StoreError};
 
-/// The name and content of a file in `migrations/DATABASE`. A released migration must never change, because a
-/// database with a different checksum for it is rejected.
+/// The name and content of a file in `migrations/DATABASE`. A released migration must never change,
+/// because a database with a different checksum for it is rejected.
 type MigrationFile = (&'static str, &'static str);
 
 macro_rules! steps {
@@ -40,7 +40,8 @@ impl Database {
         migrated
     }
 
-    /// Whether the database has exactly the migrations of this binary. Unlike the migrator, this only reads.
+    /// Whether the database has exactly the migrations of this binary. Unlike the migrator, this
+    /// only reads.
     pub(crate) async fn is_migrated(&self) -> Result<bool> {
         let text = "SELECT checksum FROM _sqlx_migrations WHERE success ORDER BY version";
         let applied = sql("read the schema version", text)
@@ -107,7 +108,8 @@ mod tests {
 
     use super::*;
 
-    /// The embedded migrations must have the versions and checksums that sqlx computes from the files.
+    /// The embedded migrations must have the versions and checksums that sqlx computes from the
+    /// files.
     #[tokio::test]
     async fn embedded_migrations_match_files() {
         for (dir, embedded) in [

@@ -13,7 +13,8 @@ use tracing::warn;
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
 use crate::location::{PostgresUrl, ResolvedPassword};
 
-/// The pool size. It is small because few statements run concurrently and connections are expensive.
+/// The pool size. It is small because few statements run concurrently and connections are
+/// expensive.
 const MAX_CONNECTIONS: u32 = 8;
 /// Timeout for the first connection, including DNS and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,8 +65,8 @@ pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
     Ok(pool.connect_lazy_with(options))
 }
 
-/// Takes a connection from the pool. If the server rejects the login, rereads the password file, which may have
-/// changed since the pool was created, and tries once more.
+/// Takes a connection from the pool. If the server rejects the login, rereads the password file,
+/// which may have changed since the pool was created, and tries once more.
 pub(super) async fn acquire(
     pool: &PgPool,
     url: &PostgresUrl,

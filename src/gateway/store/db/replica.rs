@@ -7,21 +7,23 @@ use tokio::sync::Mutex;
 
 use super::{DbRow, POSTGRES_UNIX_TIME, SQLITE_UNIX_TIME, Statement, migrations::sqlite_schema};
 
-/// Runs after the rows are loaded. A read of a table that is not copied must fail instead of finding it
-/// empty, and no counter may ever equal one that the database reports later.
+/// Runs after the rows are loaded. A read of a table that is not copied must fail instead of
+/// finding it empty, and no counter may ever equal one that the database reports later.
 const FINISH_LOADING: &str = "DROP TABLE audit; DROP TABLE notifier_state; DROP TABLE leases; \
      DROP TABLE revoked_credentials; DROP TABLE config_history; \
      DROP TABLE deliveries; DROP TABLE events; DROP TABLE lifecycle_states; DROP TABLE webhooks; \
      DROP TABLE gateway_observations; DROP TABLE gateway_contacts; DROP TABLE idempotency_keys; \
      DELETE FROM list_version; UPDATE change_counter SET number = 0; COMMIT; PRAGMA query_only = ON";
 
-/// The rows of the store at one point in time. They are loaded into SQLite when the first read needs them.
+/// The rows of the store at one point in time. They are loaded into SQLite when the first read
+/// needs them.
 #[derive(Debug)]
 pub(crate) struct Replica {
     inserts: Vec<Statement>,
     /// When the replica becomes too old to use, in Unix seconds.
     pub(crate) expires_s: u64,
-    /// Not a pool, which would discard the connection, and with it the data, when a read is canceled.
+    /// Not a pool, which would discard the connection, and with it the data, when a read is
+    /// canceled.
     connection: Mutex<Option<SqliteConnection>>,
 }
 

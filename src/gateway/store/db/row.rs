@@ -87,7 +87,8 @@ impl fmt::Debug for DbRow {
     }
 }
 
-/// Converts a unique constraint violation to [`StoreError::AlreadyExists`], and passes other errors through.
+/// Converts a unique constraint violation to [`StoreError::AlreadyExists`], and passes other errors
+/// through.
 pub(crate) fn map_unique_violation(
     error: StoreError,
     what: &'static str,

@@ -10,7 +10,8 @@ use warren_identity::owner_only_file;
 
 use super::{ACQUIRE_TIMEOUT, pool_options};
 
-/// The pool size. SQLite allows one writer at a time, so the remaining connections serve concurrent readers.
+/// The pool size. SQLite allows one writer at a time, so the remaining connections serve concurrent
+/// readers.
 const MAX_CONNECTIONS: u32 = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The VFS that takes no file locks.
@@ -20,7 +21,8 @@ const NO_LOCKING_VFS: &str = if cfg!(windows) {
     "unix-none"
 };
 
-/// Creates the file with mode 0600, unless it exists. SQLite copies that mode to its `-wal` and `-shm` files.
+/// Creates the file with mode 0600, unless it exists. SQLite copies that mode to its `-wal` and
+/// `-shm` files.
 pub(crate) fn create_file(path: &Path) -> sqlx::Result<()> {
     if !path.exists() {
         owner_only_file::create_private(path, b"")
@@ -44,12 +46,12 @@ pub(crate) fn pool(path: &Path) -> SqlitePool {
     pool.connect_lazy_with(options)
 }
 
-/// Creates a pool that reads the database without creating or growing any file. It takes no locks, so nothing
-/// may write to the database meanwhile.
+/// Creates a pool that reads the database without creating or growing any file. It takes no locks,
+/// so nothing may write to the database meanwhile.
 ///
-/// Even a reader normally needs the `-wal` and `-shm` files. In exclusive mode, SQLite indexes the log in
-/// memory instead (<https://sqlite.org/wal.html#noshm>). An immutable database needs neither file, but its
-/// log is ignored.
+/// Even a reader normally needs the `-wal` and `-shm` files. In exclusive mode, SQLite indexes the
+/// log in memory instead (<https://sqlite.org/wal.html#noshm>). An immutable database needs neither
+/// file, but its log is ignored.
 pub(crate) fn read_only_pool(path: &Path) -> SqlitePool {
     let mut log = path.as_os_str().to_owned();
     log.push("-wal");

@@ -10,7 +10,8 @@ use warren_core::id::{
 use super::{Database, DbRow, Transaction};
 use crate::{Destination, EventId, Result};
 
-/// SQL text with its parameters. The text refers to them as `$1`, `$2` and so on, any number of times.
+/// SQL text with its parameters. The text refers to them as `$1`, `$2` and so on, any number of
+/// times.
 #[derive(Debug)]
 pub(crate) struct Statement {
     operation: &'static str,

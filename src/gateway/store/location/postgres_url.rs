@@ -14,8 +14,8 @@ const SUPPORTED_PARAMETERS: [&str; 6] = [
     "sslkey",
 ];
 
-/// A URL of the form `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. `Display` and `Debug` omit the
-/// password.
+/// A URL of the form `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. `Display` and `Debug`
+/// omit the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresUrl {
     redacted: String,
@@ -109,7 +109,8 @@ impl PostgresUrl {
         self.remote
     }
 
-    /// Whether TLS must default to `verify-full`, because the host is remote and the URL has no `sslmode`.
+    /// Whether TLS must default to `verify-full`, because the host is remote and the URL has no
+    /// `sslmode`.
     pub(crate) fn defaults_to_verified_tls(&self) -> bool {
         self.remote && !self.has_sslmode
     }
@@ -154,7 +155,8 @@ impl FromStr for PostgresUrl {
             }
             has_sslmode |= key == "sslmode";
             if key == "host" {
-                // A host name here would override the URL's host and evade the check for a remote database.
+                // A host name here would override the URL's host and evade the check for a remote
+                // database.
                 let is_directory = ["/", "%2F", "%2f"]
                     .iter()
                     .any(|root| value.starts_with(root));

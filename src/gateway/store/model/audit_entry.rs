@@ -26,11 +26,12 @@ pub struct AuditRecord {
     /// The affected customer.
     pub customer: Option<CustomerId>,
     pub group: Option<GroupId>,
-    /// Who can cause any number of such entries: the user of a failed request, or the group of an agent or token.
-    /// When there are too many, they are evicted from the source that has the most. Empty for an administrative entry,
-    /// which stays until its retention ends.
+    /// Who can cause any number of such entries: the user of a failed request, or the group of an
+    /// agent or token. When there are too many, they are evicted from the source that has the most.
+    /// Empty for an administrative entry, which stays until its retention ends.
     pub source: String,
-    /// The name of `customer`, even if it has been deleted. Queries look it up, and it is never written.
+    /// The name of `customer`, even if it has been deleted. Queries look it up, and it is never
+    /// written.
     pub customer_name: String,
     /// Like `customer_name`, for `group`.
     pub group_name: String,
@@ -57,8 +58,9 @@ pub struct AuditFilter {
     pub since_ms: u64,
     /// Only entries that are older than this.
     pub until_ms: Option<u64>,
-    /// Text in the actor, action, subject, outcome or changes, or in the name of the entry's customer, its
-    /// group, or an agent of that group that it mentions. The case of ASCII letters is ignored.
+    /// Text in the actor, action, subject, outcome or changes, or in the name of the entry's
+    /// customer, its group, or an agent of that group that it mentions. The case of ASCII letters
+    /// is ignored.
     pub search: Option<String>,
     /// The actor's name or ID.
     pub actor: Option<String>,

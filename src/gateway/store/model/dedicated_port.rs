@@ -39,7 +39,8 @@ pub struct PortChanges {
     pub now_s: Option<u64>,
 }
 
-/// The result of saving a caller together with its ports. Unless it is `Saved`, nothing was changed.
+/// The result of saving a caller together with its ports. Unless it is `Saved`, nothing was
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortSaveOutcome {
     /// Holds the ports that changed, which include all that the caller now has.
@@ -52,8 +53,8 @@ pub enum PortSaveOutcome {
 
 /// When gateways have used the table of ports. Times are in Unix seconds, by the database's clock.
 ///
-/// A restored store looks like one that nobody has used since the backup. If that gap is shorter than the
-/// quarantine, no port can have moved to another resource in the lost history.
+/// A restored store looks like one that nobody has used since the backup. If that gap is shorter
+/// than the quarantine, no port can have moved to another resource in the lost history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortActivity {
     /// When a gateway last used the table.

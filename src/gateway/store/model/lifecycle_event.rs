@@ -12,8 +12,9 @@ use super::Scope;
 
 const RANDOM_BITS: u32 = 80;
 
-/// An event's ID: `evt_` and 32 hex digits. Like a ULID, it is 48 bits of Unix milliseconds followed by random
-/// bits. IDs therefore sort by time without revealing how many events other customers have.
+/// An event's ID: `evt_` and 32 hex digits. Like a ULID, it is 48 bits of Unix milliseconds
+/// followed by random bits. IDs therefore sort by time without revealing how many events other
+/// customers have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventId(u128);
 
@@ -98,7 +99,8 @@ impl EventId {
         Self((at_ms as u128) << RANDOM_BITS)
     }
 
-    /// Returns an ID for the time `now_ms` that is higher than this one, even if the clock was set back.
+    /// Returns an ID for the time `now_ms` that is higher than this one, even if the clock was set
+    /// back.
     #[must_use]
     pub fn next(self, now_ms: u64, random: u128) -> Self {
         let by_time = Self::first_at(now_ms).0 | (random >> (u128::BITS - RANDOM_BITS));

@@ -26,7 +26,8 @@ pub enum LockTarget {
 pub struct LockRecord {
     pub id: LockId,
     pub target: LockTarget,
-    /// The customer and the group that the target belongs to. Both are `None` for a caller with global scope.
+    /// The customer and the group that the target belongs to. Both are `None` for a caller with
+    /// global scope.
     pub customer: Option<CustomerId>,
     pub group: Option<GroupId>,
     /// The scope of the user who created the lock. Users with a narrower scope cannot remove it.

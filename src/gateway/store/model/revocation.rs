@@ -31,17 +31,18 @@ pub enum Credential {
     SealedSecret([u8; 32]),
 }
 
-/// The record that a credential was taken away. Like rows of the store, records are equal if they differ only in
-/// `expires_s`.
+/// The record that a credential was taken away. Like rows of the store, records are equal if they
+/// differ only in `expires_s`.
 #[derive(Debug, Clone)]
 pub struct Revocation {
     pub credential: Credential,
     /// Distinguishes the revocations of something that can be given again, such as a grant.
     pub created_ms: u64,
-    /// When the credential stops working, or 0 for at once. A gateway whose clock is behind would not honor the
-    /// current time.
+    /// When the credential stops working, or 0 for at once. A gateway whose clock is behind would
+    /// not honor the current time.
     pub effective_s: u64,
-    /// When the credential would have expired anyway, after which the record is not needed. `None` means never.
+    /// When the credential would have expired anyway, after which the record is not needed. `None`
+    /// means never.
     pub expires_s: Option<u64>,
 }
 
@@ -106,7 +107,8 @@ impl Revocation {
         now_ms: u64,
     ) -> Vec<Self> {
         if before.sso_name.is_some() {
-            // An SSO user has only console sessions, and gets the same ID again at the next sign-in.
+            // An SSO user has only console sessions, and gets the same ID again at the next
+            // sign-in.
             return Vec::new();
         }
         let current = (before.token.hash, before.token.expires_s);

@@ -79,8 +79,8 @@ impl Scope {
         }
     }
 
-    /// Returns `CUSTOMER`, `CUSTOMER/GROUP`, or `GROUP` for a group without a customer. The global scope has
-    /// no label.
+    /// Returns `CUSTOMER`, `CUSTOMER/GROUP`, or `GROUP` for a group without a customer. The global
+    /// scope has no label.
     pub fn label(&self) -> Option<String> {
         match self {
             Self::All => None,

@@ -13,8 +13,8 @@ pub struct UserRecord {
     pub id: UserId,
     /// The user's name, which is unique within its scope.
     pub name: Name,
-    /// `HOST:NAME` for a user who signs in with SSO. Such a user has session tokens instead of an API token,
-    /// and is deleted after they expire.
+    /// `HOST:NAME` for a user who signs in with SSO. Such a user has session tokens instead of an
+    /// API token, and is deleted after they expire.
     pub sso_name: Option<String>,
     pub role: UserRole,
     pub scope: Scope,
@@ -22,8 +22,8 @@ pub struct UserRecord {
     pub token: UserToken,
     /// The previous token, which may still be valid for a while.
     pub previous_token: Option<PreviousToken>,
-    /// Who created this user or last renewed its token, not counting the user itself. `None` for SSO users
-    /// and the first admin.
+    /// Who created this user or last renewed its token, not counting the user itself. `None` for
+    /// SSO users and the first admin.
     pub creator: Option<Creator>,
 }
 
@@ -75,8 +75,8 @@ impl UserRecord {
         }
     }
 
-    /// Returns when the token whose hash satisfies `matches` expires, with `u64::MAX` for never. Returns
-    /// `None` if neither the current nor the previous token matches.
+    /// Returns when the token whose hash satisfies `matches` expires, with `u64::MAX` for never.
+    /// Returns `None` if neither the current nor the previous token matches.
     pub fn matching_token_expiry(&self, matches: impl Fn(&[u8; 32]) -> bool) -> Option<u64> {
         if matches(&self.token.hash) {
             return Some(self.token.expires_s.unwrap_or(u64::MAX));
@@ -86,7 +86,8 @@ impl UserRecord {
             .map(|token| token.expires_s)
     }
 
-    /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it expires sooner.
+    /// Replaces the current token. The old one stays valid for `overlap_s` seconds, unless it
+    /// expires sooner.
     pub fn rotate_token(&mut self, token: UserToken, overlap_s: u64) {
         let expires_s = token
             .created_s

@@ -14,8 +14,8 @@ use crate::{AgentRecord, Credential, ForgottenAgent, GatewayRecord, Result, db::
 const MAX_BATCH: usize = 500;
 
 impl AgentRepository<'_> {
-    /// Saves the current process, current certificate and clone flag in `after`. Returns `false` if they are
-    /// no longer those in `before`, because another request changed them first.
+    /// Saves the current process, current certificate and clone flag in `after`. Returns `false` if
+    /// they are no longer those in `before`, because another request changed them first.
     pub async fn swap_identity(self, before: &AgentRecord, after: &AgentRecord) -> Result<bool> {
         let op = "record an agent's current process and certificate";
         let mut tx = self.db.begin(op).await?;
@@ -56,8 +56,8 @@ impl AgentRepository<'_> {
         Ok(swapped > 0)
     }
 
-    /// Records a certificate that is newer than the newest one in `agent`. Returns `false` if that record is
-    /// out of date.
+    /// Records a certificate that is newer than the newest one in `agent`. Returns `false` if that
+    /// record is out of date.
     pub async fn adopt_certificate(
         self,
         agent: &AgentRecord,
@@ -76,8 +76,8 @@ impl AgentRepository<'_> {
             > 0)
     }
 
-    /// Clears an agent's clone flag. The next process that connects holds the identity. Returns `false` if
-    /// the flag was not set.
+    /// Clears an agent's clone flag. The next process that connects holds the identity. Returns
+    /// `false` if the flag was not set.
     pub async fn clear_clone(self, id: AgentId) -> Result<bool> {
         let op = "clear an agent's clone flag";
         let mut tx = self.db.begin(op).await?;
@@ -93,8 +93,8 @@ impl AgentRepository<'_> {
         Ok(cleared > 0)
     }
 
-    /// Records that an agent has asked for a renewal after the grace period. Returns `false` if that was
-    /// already known.
+    /// Records that an agent has asked for a renewal after the grace period. Returns `false` if
+    /// that was already known.
     pub async fn request_renewal(self, id: AgentId) -> Result<bool> {
         let text = "UPDATE agents SET renewal_approval = 1 WHERE id = $1 AND renewal_approval = 0";
         Ok(sql("record a renewal request", text)
@@ -104,8 +104,8 @@ impl AgentRepository<'_> {
             > 0)
     }
 
-    /// Approves one renewal after the grace period. Returns `false` if the agent is revoked, or has neither
-    /// asked for one nor an expired certificate.
+    /// Approves one renewal after the grace period. Returns `false` if the agent is revoked, or has
+    /// neither asked for one nor an expired certificate.
     pub async fn approve_renewal(self, id: AgentId, now_s: u64) -> Result<bool> {
         let text = "UPDATE agents SET renewal_approval = 2 WHERE id = $1 AND revoked_s IS NULL \
                     AND (renewal_approval > 0 OR (not_after_s > 0 AND not_after_s < $2))";
@@ -117,8 +117,8 @@ impl AgentRepository<'_> {
             > 0)
     }
 
-    /// Recreates the record of an agent that the store has forgotten, as awaiting approval, or as revoked if
-    /// a gateway remembers that. Returns `false` if the record exists.
+    /// Recreates the record of an agent that the store has forgotten, as awaiting approval, or as
+    /// revoked if a gateway remembers that. Returns `false` if the record exists.
     ///
     /// # Errors
     ///
@@ -150,8 +150,9 @@ impl AgentRepository<'_> {
         Ok(inserted > 0)
     }
 
-    /// Revokes an agent without an admin's request. `is_swept` marks an ephemeral agent that stayed offline,
-    /// which may enroll again by itself. Returns `false` if the agent is unknown or already revoked.
+    /// Revokes an agent without an admin's request. `is_swept` marks an ephemeral agent that stayed
+    /// offline, which may enroll again by itself. Returns `false` if the agent is unknown or
+    /// already revoked.
     pub async fn revoke_automatically(
         self,
         id: AgentId,
@@ -173,7 +174,8 @@ impl AgentRepository<'_> {
         Ok(revoked)
     }
 
-    /// Deletes the record and the revocation of an agent that was swept. Does nothing for any other agent.
+    /// Deletes the record and the revocation of an agent that was swept. Does nothing for any other
+    /// agent.
     pub async fn purge_swept(self, id: AgentId) -> Result<()> {
         const PURGEABLE: &str = "SELECT id FROM agents WHERE id = $1 AND swept = 1";
         let op = "delete a swept agent";
@@ -226,7 +228,8 @@ impl AgentRepository<'_> {
         .map(drop)
     }
 
-    /// Returns the agents that have a tunnel to any running gateway of a shared store, as of a second ago.
+    /// Returns the agents that have a tunnel to any running gateway of a shared store, as of a
+    /// second ago.
     pub async fn connected_to_any_gateway(self) -> Result<BTreeSet<AgentId>> {
         Ok(self
             .connected_processes()

@@ -63,8 +63,8 @@ impl AgentRepository<'_> {
             .await
     }
 
-    /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is revoked,
-    /// awaiting approval or unknown.
+    /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is
+    /// revoked, awaiting approval or unknown.
     pub async fn record_issued_certificate(
         self,
         id: AgentId,
@@ -86,8 +86,9 @@ impl AgentRepository<'_> {
         Ok(renewed > 0)
     }
 
-    /// Lets an agent that awaits approval continue as if it had never needed one. Unlike [`Self::approve`],
-    /// this does not admit it to the gateway's relay, which only an admin may do.
+    /// Lets an agent that awaits approval continue as if it had never needed one. Unlike
+    /// [`Self::approve`], this does not admit it to the gateway's relay, which only an admin may
+    /// do.
     pub async fn waive_approval(self, id: AgentId) -> Result<()> {
         sql(
             "admit an agent",
@@ -99,8 +100,8 @@ impl AgentRepository<'_> {
         .map(drop)
     }
 
-    /// Approves an agent, which lets it finish enrolling and join through the gateway's relay. Returns `false`
-    /// if it is unknown, revoked or already approved.
+    /// Approves an agent, which lets it finish enrolling and join through the gateway's relay.
+    /// Returns `false` if it is unknown, revoked or already approved.
     pub async fn approve(self, id: AgentId, now_s: u64) -> Result<bool> {
         let approved = sql(
             "approve an agent",
@@ -194,12 +195,13 @@ impl AgentRepository<'_> {
         .map(drop)
     }
 
-    /// Revokes an agent permanently, and releases its unused claim to bootstrap its group. Returns `false`
-    /// if it was already revoked.
+    /// Revokes an agent permanently, and releases its unused claim to bootstrap its group. Returns
+    /// `false` if it was already revoked.
     ///
     /// # Errors
     ///
-    /// Returns [`NotFound`](crate::StoreError::NotFound) if the agent does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the agent does not exist, or a database
+    /// error.
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
         let query = sql(REVOKE, "SELECT * FROM agents WHERE id = $1").bind(id);
@@ -241,12 +243,14 @@ impl AgentRepository<'_> {
     }
 }
 
-/// The record does not expire with the agent's certificate, because an expired one can still be renewed.
+/// The record does not expire with the agent's certificate, because an expired one can still be
+/// renewed.
 pub(super) async fn record_revocation(tx: &mut Transaction, id: AgentId) -> Result<()> {
     revocations::record(tx, [Revocation::new(Credential::Agent(id), None, now_ms())]).await
 }
 
-/// Like [`mark_revoked`], but also changes an agent that was swept, which could enroll again by itself.
+/// Like [`mark_revoked`], but also changes an agent that was swept, which could enroll again by
+/// itself.
 pub(super) async fn mark_revoked_permanently(
     tx: &mut Transaction,
     id: AgentId,

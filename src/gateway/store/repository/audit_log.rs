@@ -8,13 +8,15 @@ use crate::{
 const APPEND: &str = "write an audit log entry";
 /// The size of the changes in one row, in bytes. It bounds the size of a page of entries.
 const MAX_CHANGES_BYTES: usize = 4_096;
-/// Number of entries deleted per statement, which keeps other writers waiting only for milliseconds.
+/// Number of entries deleted per statement, which keeps other writers waiting only for
+/// milliseconds.
 const DELETE_BATCH_SIZE: u64 = 1_000;
 const SELECT: &str = "SELECT audit.*, \
     coalesce((SELECT c.name FROM customers c WHERE c.id = audit.customer), '') AS customer_name, \
     coalesce((SELECT g.name FROM groups g WHERE g.id = audit.group_id), '') AS group_name FROM audit";
-/// The condition for [`AuditFilter::search`]. It leaves out the actor's ID and address, which are hidden from
-/// some users, and the agents of other groups, whose IDs anyone can put into a failed request.
+/// The condition for [`AuditFilter::search`]. It leaves out the actor's ID and address, which are
+/// hidden from some users, and the agents of other groups, whose IDs anyone can put into a failed
+/// request.
 const SEARCH: &str = "(lower(actor || ' ' || action || ' ' || subject || ' ' || outcome || ' ' || changes) \
     LIKE lower(?) ESCAPE '!' \
     OR audit.customer IN (SELECT c.id FROM customers c WHERE c.name LIKE lower(?) ESCAPE '!') \
@@ -109,8 +111,8 @@ impl AuditLogRepository<'_> {
         statement.fetch_all(self.db, entry_from_row).await
     }
 
-    /// Deletes a batch of entries older than `before_ms`. Returns the number deleted; call it until that is
-    /// 0.
+    /// Deletes a batch of entries older than `before_ms`. Returns the number deleted; call it until
+    /// that is 0.
     pub async fn delete_expired(self, before_ms: u64) -> Result<u64> {
         let oldest = "SELECT number FROM audit WHERE at_ms < $1 ORDER BY at_ms LIMIT $2";
         sql(
@@ -123,9 +125,9 @@ impl AuditLogRepository<'_> {
         .await
     }
 
-    /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the most and deletes a
-    /// batch of its oldest ones. This keeps one source from displacing the others. Returns the number deleted; call it
-    /// until that is 0.
+    /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the
+    /// most and deletes a batch of its oldest ones. This keeps one source from displacing the
+    /// others. Returns the number deleted; call it until that is 0.
     pub async fn evict_over_limit(self, max_entries: u64) -> Result<u64> {
         let op = "evict audit log entries";
         let count = sql(
@@ -172,8 +174,8 @@ pub(super) async fn insert(tx: &mut Transaction, entry: &AuditRecord) -> Result<
     Ok(numbers)
 }
 
-/// Joins the lines into at least one text, each of about [`MAX_CHANGES_BYTES`] at most. Only a line that is longer than
-/// that by itself is split, and its later pieces start with `… `.
+/// Joins the lines into at least one text, each of about [`MAX_CHANGES_BYTES`] at most. Only a line
+/// that is longer than that by itself is split, and its later pieces start with `… `.
 fn split_changes(changes: &[String]) -> Vec<String> {
     let mut parts = Vec::new();
     let mut part = String::new();

@@ -33,8 +33,8 @@ impl CallerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the name is in use, a declared token was revoked, the scope does not exist or the database
-    /// operation fails.
+    /// Fails if the name is in use, a declared token was revoked, the scope does not exist or the
+    /// database operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
         let mut tx = self.db.begin("create a caller").await?;
         insert(&mut tx, caller).await?;
@@ -76,8 +76,8 @@ impl CallerRepository<'_> {
             .await
     }
 
-    /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time and that its
-    /// token is declared.
+    /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time and
+    /// that its token is declared.
     ///
     /// # Errors
     ///
@@ -101,8 +101,8 @@ impl CallerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::NotFound`] if the caller does not exist, [`StoreError::TokenRevoked`] if the new
-    /// token was revoked earlier, or a database error.
+    /// Returns [`StoreError::NotFound`] if the caller does not exist, [`StoreError::TokenRevoked`]
+    /// if the new token was revoked earlier, or a database error.
     pub async fn rotate_token(self, caller: &CallerRecord) -> Result<()> {
         let query = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4, \
                    creator_id = $6, creator_name = $7, token_declared = $8 WHERE id = $5";
@@ -142,7 +142,8 @@ impl CallerRepository<'_> {
         tx.commit().await
     }
 
-    /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how many.
+    /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how
+    /// many.
     pub async fn delete_expired(self, before_s: u64) -> Result<u64> {
         sql(
             "delete expired callers",
@@ -153,8 +154,8 @@ impl CallerRepository<'_> {
         .await
     }
 
-    /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of which a user has
-    /// none, and to its expiration time in Unix seconds.
+    /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of
+    /// which a user has none, and to its expiration time in Unix seconds.
     pub async fn filter_valid_tokens(
         self,
         hashes: &[[u8; 32]],
@@ -223,7 +224,8 @@ async fn commit_update(mut tx: Transaction, id: CallerId, update: Statement) -> 
     tx.commit().await
 }
 
-/// Deletes and revokes the callers of the customer or group with this ID. Does not release their ports.
+/// Deletes and revokes the callers of the customer or group with this ID. Does not release their
+/// ports.
 pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Result<()> {
     let op = "delete callers";
     let query = sql(
@@ -244,7 +246,8 @@ pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Res
     delete.bind(scope_id).execute(tx).await.map(drop)
 }
 
-/// Deletes a caller without recording a revocation. Returns the released ports, or `None` if it does not exist.
+/// Deletes a caller without recording a revocation. Returns the released ports, or `None` if it
+/// does not exist.
 pub(super) async fn delete_row(
     tx: &mut Transaction,
     id: CallerId,
@@ -260,7 +263,8 @@ pub(super) async fn delete_row(
     dedicated_ports::release_all_of(tx, id).await.map(Some)
 }
 
-/// Leaves the caller that has this token without a token or ports, until it is rotated. Returns its ID.
+/// Leaves the caller that has this token without a token or ports, until it is rotated. Returns its
+/// ID.
 pub(super) async fn discard_token(
     tx: &mut Transaction,
     hash: [u8; 32],
@@ -278,7 +282,8 @@ pub(super) async fn discard_token(
     Ok(id)
 }
 
-/// Removes the grants that `grant` includes, with their dedicated ports. Returns whether there were any.
+/// Removes the grants that `grant` includes, with their dedicated ports. Returns whether there were
+/// any.
 pub(super) async fn remove_grant(
     tx: &mut Transaction,
     id: CallerId,

@@ -27,7 +27,8 @@ impl ChangeFeed<'_> {
         Ok(number.unwrap_or_default())
     }
 
-    /// Like [`Self::counter`], but ignores the configs and site records of groups, which change most often.
+    /// Like [`Self::counter`], but ignores the configs and site records of groups, which change
+    /// most often.
     pub async fn counter_without_group_states(self) -> Result<u64> {
         let query = sql(
             "check the store for changes",

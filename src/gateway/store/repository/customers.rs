@@ -44,8 +44,8 @@ impl CustomerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the customer does not exist, the result is invalid, the external ID is in use, or the database
-    /// operation fails.
+    /// Fails if the customer does not exist, the result is invalid, the external ID is in use, or
+    /// the database operation fails.
     pub async fn update(
         self,
         id: CustomerId,
@@ -136,8 +136,8 @@ impl CustomerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::CustomerInUse`] if it still has groups, [`StoreError::NotFound`] if it does not
-    /// exist, or a database error.
+    /// Returns [`StoreError::CustomerInUse`] if it still has groups, [`StoreError::NotFound`] if it
+    /// does not exist, or a database error.
     pub async fn delete(self, id: CustomerId, now_s: u64) -> Result<()> {
         let op = "delete a customer";
         let mut tx = self.db.begin(op).await?;

@@ -33,13 +33,14 @@ impl AgentRepository<'_> {
 
     /// Atomically consumes one use of `token` and records the agent.
     ///
-    /// A key that is already enrolled gets the same agent back without consuming a use, so an agent can
-    /// retry after a lost response. An approved agent without a certificate can finish enrolling even if
-    /// its token is no longer valid.
+    /// A key that is already enrolled gets the same agent back without consuming a use, so an agent
+    /// can retry after a lost response. An approved agent without a certificate can finish
+    /// enrolling even if its token is no longer valid.
     ///
     /// # Errors
     ///
-    /// The outer error is a database error. The inner one says why the token or the key was rejected.
+    /// The outer error is a database error. The inner one says why the token or the key was
+    /// rejected.
     pub async fn enroll(
         self,
         agent: &NewAgent,
@@ -56,7 +57,8 @@ impl AgentRepository<'_> {
     }
 
     /// Records an ephemeral agent whose ServiceAccount token has been verified. `account` is
-    /// `NAMESPACE/NAME`. As in [`Self::enroll`], a key that is already enrolled gets the same agent back.
+    /// `NAMESPACE/NAME`. As in [`Self::enroll`], a key that is already enrolled gets the same agent
+    /// back.
     ///
     /// # Errors
     ///
@@ -247,14 +249,15 @@ struct ExistingAgent {
     token: Option<TokenId>,
     revoked: bool,
     cloned: bool,
-    /// The serial of the certificate that the agent last presented, or its registration token's ID if it has
-    /// presented none.
+    /// The serial of the certificate that the agent last presented, or its registration token's ID
+    /// if it has presented none.
     last_credential: String,
     approval: Approval,
 }
 
 impl ExistingAgent {
-    /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
+    /// Whether the agent enrolled with this token, needed approval and has not presented a
+    /// certificate yet.
     fn is_in_approval_flow(&self, token: TokenId) -> bool {
         let has_connected = self.last_credential != token.to_string();
         self.token == Some(token)
@@ -264,8 +267,8 @@ impl ExistingAgent {
     }
 }
 
-/// Finds the group's agent with this key, regardless of its token. An agent whose certificate has expired can
-/// thus enroll with a new token and keep its ID.
+/// Finds the group's agent with this key, regardless of its token. An agent whose certificate has
+/// expired can thus enroll with a new token and keep its ID.
 async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<ExistingAgent>> {
     let read = |row: &DbRow| {
         let is_set = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());

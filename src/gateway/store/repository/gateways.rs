@@ -20,8 +20,8 @@ pub struct GatewayRepository<'a> {
 }
 
 impl GatewayRepository<'_> {
-    /// Records that a gateway is running. If it is new or has changed, notifies all gateways and deletes
-    /// those that have been silent for a day.
+    /// Records that a gateway is running. If it is new or has changed, notifies all gateways and
+    /// deletes those that have been silent for a day.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
         let op = "record a gateway heartbeat";
         let now = self.db.unix_time_sql();
@@ -80,7 +80,8 @@ impl GatewayRepository<'_> {
         tx.commit_and_notify_if(deleted > 0).await
     }
 
-    /// Publishes which agents a registered gateway can reach, in a form that the store does not interpret.
+    /// Publishes which agents a registered gateway can reach, in a form that the store does not
+    /// interpret.
     pub async fn publish_contacts(self, gateway: GatewayId, contacts: Vec<u8>) -> Result<()> {
         let now = self.db.unix_time_sql();
         let text = format!(
@@ -96,8 +97,8 @@ impl GatewayRepository<'_> {
             .map(drop)
     }
 
-    /// Returns the contacts of each live gateway other than `me`. They are empty for a gateway that has not
-    /// published any in the last few seconds.
+    /// Returns the contacts of each live gateway other than `me`. They are empty for a gateway that
+    /// has not published any in the last few seconds.
     pub async fn peer_contacts(self, me: GatewayId) -> Result<Vec<Vec<u8>>> {
         let now = self.db.unix_time_sql();
         let text = format!(

@@ -22,8 +22,8 @@ use crate::{
 
 const LOAD: &str = "read a group's config";
 const COMMIT: &str = "commit a config change";
-/// The history keeps this many revisions, or fewer if they are larger than this together. The latest change can
-/// always be rolled back.
+/// The history keeps this many revisions, or fewer if they are larger than this together. The
+/// latest change can always be rolled back.
 const MAX_HISTORY_ENTRIES: u64 = 100;
 const MAX_HISTORY_BYTES: u64 = 8 << 20;
 
@@ -71,7 +71,8 @@ pub struct HistoryRecord {
 }
 
 impl GroupStateRepository<'_> {
-    /// Reads a group from the database, never from the local copy. Only what is later than `known` is read.
+    /// Reads a group from the database, never from the local copy. Only what is later than `known`
+    /// is read.
     ///
     /// # Errors
     ///
@@ -93,7 +94,8 @@ impl GroupStateRepository<'_> {
         }
     }
 
-    /// Like [`Self::load`], but within [`with_cached_reads`](crate::with_cached_reads), the local copy may answer.
+    /// Like [`Self::load`], but within [`with_cached_reads`](crate::with_cached_reads), the local
+    /// copy may answer.
     ///
     /// # Errors
     ///
@@ -105,7 +107,8 @@ impl GroupStateRepository<'_> {
         )
     }
 
-    /// Returns a number for each group that has a row. It is different after every write, even across a restore.
+    /// Returns a number for each group that has a row. It is different after every write, even
+    /// across a restore.
     pub async fn list_changes(self) -> Result<BTreeMap<GroupId, u64>> {
         let query = sql(
             "list the changes of groups",
@@ -119,12 +122,14 @@ impl GroupStateRepository<'_> {
         Ok(rows.into_iter().collect())
     }
 
-    /// Replaces the config `base` with `next`. The same transaction claims its listen addresses, cleans up after
-    /// deleted resources, and writes the history and the `audit` entries, of which there must be at least one.
+    /// Replaces the config `base` with `next`. The same transaction claims its listen addresses,
+    /// cleans up after deleted resources, and writes the history and the `audit` entries, of which
+    /// there must be at least one.
     ///
     /// # Errors
     ///
-    /// Fails if the group was deleted or the database operation fails. After a timeout, it may have succeeded.
+    /// Fails if the group was deleted or the database operation fails. After a timeout, it may have
+    /// succeeded.
     pub async fn commit(
         self,
         group: GroupId,
@@ -216,7 +221,8 @@ impl GroupStateRepository<'_> {
         finish(tx).await.map(|()| true)
     }
 
-    /// Returns the retained revisions up to `latest`, newest first. Revisions that the store had lost appear as one.
+    /// Returns the retained revisions up to `latest`, newest first. Revisions that the store had
+    /// lost appear as one.
     pub async fn history(self, group: GroupId, latest: Revision) -> Result<Vec<HistoryRecord>> {
         let read = |row: &DbRow| {
             Ok(HistoryRecord {

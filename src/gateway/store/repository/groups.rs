@@ -35,11 +35,13 @@ pub struct GroupRepository<'a> {
 }
 
 impl GroupRepository<'_> {
-    /// Creates a group. Names and external IDs are unique per customer, and among the groups without one.
+    /// Creates a group. Names and external IDs are unique per customer, and among the groups
+    /// without one.
     ///
     /// # Errors
     ///
-    /// Fails if the name or external ID is in use, the customer does not exist or the database operation fails.
+    /// Fails if the name or external ID is in use, the customer does not exist or the database
+    /// operation fails.
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
         let op = "create a group";
         let mut tx = self.db.begin(op).await?;
@@ -76,8 +78,8 @@ impl GroupRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the group does not exist, the result is invalid, the external ID is in use, or the database
-    /// operation fails.
+    /// Fails if the group does not exist, the result is invalid, the external ID is in use, or the
+    /// database operation fails.
     pub async fn update(
         self,
         id: GroupId,
@@ -165,12 +167,13 @@ impl GroupRepository<'_> {
         Ok(rows.into_iter().collect())
     }
 
-    /// Deletes a group with its users, callers and listeners, and revokes its agents and tokens. Returns
-    /// the newly revoked agents.
+    /// Deletes a group with its users, callers and listeners, and revokes its agents and tokens.
+    /// Returns the newly revoked agents.
     ///
     /// # Errors
     ///
-    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database
+    /// error.
     pub async fn delete(self, id: GroupId, now_s: u64) -> Result<Vec<AgentId>> {
         let op = "delete a group";
         let mut tx = self.db.begin(op).await?;
@@ -236,7 +239,8 @@ async fn replace_service_accounts(
     write_service_accounts(tx, id, rules).await
 }
 
-/// Removes the rule with this hash, without recording a revocation. Returns whether the group had it.
+/// Removes the rule with this hash, without recording a revocation. Returns whether the group had
+/// it.
 pub(super) async fn remove_service_account(
     tx: &mut Transaction,
     id: GroupId,

@@ -16,8 +16,8 @@ pub struct IdempotencyKeyRepository<'a> {
 }
 
 impl IdempotencyKeyRepository<'_> {
-    /// Claims a key, or returns its state if it is already in use. Of several concurrent calls, exactly one
-    /// gets [`IdempotencyState::New`].
+    /// Claims a key, or returns its state if it is already in use. Of several concurrent calls,
+    /// exactly one gets [`IdempotencyState::New`].
     pub async fn claim(self, request: &IdempotentRequest, now_ms: u64) -> Result<IdempotencyState> {
         let op = "save an idempotency key";
         let user_query = |text: &'static str| sql(op, text).bind(request.user);

@@ -14,8 +14,8 @@ pub struct LeaseRepository<'a> {
 }
 
 impl LeaseRepository<'_> {
-    /// Acquires or renews the lease for `ttl_s` seconds. Returns `false` while another gateway holds it.
-    /// Always succeeds on SQLite, which has only one gateway.
+    /// Acquires or renews the lease for `ttl_s` seconds. Returns `false` while another gateway
+    /// holds it. Always succeeds on SQLite, which has only one gateway.
     pub async fn acquire(self, gateway: GatewayId, ttl_s: u64) -> Result<bool> {
         if self.db.is_sqlite() {
             return Ok(true);
@@ -39,8 +39,8 @@ impl LeaseRepository<'_> {
         release.bind(gateway).execute(self.db).await.map(drop)
     }
 
-    /// Begins a transaction during which no other gateway can acquire the lease. Returns `None` if `gateway`
-    /// does not hold it.
+    /// Begins a transaction during which no other gateway can acquire the lease. Returns `None` if
+    /// `gateway` does not hold it.
     pub(super) async fn begin(
         self,
         op: &'static str,

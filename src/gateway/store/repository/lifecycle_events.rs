@@ -1,7 +1,7 @@
 //! Lifecycle events, and the state from which the next ones are derived.
 //!
-//! An event, its deliveries and the group's new state are written in one transaction (a transactional
-//! outbox). A crash therefore neither loses an event nor records it twice.
+//! An event, its deliveries and the group's new state are written in one transaction (a
+//! transactional outbox). A crash therefore neither loses an event nor records it twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,8 @@ use crate::{
 
 /// Maximum number of events that one transaction deletes.
 const PRUNE_BATCH: u32 = 500;
-/// The events that may be deleted. Each receiver keeps its latest notification, which has its delivery status.
+/// The events that may be deleted. Each receiver keeps its latest notification, which has its
+/// delivery status.
 const PRUNABLE: &str =
     "FROM events WHERE id NOT IN (SELECT max(id) FROM events WHERE group_id = '' GROUP BY subject)";
 
@@ -66,7 +67,8 @@ impl LifecycleEventRepository<'_> {
             .await
     }
 
-    /// Returns a group, its customer and those of `agents` that belong to it, even if they were deleted.
+    /// Returns a group, its customer and those of `agents` that belong to it, even if they were
+    /// deleted.
     pub async fn read_subjects(self, group: GroupId, agents: &[AgentId]) -> Result<GroupSubjects> {
         let query = |from: &str| {
             let text = format!("SELECT id, name, display_name, external_id, labels FROM {from}");
@@ -97,9 +99,9 @@ impl LifecycleEventRepository<'_> {
         Ok(subjects)
     }
 
-    /// Records events with the states that they lead to, and queues them for the subscribed webhooks.
-    /// Returns `false` and writes nothing if `gateway` does not hold the lease, or if a state has
-    /// changed since it was read.
+    /// Records events with the states that they lead to, and queues them for the subscribed
+    /// webhooks. Returns `false` and writes nothing if `gateway` does not hold the lease, or if a
+    /// state has changed since it was read.
     pub async fn record(
         self,
         gateway: GatewayId,
@@ -170,8 +172,9 @@ impl LifecycleEventRepository<'_> {
             .await
     }
 
-    /// Deletes one batch of events with their deliveries: events from before `before_ms`, or else the oldest
-    /// events of a customer that has more than `max_per_customer`. Repeat it until it deletes nothing.
+    /// Deletes one batch of events with their deliveries: events from before `before_ms`, or else
+    /// the oldest events of a customer that has more than `max_per_customer`. Repeat it until it
+    /// deletes nothing.
     pub async fn prune(
         self,
         before_ms: u64,
@@ -215,7 +218,8 @@ impl LifecycleEventRepository<'_> {
         })
     }
 
-    /// Returns the last event of the next batch to delete, and the customer if the batch is limited to one.
+    /// Returns the last event of the next batch to delete, and the customer if the batch is limited
+    /// to one.
     async fn find_prunable(
         self,
         before_ms: u64,

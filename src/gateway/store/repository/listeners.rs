@@ -1,4 +1,5 @@
-//! The current or last use of each resource's listen address. Dedicated ports are in the same table.
+//! The current or last use of each resource's listen address. Dedicated ports are in the same
+//! table.
 
 use warren_core::{
     config::{ListenAddress, ResourceType},
@@ -40,8 +41,8 @@ pub struct RetiredPort {
 }
 
 impl ListenerRepository<'_> {
-    /// Lists the addresses that resources have retired, including those of deleted groups, and the released
-    /// dedicated ports from `low` to `high`.
+    /// Lists the addresses that resources have retired, including those of deleted groups, and the
+    /// released dedicated ports from `low` to `high`.
     pub async fn list_retired(self, low: u16, high: u16) -> Result<Vec<RetiredPort>> {
         let select = "SELECT * FROM ports WHERE released_s IS NOT NULL AND (type IS NOT NULL OR port BETWEEN $1 AND $2)";
         let select = sql("list retired ports", select)
@@ -51,8 +52,8 @@ impl ListenerRepository<'_> {
     }
 }
 
-/// Retires and claims the addresses that differ between two configs. Returns the resources whose new addresses
-/// belong to others.
+/// Retires and claims the addresses that differ between two configs. Returns the resources whose
+/// new addresses belong to others.
 pub(super) async fn apply_change(
     tx: &mut Transaction,
     group: GroupId,
@@ -81,7 +82,8 @@ pub(super) async fn apply_change(
         let Some((address, resource_type)) = endpoint(next, name) else {
             continue;
         };
-        // The row keeps its version, so that a gateway that missed the release of a dedicated port still sees it.
+        // The row keeps its version, so that a gateway that missed the release of a dedicated port
+        // still sees it.
         let claim = format!(
             "INSERT INTO ports (port, host, group_id, resource, type, tenant) \
              VALUES ($1, $2, $3, $4, $5, coalesce((SELECT customer FROM groups WHERE id = $3), $3)) \

@@ -39,8 +39,8 @@ impl LockRepository<'_> {
         tx.commit_and_notify().await
     }
 
-    /// Lists the locks that the database has, by ID, including those of deleted targets. With `tenant`, lists only those
-    /// whose targets belong to it.
+    /// Lists the locks that the database has, by ID, including those of deleted targets. With
+    /// `tenant`, lists only those whose targets belong to it.
     pub async fn list_stored(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
         let query = match tenant {
             Some(tenant) => sql(
@@ -53,8 +53,8 @@ impl LockRepository<'_> {
         query.fetch_all(self.db, lock_from_row).await
     }
 
-    /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby or the local copy of
-    /// the store may lack the latest locks.
+    /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby or
+    /// the local copy of the store may lack the latest locks.
     pub async fn list_in_effect(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
         Ok(self
             .db

@@ -21,8 +21,8 @@ impl Statement {
 }
 
 impl Transaction {
-    /// Rolls back if `result` is an error. Dropping the transaction instead would close its connection, which
-    /// is too expensive for an ordinary rejection.
+    /// Rolls back if `result` is an error. Dropping the transaction instead would close its
+    /// connection, which is too expensive for an ordinary rejection.
     pub(super) async fn continue_if_ok<T>(self, result: Result<T>) -> Result<(Self, T)> {
         match result {
             Ok(value) => Ok((self, value)),
@@ -47,8 +47,9 @@ pub(super) fn metadata_from_row(row: &DbRow) -> Result<Metadata> {
     })
 }
 
-/// Fails if `holders` returns the `name` of an object. Unlike a unique index, this tells a duplicate external
-/// ID from a duplicate name. The result holds until the commit, because writes run one at a time.
+/// Fails if `holders` returns the `name` of an object. Unlike a unique index, this tells a
+/// duplicate external ID from a duplicate name. The result holds until the commit, because writes
+/// run one at a time.
 pub(super) async fn ensure_external_id_is_free(
     tx: &mut Transaction,
     what: &'static str,

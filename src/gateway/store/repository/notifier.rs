@@ -31,8 +31,9 @@ impl NotifierRepository<'_> {
         Ok(rows.into_iter().collect())
     }
 
-    /// Replaces the state `before` with `after`, and queues the notifications that this change has produced. Of
-    /// each delivery, only the event's data and time and the end of the retries are used.
+    /// Replaces the state `before` with `after`, and queues the notifications that this change has
+    /// produced. Of each delivery, only the event's data and time and the end of the retries are
+    /// used.
     ///
     /// Returns `false` and writes nothing if `gateway` does not hold the lease.
     pub async fn save_state(

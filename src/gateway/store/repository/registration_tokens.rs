@@ -22,8 +22,8 @@ impl TokenRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group was deleted or its tokens were rotated
-    /// meanwhile, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group was deleted or its tokens
+    /// were rotated meanwhile, or a database error.
     pub async fn create(self, token: &TokenRecord) -> Result<()> {
         let op = "create a token";
         let mut tx = self.db.begin(op).await?;
@@ -74,12 +74,13 @@ impl TokenRepository<'_> {
         .await
     }
 
-    /// Invalidates all of a group's tokens, and revokes its agents that await approval. Returns the new
-    /// token generation.
+    /// Invalidates all of a group's tokens, and revokes its agents that await approval. Returns the
+    /// new token generation.
     ///
     /// # Errors
     ///
-    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the group does not exist, or a database
+    /// error.
     pub async fn invalidate_all(self, group: GroupId) -> Result<u32> {
         let op = "rotate tokens";
         let mut tx = self.db.begin(op).await?;
@@ -100,12 +101,13 @@ impl TokenRepository<'_> {
         generation.ok_or_else(|| not_found("group", group))
     }
 
-    /// Revokes a token, and the agents that enrolled with it and await approval. Returns `false` if it was
-    /// already revoked.
+    /// Revokes a token, and the agents that enrolled with it and await approval. Returns `false` if
+    /// it was already revoked.
     ///
     /// # Errors
     ///
-    /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database
+    /// error.
     pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
         let token = fetch(&mut tx, id)
@@ -126,7 +128,8 @@ impl TokenRepository<'_> {
     }
 }
 
-/// Revokes only the token, without recording a revocation. Returns `false` if it is unknown or already revoked.
+/// Revokes only the token, without recording a revocation. Returns `false` if it is unknown or
+/// already revoked.
 pub(super) async fn mark_revoked(tx: &mut Transaction, id: TokenId, now_s: u64) -> Result<bool> {
     let update = sql(
         REVOKE,

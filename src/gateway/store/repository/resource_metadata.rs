@@ -48,12 +48,13 @@ impl ResourceMetadataRepository<'_> {
             .collect())
     }
 
-    /// Updates a resource's metadata. If another resource of the group has the external ID, `keeps_id` says
-    /// whether that resource still needs it. If not, the ID is taken from it.
+    /// Updates a resource's metadata. If another resource of the group has the external ID,
+    /// `keeps_id` says whether that resource still needs it. If not, the ID is taken from it.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::InvalidMetadata`], [`StoreError::ExternalIdInUse`] or a database error.
+    /// Returns [`StoreError::InvalidMetadata`], [`StoreError::ExternalIdInUse`] or a database
+    /// error.
     pub async fn update(
         self,
         group: GroupId,

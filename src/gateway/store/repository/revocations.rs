@@ -4,8 +4,8 @@
 //! a change takes access away ─▶ a row, in the same transaction ─▶ each gateway's journal
 //! a journal has a revocation that the table lacks ─▶ apply it again, with its row
 //! ```
-//! A revocation only ever takes access away, so gateways can apply them again in any order. Unlocking is the exception,
-//! and wins over its lock whichever comes first.
+//! A revocation only ever takes access away, so gateways can apply them again in any order.
+//! Unlocking is the exception, and wins over its lock whichever comes first.
 
 use tracing::warn;
 use warren_core::id::Tenant;
@@ -19,7 +19,8 @@ use crate::{
 };
 
 const ROWS_PER_READ: usize = 5_000;
-/// Maximum number of revocations that one transaction applies again. Their descriptions fit in one audit entry.
+/// Maximum number of revocations that one transaction applies again. Their descriptions fit in one
+/// audit entry.
 const MAX_REAPPLIED: usize = 32;
 
 tokio::task_local! {
@@ -54,8 +55,8 @@ impl<'a> RevocationRepository<'a> {
         self.db.journal()
     }
 
-    /// Copies new revocations to the journal, and applies some of those that the database lacks. Call this again
-    /// while it finds any. Calls must not overlap.
+    /// Copies new revocations to the journal, and applies some of those that the database lacks.
+    /// Call this again while it finds any. Calls must not overlap.
     pub async fn sync(self) -> Result<ReappliedRevocations> {
         let read = self.read_new_rows().await;
         self.journal().save().await;
@@ -81,7 +82,8 @@ impl<'a> RevocationRepository<'a> {
     /// Forgets the revocations of credentials that expired by `before_s`.
     pub async fn delete_expired(self, before_s: u64) -> Result<()> {
         self.journal().forget_expired(before_s);
-        // The last row stays, because gateways take its absence for a rollback and read the whole table.
+        // The last row stays, because gateways take its absence for a rollback and read the whole
+        // table.
         let text = "DELETE FROM revoked_credentials WHERE expires_s <= $1 \
                     AND number < (SELECT max(number) FROM revoked_credentials)";
         sql("delete expired revocations", text)
@@ -91,8 +93,9 @@ impl<'a> RevocationRepository<'a> {
             .map(drop)
     }
 
-    /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are SHA-256 hashes. Returns
-    /// `false`, and records nothing, if `new` was itself replaced or deleted before.
+    /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are
+    /// SHA-256 hashes. Returns `false`, and records nothing, if `new` was itself replaced or
+    /// deleted before.
     pub async fn retire_sealed_secret(
         self,
         old: Option<[u8; 32]>,
@@ -124,8 +127,8 @@ impl<'a> RevocationRepository<'a> {
         self.journal().last_read().map_or(0, |last| last.number)
     }
 
-    /// Reads rows for a gateway that cannot reach the database, starting at its [`Self::next_row`]. Each becomes a line
-    /// with its number, its nonce and its form in the journal.
+    /// Reads rows for a gateway that cannot reach the database, starting at its [`Self::next_row`].
+    /// Each becomes a line with its number, its nonce and its form in the journal.
     pub async fn export_rows(self, first: u64) -> Result<String> {
         let format = |(RowPosition { number, nonce }, revocation): (_, Option<Revocation>)| {
             format!(
@@ -143,8 +146,8 @@ impl<'a> RevocationRepository<'a> {
             .collect())
     }
 
-    /// Adds the result of another gateway's [`Self::export_rows`] to the journal, unless it is malformed. Must not
-    /// overlap with [`Self::sync`].
+    /// Adds the result of another gateway's [`Self::export_rows`] to the journal, unless it is
+    /// malformed. Must not overlap with [`Self::sync`].
     pub async fn import_rows(self, text: &str) {
         let parse = |line: &str| {
             let mut fields = line.splitn(3, ' ');
@@ -182,7 +185,8 @@ impl<'a> RevocationRepository<'a> {
     }
 }
 
-/// Records revocations that the rest of the transaction carries out. The commit adds them to the journal.
+/// Records revocations that the rest of the transaction carries out. The commit adds them to the
+/// journal.
 pub(super) async fn record(
     tx: &mut Transaction,
     revocations: impl IntoIterator<Item = Revocation, IntoIter: Send>,

@@ -17,8 +17,8 @@ impl SettingRepository<'_> {
         fetch(self.db, key).await
     }
 
-    /// Stores `value` unless `key` has a value, and returns the stored value. Gateways that start at the
-    /// same time therefore all get the same one.
+    /// Stores `value` unless `key` has a value, and returns the stored value. Gateways that start
+    /// at the same time therefore all get the same one.
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
         let op = "save a setting";
         let mut tx = self.db.begin(op).await?;
@@ -38,8 +38,8 @@ impl SettingRepository<'_> {
         })
     }
 
-    /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the current
-    /// value is not `before`.
+    /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the
+    /// current value is not `before`.
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
         let op = "change a setting";
         let mut tx = self.db.begin(op).await?;

@@ -36,8 +36,9 @@ impl UsageRepository<'_> {
                 )
             }
             Quota::Users => format!("SELECT count(*) FROM users WHERE {owned}"),
-            // The callers that global users create for a customer, such as leases, are not the customer's doing. Only the
-            // names of other users start with a scope. Their own rows may be gone, as after signing out of SSO.
+            // The callers that global users create for a customer, such as leases, are not the
+            // customer's doing. Only the names of other users start with a scope. Their own rows
+            // may be gone, as after signing out of SSO.
             Quota::Callers => format!(
                 "SELECT count(*) FROM callers WHERE {owned} AND (expires_s IS NULL OR expires_s > {now_s}) \
                  AND creator_name LIKE '%/%'"

@@ -14,8 +14,8 @@ pub mod console_sessions;
 
 use console_sessions::ConsoleSessionRepository;
 
-/// SQL condition for global admins whose API token is valid at time `$2`. The last of them cannot be deleted.
-/// SSO users do not count, because the identity provider may be down.
+/// SQL condition for global admins whose API token is valid at time `$2`. The last of them cannot
+/// be deleted. SSO users do not count, because the identity provider may be down.
 const IS_GLOBAL_ADMIN: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
      AND (expires_s IS NULL OR expires_s > $2))";
 
@@ -44,8 +44,8 @@ impl UserRepository<'_> {
         tx.commit().await
     }
 
-    /// Creates a user, or sets the role and token of the user with the same name and scope, who keeps its
-    /// ID.
+    /// Creates a user, or sets the role and token of the user with the same name and scope, who
+    /// keeps its ID.
     ///
     /// # Errors
     ///
@@ -109,8 +109,8 @@ impl UserRepository<'_> {
         .await
     }
 
-    /// Returns the user whose current token, previous token or console session has this hash, even if it has
-    /// expired.
+    /// Returns the user whose current token, previous token or console session has this hash, even
+    /// if it has expired.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
         let query = select(
             "find a user",
@@ -158,7 +158,8 @@ impl UserRepository<'_> {
     }
 }
 
-/// Records what a user loses in a change. Call this first, because a deletion also deletes the console sessions.
+/// Records what a user loses in a change. Call this first, because a deletion also deletes the
+/// console sessions.
 async fn record_revocations(
     tx: &mut Transaction,
     before: &UserRecord,
@@ -190,8 +191,8 @@ pub(super) async fn delete_row(tx: &mut Transaction, id: UserId) -> Result<bool>
         > 0)
 }
 
-/// Makes an API token or console session expire by `effective_s`. Returns its user, if that is earlier than
-/// before.
+/// Makes an API token or console session expire by `effective_s`. Returns its user, if that is
+/// earlier than before.
 pub(super) async fn discard_token(
     tx: &mut Transaction,
     hash: [u8; 32],
@@ -235,7 +236,8 @@ async fn fetch(tx: &mut Transaction, id: UserId) -> Result<Option<UserRecord>> {
         .await
 }
 
-/// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.
+/// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would
+/// not catch.
 async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Result<()> {
     let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
                   previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
@@ -276,8 +278,8 @@ pub(super) fn scope_columns(scope: &Scope) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Binds five values: the current token's hash, creation time and expiry, and the previous token's hash and
-/// expiry.
+/// Binds five values: the current token's hash, creation time and expiry, and the previous token's
+/// hash and expiry.
 fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
     let previous = user.previous_token.as_ref();
     statement

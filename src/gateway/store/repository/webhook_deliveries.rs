@@ -1,7 +1,7 @@
 //! The outbox and delivery history of each webhook and alert receiver.
 //!
-//! Of the pending deliveries of one group to one destination, only the oldest is scheduled. That keeps a group's
-//! events in order, without one group holding up another.
+//! Of the pending deliveries of one group to one destination, only the oldest is scheduled. That
+//! keeps a group's events in order, without one group holding up another.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::{
 
 /// How long failed attempts are repeated, from the event or from a manual retry.
 pub const RETRY_PERIOD_MS: u64 = 24 * 3_600_000;
-/// No backoff is this long. An attempt that is further ahead was scheduled before the clock was set back.
+/// No backoff is this long. An attempt that is further ahead was scheduled before the clock was set
+/// back.
 const MAX_WAIT_MS: u64 = 3_600_000;
 
 const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
@@ -73,8 +74,8 @@ impl DeliveryRepository<'_> {
         Ok(counts.into_iter().collect())
     }
 
-    /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and customer.
-    /// Alerts come first, first attempts come before retries, and customers take turns.
+    /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and
+    /// customer. Alerts come first, first attempts come before retries, and customers take turns.
     pub async fn list_due(
         self,
         now_ms: u64,
@@ -106,8 +107,8 @@ impl DeliveryRepository<'_> {
             .await
     }
 
-    /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns `false` and
-    /// writes nothing if `gateway` does not hold the lease.
+    /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns
+    /// `false` and writes nothing if `gateway` does not hold the lease.
     pub async fn record_attempts(
         self,
         gateway: GatewayId,
@@ -159,7 +160,8 @@ impl DeliveryRepository<'_> {
 
 /// Adds a delivery of a new event for each webhook that is subscribed to it.
 ///
-/// This is the only place that matches events to webhooks. It compares customer IDs, which are never reused.
+/// This is the only place that matches events to webhooks. It compares customer IDs, which are
+/// never reused.
 pub(super) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> {
     let text = "INSERT INTO deliveries (destination, event, group_id, state, next_attempt_ms, retry_until_ms) \
         SELECT w.id, e.id, e.group_id, 'pending', CASE WHEN NOT EXISTS (SELECT 1 FROM deliveries d \
@@ -175,7 +177,8 @@ pub(super) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> 
         .map(drop)
 }
 
-/// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled already.
+/// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled
+/// already.
 pub(super) async fn schedule_oldest(
     tx: &mut Transaction,
     destination: &Destination,

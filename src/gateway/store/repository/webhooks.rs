@@ -28,7 +28,8 @@ impl WebhookRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if its customer was deleted or already has [`MAX_WEBHOOKS`], or if the database operation fails.
+    /// Fails if its customer was deleted or already has [`MAX_WEBHOOKS`], or if the database
+    /// operation fails.
     pub async fn create(self, webhook: &WebhookRecord) -> Result<()> {
         let op = "create a webhook";
         let customer = webhook
@@ -148,7 +149,8 @@ pub(super) async fn delete_and_revoke(tx: &mut Transaction, id: WebhookId) -> Re
     .await
 }
 
-/// Deletes a webhook with its deliveries, without recording a revocation. Returns whether it existed.
+/// Deletes a webhook with its deliveries, without recording a revocation. Returns whether it
+/// existed.
 pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bool> {
     sql(DELETE, "DELETE FROM deliveries WHERE destination = $1")
         .bind(id)

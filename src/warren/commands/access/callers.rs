@@ -35,7 +35,8 @@ pub(crate) enum CallersCommand {
     Update {
         /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,
-        /// Resource to allow (repeatable); replaces the current list. Removing access to any resource closes the caller's open sessions
+        /// Resource to allow (repeatable); replaces the current list. Removing access to any
+        /// resource closes the caller's open sessions
         #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
         allow: Vec<String>,
     },
@@ -67,10 +68,12 @@ pub(crate) struct CreateCallerArgs {
     /// Customer that owns the caller (name or ID)
     #[arg(long, value_name = "CUSTOMER")]
     customer: Option<String>,
-    /// Give the caller its own port for each resource, which closes when the caller expires or is deleted
+    /// Give the caller its own port for each resource, which closes when the caller expires or is
+    /// deleted
     #[arg(long)]
     dedicated_port: bool,
-    /// Networks that can connect to the dedicated ports (comma-separated IP addresses or CIDR ranges) [default: any]
+    /// Networks that can connect to the dedicated ports (comma-separated IP addresses or CIDR
+    /// ranges) [default: any]
     #[arg(
         long,
         value_name = "NETWORKS",
@@ -134,7 +137,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
+/// Prints a new token. In table format only the token goes to stdout, so that it can be redirected
+/// to a file.
 fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result<()> {
     let new = NewCallerView::from(new);
     if !format.is_table() {

@@ -26,7 +26,8 @@ pub(crate) enum ContextCommand {
     },
     /// Create or update a context from --api, --token and --ca (or their environment variables)
     ///
-    /// If the token is passed as @FILE, only the path is saved. Settings that you omit keep their current values.
+    /// If the token is passed as @FILE, only the path is saved. Settings that you omit keep their
+    /// current values.
     #[command(
         after_help = "Example:\n  warren context set prod --api https://gateway.example.com --token @admin.token --ca ca.pem"
     )]
@@ -83,8 +84,8 @@ fn is_env_var_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty())
 }
 
-/// Creates or updates a context, keeping the values that `flags` omits. The first context becomes the current
-/// one.
+/// Creates or updates a context, keeping the values that `flags` omits. The first context becomes
+/// the current one.
 fn upsert_context(
     contexts: &mut ContextFile,
     name: &str,

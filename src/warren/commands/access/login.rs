@@ -35,13 +35,16 @@ pub(crate) struct LoginArgs {
     /// Gateway URL, such as https://gateway.example.com [default: the context's URL]
     #[arg(env = "WARREN_API")]
     url: Option<String>,
-    /// API token, or @FILE to read it from a file [default: prompt if run in a terminal, otherwise read from stdin]
+    /// API token, or @FILE to read it from a file [default: prompt if run in a terminal, otherwise
+    /// read from stdin]
     #[arg(long, value_name = "TOKEN|@FILE")]
     token: Option<String>,
-    /// CA certificate (PEM) used to verify the gateway [default: the context's CA, or the system trust store]
+    /// CA certificate (PEM) used to verify the gateway [default: the context's CA, or the system
+    /// trust store]
     #[arg(long, env = "WARREN_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Name of the context to create or update; defaults to the existing context for this URL, if any, or else the gateway's host name
+    /// Name of the context to create or update; defaults to the existing context for this URL, if
+    /// any, or else the gateway's host name
     #[arg(long, env = "WARREN_CONTEXT", value_name = "NAME")]
     context: Option<String>,
 }

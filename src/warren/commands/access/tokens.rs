@@ -60,10 +60,12 @@ pub(crate) struct CreateTokenArgs {
     /// Require each agent that enrolls with the token to be approved with `warren agents approve`
     #[arg(long)]
     require_approval: bool,
-    /// Enroll ephemeral agents, such as containers without a volume, which are removed when they stay offline
+    /// Enroll ephemeral agents, such as containers without a volume, which are removed when they
+    /// stay offline
     #[arg(long)]
     ephemeral: bool,
-    /// Let agents that cannot reach the group's other agents join through the gateway without approval
+    /// Let agents that cannot reach the group's other agents join through the gateway without
+    /// approval
     #[arg(long)]
     allow_relay: bool,
     /// Print the command that installs an agent on this platform, instead of the token
@@ -147,8 +149,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Creates and prints a token. In table format only the token or command goes to stdout, so that it can be redirected to
-/// a file.
+/// Creates and prints a token. In table format only the token or command goes to stdout, so that it
+/// can be redirected to a file.
 async fn create(
     api: &AdminClient,
     args: CreateTokenArgs,

@@ -19,12 +19,14 @@ use crate::{
 pub(crate) enum UsersCommand {
     /// Create a user and print their API token (shown only once)
     Create {
-        /// User name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
+        /// User name: up to 63 lowercase letters, digits, hyphens, underscores and periods,
+        /// starting with a letter or digit
         name: String,
         /// The user's role
         #[arg(long, value_enum, default_value_t = RoleArg::Viewer)]
         role: RoleArg,
-        /// Restrict the user to this customer (name or ID) [default: the same restriction as your account]
+        /// Restrict the user to this customer (name or ID) [default: the same restriction as your
+        /// account]
         #[arg(long, value_name = "CUSTOMER", conflicts_with = "group")]
         customer: Option<String>,
         /// Restrict the user to this group (name or ID)
@@ -51,7 +53,8 @@ pub(crate) enum UsersCommand {
     Delete {
         /// User name or ID; use CUSTOMER/USER for a customer's user
         user: String,
-        /// Also delete the callers and webhooks and revoke the registration tokens that the user created; works even if the user no longer exists
+        /// Also delete the callers and webhooks and revoke the registration tokens that the user
+        /// created; works even if the user no longer exists
         #[arg(long)]
         revoke_tokens: bool,
     },
@@ -59,7 +62,8 @@ pub(crate) enum UsersCommand {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum RoleArg {
-    /// Full access, including permission to revoke agents and to manage customers, groups, tokens and users
+    /// Full access, including permission to revoke agents and to manage customers, groups, tokens
+    /// and users
     Admin,
     /// Read access, plus permission to change resources, configuration and session routing
     Operator,
@@ -202,7 +206,8 @@ impl DeletedUser {
     }
 }
 
-/// Prints a new token. In table format only the token goes to stdout, so that it can be redirected to a file.
+/// Prints a new token. In table format only the token goes to stdout, so that it can be redirected
+/// to a file.
 fn print_new_token(
     user: Option<v1::User>,
     token: String,

@@ -18,7 +18,8 @@ const PAGE_SIZE: u32 = 1_000;
 /// Waits until no gateway has an open session on the agent, and prints progress to stderr.
 ///
 /// # Errors
-/// Fails if `limit` passes first, or if the gateway rejects the request. Connection errors are retried.
+/// Fails if `limit` passes first, or if the gateway rejects the request. Connection errors are
+/// retried.
 pub(super) async fn until_drained(
     api: &AdminClient,
     id: &str,
@@ -43,7 +44,8 @@ pub(super) async fn until_drained(
                 )),
                 Err(error) => return Err(error.into()),
             };
-            // Other gateways may learn of the drain a moment later, so one empty result is not enough.
+            // Other gateways may learn of the drain a moment later, so one empty result is not
+            // enough.
             if pending.is_none() && was_idle {
                 return anyhow::Ok(());
             }

@@ -16,7 +16,8 @@ use crate::{
     views::ConfigDiffView,
 };
 
-/// The revisions to compare. `to` defaults to the current revision, and `from` to the one before `to`.
+/// The revisions to compare. `to` defaults to the current revision, and `from` to the one before
+/// `to`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RevisionRange {
     from: Option<u64>,
@@ -84,8 +85,8 @@ pub(super) async fn run(
     format.show(&ConfigDiffView { from, to, diff })
 }
 
-/// Fetches the host on which the gateway listens by default, which config documents omit. Returns `None`,
-/// without a request, if it is not needed to compare `current` with `desired`.
+/// Fetches the host on which the gateway listens by default, which config documents omit. Returns
+/// `None`, without a request, if it is not needed to compare `current` with `desired`.
 async fn default_listen_host(
     api: &AdminClient,
     group: &str,
@@ -114,8 +115,8 @@ async fn default_listen_host(
     Ok(None)
 }
 
-/// Returns diff lines for the listen addresses that `config set` would change. A resource keeps its address
-/// if `desired` omits it, or specifies port 0 on the same host.
+/// Returns diff lines for the listen addresses that `config set` would change. A resource keeps its
+/// address if `desired` omits it, or specifies port 0 on the same host.
 fn listen_diff(
     current: &GroupDocument,
     desired: &GroupDocument,

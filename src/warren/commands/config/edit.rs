@@ -17,8 +17,8 @@ use crate::{
     output::{OutputFormat, confirm, print_stderr},
 };
 
-/// Opens the current configuration in an editor and applies the result. Fails if the configuration changed in
-/// the meantime.
+/// Opens the current configuration in an editor and applies the result. Fails if the configuration
+/// changed in the meantime.
 pub(super) async fn run(
     api: &AdminClient,
     group: String,

@@ -18,8 +18,8 @@ mod sigterm;
 /// For each environment variable, the value that each resource needs it to have.
 type EnvCandidates<'a> = BTreeMap<String, BTreeMap<&'a str, String>>;
 
-/// Runs `argv` with the local addresses in its environment, and propagates its exit code. Forwards SIGTERM to
-/// the child and leaves Ctrl-C to it.
+/// Runs `argv` with the local addresses in its environment, and propagates its exit code. Forwards
+/// SIGTERM to the child and leaves Ctrl-C to it.
 pub(super) async fn run(
     argv: &[String],
     endpoints: &[LocalEndpoint],
@@ -64,7 +64,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the child's exit code or, as shells do, 128 plus the number of the signal that killed it.
+/// Returns the child's exit code or, as shells do, 128 plus the number of the signal that killed
+/// it.
 fn shell_exit_code(status: ExitStatus) -> u8 {
     let code = status.code();
     #[cfg(unix)]
@@ -92,8 +93,8 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
 }
 
 /// Returns the environment variables that point clients at `endpoint`: `WARREN_ADDR_<NAME>`,
-/// `WARREN_ADDR_<GROUP>_<NAME>`, and standard ones such as `PGHOST`. These are chosen by protocol or, for a TCP
-/// resource, by the target's port. With `is_only_resource`, all of them are set.
+/// `WARREN_ADDR_<GROUP>_<NAME>`, and standard ones such as `PGHOST`. These are chosen by protocol
+/// or, for a TCP resource, by the target's port. With `is_only_resource`, all of them are set.
 fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, String)> {
     let host = endpoint.listen.ip().to_string();
     let port = endpoint.listen.port().to_string();

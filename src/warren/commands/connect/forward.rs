@@ -37,19 +37,22 @@ struct ForwardedPort {
     resource: String,
     protocol: Option<Protocol>,
     target_port: u16,
-    /// The latest [generation](ClientTunnel::generation) in which a session was opened, or [`UNCONFIRMED`].
+    /// The latest [generation](ClientTunnel::generation) in which a session was opened, or
+    /// [`UNCONFIRMED`].
     allowed_generation: AtomicU64,
 }
 
 /// Starts forwarding a local port to a resource, and returns the bound address.
 ///
-/// Without `listen`, tries the target's port, then a stable port derived from the resource's name, then any free port.
+/// Without `listen`, tries the target's port, then a stable port derived from the resource's name,
+/// then any free port.
 pub(super) async fn listen_and_forward(
     tunnel: &ClientTunnel,
     endpoint: &AllowedResource,
     listen: Option<SocketAddr>,
 ) -> Result<SocketAddr, CliError> {
-    // Do not reuse the port of a loopback target: if the agent runs on this machine, the target needs it.
+    // Do not reuse the port of a loopback target: if the agent runs on this machine, the target
+    // needs it.
     let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
     let (listeners, local_addr) = match listen {
         Some(address) => bind_with_both_loopbacks(address).await.map_err(|error| {
@@ -89,7 +92,8 @@ pub(super) async fn listen_and_forward(
     Ok(local_addr)
 }
 
-/// Derives a port from the SHA-256 hash of a resource's name, so that it is the same in every release.
+/// Derives a port from the SHA-256 hash of a resource's name, so that it is the same in every
+/// release.
 fn stable_port(resource: &str) -> u16 {
     let [high, low, ..] = hash_secret(resource);
     let width = STABLE_PORT_RANGE.end - STABLE_PORT_RANGE.start;
@@ -115,8 +119,8 @@ async fn bind_default_port(
     bind_with_both_loopbacks((Ipv4Addr::LOCALHOST, 0).into()).await
 }
 
-/// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may resolve to
-/// either and clients could otherwise reach a different server.
+/// Binds `address`. A loopback address is bound on both IPv4 and IPv6, because `localhost` may
+/// resolve to either and clients could otherwise reach a different server.
 async fn bind_with_both_loopbacks(
     address: SocketAddr,
 ) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
@@ -169,7 +173,8 @@ impl ForwardedPort {
                     biased;
                     is_reported = report_error => {
                         let report = splicing.await;
-                        // A client that leaves without any data, as a health check does, has lost nothing.
+                        // A client that leaves without any data, as a health check does, has lost
+                        // nothing.
                         if !is_reported && (report.from_socket > 0 || report.to_socket > 0) {
                             report_lost_session(resource, &report.end);
                         }
@@ -183,16 +188,17 @@ impl ForwardedPort {
                 if let Some(socket) =
                     reject_client(socket, self.protocol, self.target_port, &rejection).await
                 {
-                    // Reset the connection, so that the client does not mistake the failure for an empty response.
+                    // Reset the connection, so that the client does not mistake the failure for an
+                    // empty response.
                     let _ = socket.set_zero_linger();
                 }
             }
         }
     }
 
-    /// Opens a session. Forwarding normally starts without waiting for the gateway's response, which is then
-    /// returned. At first, after a failure and after the token has changed, this waits for it, so that the
-    /// client can be told why it gets no session.
+    /// Opens a session. Forwarding normally starts without waiting for the gateway's response,
+    /// which is then returned. At first, after a failure and after the token has changed, this
+    /// waits for it, so that the client can be told why it gets no session.
     async fn open(&self) -> Result<(SessionStream, Option<PendingOpen>), CliError> {
         let (session, response) = self.tunnel.open(&self.resource).await?;
         let generation = self.tunnel.generation();
@@ -205,8 +211,8 @@ impl ForwardedPort {
     }
 }
 
-/// Forwards one session over stdin and stdout. Returns when the target closes its side, because the reader of
-/// stdout is waiting for EOF.
+/// Forwards one session over stdin and stdout. Returns when the target closes its side, because the
+/// reader of stdout is waiting for EOF.
 pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyhow::Result<()> {
     let refused = |reason: String| CliError::unreachable(format!("{resource}: {reason}"));
     let (session, response) = tunnel

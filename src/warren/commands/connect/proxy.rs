@@ -1,5 +1,5 @@
-//! A local proxy that lets clients use the targets' private host names. One port serves both SOCKS5 (RFC
-//! 1928, without authentication) and HTTP CONNECT.
+//! A local proxy that lets clients use the targets' private host names. One port serves both SOCKS5
+//! (RFC 1928, without authentication) and HTTP CONNECT.
 
 use std::{io, net::SocketAddr, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The CLI's tunnel to the gateway, which reconnects automatically and follows changes to its token.
+//! The CLI's tunnel to the gateway, which reconnects automatically and follows changes to its
+//! token.
 
 use std::{
     convert::Infallible,
@@ -56,7 +57,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a new token is offered again on a tunnel that did not switch to it.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Delay before a rejected token or proxy password is tried again, in case the rejection was temporary.
+/// Delay before a rejected token or proxy password is tried again, in case the rejection was
+/// temporary.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long open sessions can continue after a signal, as at an agent or a gateway by default.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -116,7 +118,8 @@ struct RenewalResponse {
 struct ClientTunnelDialer {
     config: Arc<ConnectionConfig>,
     gateway: GatewayDialer,
-    /// The token that the gateway last saw on a tunnel. Sessions resume only on a tunnel with that token.
+    /// The token that the gateway last saw on a tunnel. Sessions resume only on a tunnel with that
+    /// token.
     token: String,
     generation: Arc<AtomicU64>,
     drivers: TaskTracker,
@@ -126,7 +129,8 @@ struct ClientTunnelDialer {
 }
 
 impl AllowedResource {
-    /// Returns the resource's protocol, or `None` for a TCP resource or a protocol that this version lacks.
+    /// Returns the resource's protocol, or `None` for a TCP resource or a protocol that this
+    /// version lacks.
     pub(super) fn parsed_protocol(&self) -> Option<Protocol> {
         let mut known = LoginProtocol::ALL
             .into_iter()
@@ -137,8 +141,8 @@ impl AllowedResource {
 }
 
 impl ClientTunnel {
-    /// Connects to the gateway. The first attempt is not retried, so configuration errors are reported
-    /// immediately.
+    /// Connects to the gateway. The first attempt is not retried, so configuration errors are
+    /// reported immediately.
     pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
         Self::connect_with_bbr(config, true).await
     }
@@ -194,8 +198,8 @@ impl ClientTunnel {
         tokio::spawn(self.draining.clone().run_until_cancelled_owned(accept_loop));
     }
 
-    /// Closes the local ports, and waits up to 30 seconds for open sessions to finish. The gateway closes
-    /// database and HTTP connections when they are idle.
+    /// Closes the local ports, and waits up to 30 seconds for open sessions to finish. The gateway
+    /// closes database and HTTP connections when they are idle.
     pub(super) async fn drain(&self) {
         self.draining.cancel();
         self.sessions.close();
@@ -246,8 +250,8 @@ impl ClientTunnel {
         control_request(&self.wait_until_up().await?, name, b"").await
     }
 
-    /// Opens a session to a resource, or to a target by its private `HOST:PORT`. Data may be written before
-    /// the returned response future resolves.
+    /// Opens a session to a resource, or to a target by its private `HOST:PORT`. Data may be
+    /// written before the returned response future resolves.
     pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, PendingOpen), CliError> {
         let request = OpenRequest {
             deadline: OPEN_TIMEOUT,
@@ -260,7 +264,8 @@ impl ClientTunnel {
             .map_err(|error| CliError::unreachable(describe_open_error(&error)))
     }
 
-    /// Returns a number that starts at 0 and increases whenever the caller's permissions may have changed.
+    /// Returns a number that starts at 0 and increases whenever the caller's permissions may have
+    /// changed.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Relaxed)
     }
@@ -390,8 +395,8 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Keeps a second tunnel to the process that sent `gateway` for its sessions, after the main tunnel has gone
-    /// elsewhere. `old` is the previous main tunnel, which may still be open.
+    /// Keeps a second tunnel to the process that sent `gateway` for its sessions, after the main
+    /// tunnel has gone elsewhere. `old` is the previous main tunnel, which may still be open.
     async fn finish_sessions(mut self, old: TunnelHandle, gateway: Option<Hello>) {
         self.keep_until_idle(&old).await;
         let Some(gateway) = &gateway else { return };
@@ -420,8 +425,8 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Dials until a gateway accepts, preferring `previous` while sessions wait for it. The token changes only
-    /// after the gateway has rejected it.
+    /// Dials until a gateway accepts, preferring `previous` while sessions wait for it. The token
+    /// changes only after the gateway has rejected it.
     async fn reconnect(
         &mut self,
         previous: Option<Hello>,
@@ -476,8 +481,8 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Offers each new token to the gateway, which then extends the sessions that the token allows. In
-    /// between, dials the tunnel's bulk connections, which need the current token.
+    /// Offers each new token to the gateway, which then extends the sessions that the token allows.
+    /// In between, dials the tunnel's bulk connections, which need the current token.
     async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> Infallible {
         let mut reported = String::new();
         loop {
@@ -520,8 +525,8 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Rereads the CA certificate, which changes when the gateway's CA is rotated. Keeps the previous one if it
-    /// came from a pipe or its file is being rewritten.
+    /// Rereads the CA certificate, which changes when the gateway's CA is rotated. Keeps the
+    /// previous one if it came from a pipe or its file is being rewritten.
     fn reload_ca(&mut self) {
         if self.config.ca.as_ref().is_none_or(|path| path.is_file())
             && let Ok(gateway) = GatewayDialer::new(&self.config)
@@ -530,8 +535,8 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Waits until new sessions need another tunnel. Returns the reason, or `None` for a hot restart of the gateway.
-    /// Open sessions continue until the gateway's process stops.
+    /// Waits until new sessions need another tunnel. Returns the reason, or `None` for a hot
+    /// restart of the gateway. Open sessions continue until the gateway's process stops.
     async fn wait_until_unusable(tunnel: &TunnelHandle) -> Option<String> {
         let mut status = tunnel.status();
         let is_unusable = |status: &TunnelStatus| {
@@ -592,8 +597,8 @@ fn report_once(previous: &mut String, message: String) {
     }
 }
 
-/// Converts a failure to open a session into the error for a local client. The client's own password is not at
-/// fault, so the kind is never [`RejectionKind::InvalidToken`].
+/// Converts a failure to open a session into the error for a local client. The client's own
+/// password is not at fault, so the kind is never [`RejectionKind::InvalidToken`].
 pub(super) fn client_rejection(failure: &CliError) -> Rejection {
     let is_refused = failure.exit_code() == Exit::Refused;
     let kind = if is_refused {

@@ -18,7 +18,8 @@ pub(super) struct ClientImpact {
     pub(super) max_latency: Duration,
     /// Longest time without a successful open.
     pub(super) max_gap: Duration,
-    /// Time from the start of the measurement until a newly started session first opened successfully.
+    /// Time from the start of the measurement until a newly started session first opened
+    /// successfully.
     pub(super) failover_time: Option<Duration>,
     pub(super) reasons: Vec<String>,
 }

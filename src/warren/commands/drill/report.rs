@@ -25,7 +25,8 @@ pub(super) struct DrillReport {
     rate: u32,
     resources: Vec<String>,
     skipped: Vec<SkippedResource>,
-    /// The callers' sessions, on all resources, that were open when their agent was about to be disconnected.
+    /// The callers' sessions, on all resources, that were open when their agent was about to be
+    /// disconnected.
     pub(super) stalled_sessions: Vec<StalledSession>,
     pub(super) agents: Vec<AgentDrillReport>,
 }

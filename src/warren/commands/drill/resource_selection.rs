@@ -7,7 +7,8 @@ use warren_core::config::{Protocol, ResourceType};
 
 use crate::exit::CliError;
 
-/// Targets on this port are skipped, because MySQL blocks a host after 100 connections that do not log in.
+/// Targets on this port are skipped, because MySQL blocks a host after 100 connections that do not
+/// log in.
 const MYSQL_PORT_SUFFIX: &str = ":3306";
 
 #[derive(Debug)]
@@ -22,8 +23,8 @@ pub(super) struct DrillTarget {
     pub(super) name: String,
     /// `GROUP_ID/NAME`, as used to open a session.
     pub(super) path: String,
-    /// Whether this is an HTTP resource. If so, the test must send a request, because only a request reaches
-    /// an agent.
+    /// Whether this is an HTTP resource. If so, the test must send a request, because only a
+    /// request reaches an agent.
     pub(super) is_http: bool,
 }
 

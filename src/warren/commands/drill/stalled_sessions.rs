@@ -10,7 +10,8 @@ use crate::{client::AdminClient, commands::sessions::paginate, output::print_std
 
 /// Maximum number of sessions that are listed for each agent.
 const MAX_SESSIONS: u32 = 1_000;
-/// Maximum number of sessions that are printed for each agent. The JSON report has all that were listed.
+/// Maximum number of sessions that are printed for each agent. The JSON report has all that were
+/// listed.
 const MAX_PRINTED: usize = 20;
 
 /// An open session of an agent that the drill disconnects.
@@ -26,7 +27,8 @@ pub(super) struct StalledSession {
     reset: bool,
 }
 
-/// Prints the agent's open sessions, on all resources, that are not in `known` yet, and adds them to it.
+/// Prints the agent's open sessions, on all resources, that are not in `known` yet, and adds them
+/// to it.
 pub(super) async fn announce(
     api: &AdminClient,
     status: &v1::GroupStatus,

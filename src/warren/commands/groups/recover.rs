@@ -1,4 +1,5 @@
-//! `warren groups recover`: restores a group's quorum from the gateway, while its agents keep running.
+//! `warren groups recover`: restores a group's quorum from the gateway, while its agents keep
+//! running.
 
 use clap::Args;
 use warren_api::v1;
@@ -14,7 +15,8 @@ use crate::{
 pub(crate) struct RecoverGroupArgs {
     /// Group name or ID
     group: String,
-    /// Agent that continues as the only voter (name or ID) [default: the connected agent with the newest Raft log]
+    /// Agent that continues as the only voter (name or ID) [default: the connected agent with the
+    /// newest Raft log]
     #[arg(long, value_name = "AGENT")]
     agent: Option<String>,
     /// Show the plan without carrying it out

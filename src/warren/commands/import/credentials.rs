@@ -1,8 +1,8 @@
 //! Recognizes text that may contain a credential, so that the importer does not copy it.
 //!
-//! The importer copies only the fields that it knows, and never a password field. The checks here cover the
-//! free text that remains, such as script arguments and the names of unknown keys. They prefer false
-//! positives.
+//! The importer copies only the fields that it knows, and never a password field. The checks here
+//! cover the free text that remains, such as script arguments and the names of unknown keys. They
+//! prefer false positives.
 
 use std::sync::LazyLock;
 
@@ -74,7 +74,8 @@ impl KnownSecrets {
         embeds_credential(text) || self.0.iter().any(|secret| text.contains(secret))
     }
 
-    /// Whether the name of a key may be printed. A typo can turn a password, or a part of one, into a key.
+    /// Whether the name of a key may be printed. A typo can turn a password, or a part of one, into
+    /// a key.
     pub(super) fn allows_key(&self, key: &str) -> bool {
         IDENTIFIER.is_match(key) && !looks_random(key) && !self.flags_text(key)
     }
@@ -104,8 +105,9 @@ pub(super) fn embeds_credential(text: &str) -> bool {
     EMBEDDED.is_match(text)
 }
 
-/// Whether `account`, the `USER:PASSWORD` before an `@`, has so short a password that the `@` is probably part of
-/// it, as in `svc:P@ss/word`. What follows must then not be taken for a host or a domain.
+/// Whether `account`, the `USER:PASSWORD` before an `@`, has so short a password that the `@` is
+/// probably part of it, as in `svc:P@ss/word`. What follows must then not be taken for a host or a
+/// domain.
 pub(super) fn ends_within_password(account: &str) -> bool {
     account
         .split_once(':')

@@ -66,7 +66,8 @@ pub(super) struct SecretToSeal {
 }
 
 impl ImportPlan {
-    /// Adds a resource for `profile` with these settings. Targets after the first become fallback targets.
+    /// Adds a resource for `profile` with these settings. Targets after the first become fallback
+    /// targets.
     ///
     /// # Errors
     ///
@@ -142,7 +143,8 @@ impl ImportPlan {
         let group = quote_argument(group);
         let site_key = quote_argument(site_key);
         let file = quote_argument(&resources_file.display().to_string());
-        // The expected revision keeps the command from replacing the resources of a group that is in use.
+        // The expected revision keeps the command from replacing the resources of a group that is
+        // in use.
         let mut commands = vec![format!(
             "warren config set --group {group} --file {file} --expect-revision 0"
         )];
@@ -201,7 +203,8 @@ fn quote_argument(word: &str) -> String {
     }
 }
 
-/// Writes mappings in block style and all other values as JSON, so that no string is read as another type.
+/// Writes mappings in block style and all other values as JSON, so that no string is read as
+/// another type.
 fn to_yaml(header: &str, document: &Value) -> String {
     let mut text = header.to_owned();
     match document.as_object() {

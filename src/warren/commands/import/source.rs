@@ -1,4 +1,5 @@
-//! The YAML file to import, as a tree that knows each key's line and whether the importer has read it.
+//! The YAML file to import, as a tree that knows each key's line and whether the importer has read
+//! it.
 //!
 //! No error or finding from this module quotes a value.
 
@@ -87,7 +88,8 @@ pub(super) fn parse(text: &str) -> Result<(SourceNode, KnownSecrets), Finding> {
     Ok((root, secrets))
 }
 
-/// Indents a `|` that is on its own line directly below its key. Java's YAML parser does not require this.
+/// Indents a `|` that is on its own line directly below its key. Java's YAML parser does not
+/// require this.
 fn indent_block_indicators(text: &str) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let mut result = String::new();
@@ -189,7 +191,8 @@ fn build_tree(text: &str) -> Result<SourceNode, Finding> {
 }
 
 impl SourceNode {
-    /// Returns the value of `key`, ignoring case, and marks the key as read. A null value counts as absent.
+    /// Returns the value of `key`, ignoring case, and marks the key as read. A null value counts as
+    /// absent.
     pub(super) fn get(&self, key: &str) -> Option<&Self> {
         let child = self
             .children
@@ -301,7 +304,8 @@ impl SourceNode {
         self
     }
 
-    /// Turns a mapping's alternating keys and values into named children, and applies merge keys (`<<`).
+    /// Turns a mapping's alternating keys and values into named children, and applies merge keys
+    /// (`<<`).
     fn pair_keys_with_values(&mut self) {
         if !self.is_mapping() {
             return;

@@ -471,7 +471,8 @@ const PLACEMENTS: [&str; 14] = [
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The password's two halves are joined by punctuation that means something in YAML or in a URL.
+    /// The password's two halves are joined by punctuation that means something in YAML or in a
+    /// URL.
     #[test]
     fn no_part_of_a_password_reaches_any_output(
         prefix in "[!&*@%{'\"|]?",

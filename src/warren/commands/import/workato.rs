@@ -142,7 +142,8 @@ fn translate_sections(translator: &mut Translator, root: &SourceNode) -> Result<
 }
 
 impl Translator {
-    /// Translates the mapping `node`. If that fails, records the reason instead of any partial findings.
+    /// Translates the mapping `node`. If that fails, records the reason instead of any partial
+    /// findings.
     fn attempt(
         &mut self,
         node: &SourceNode,

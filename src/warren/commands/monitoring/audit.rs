@@ -35,7 +35,8 @@ pub(crate) struct AuditListArgs {
     /// Show only entries before this time, such as 1d (1 day ago) or 2027-02-01T00:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     until: Option<Timestamp>,
-    /// Show only entries that contain this text, or whose customer, group or agent has it in its name
+    /// Show only entries that contain this text, or whose customer, group or agent has it in its
+    /// name
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
     /// Show only actions by this actor: a username, or the ID of a user, agent or token

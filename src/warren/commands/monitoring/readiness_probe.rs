@@ -22,18 +22,21 @@ mod unserved;
 
 use setup_file::SetupFileError;
 
-/// Timeout for one request. It is shorter than the default health check timeout of container runtimes.
+/// Timeout for one request. It is shorter than the default health check timeout of container
+/// runtimes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a silent session is watched for a reset. This exceeds the gateway's default wait for an agent.
+/// How long a silent session is watched for a reset. This exceeds the gateway's default wait for an
+/// agent.
 const SESSION_OBSERVATION: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a gateway may take to see a new setup file. The kubelet updates a mounted ConfigMap only when it
-/// syncs the pod, every 60 to 90 seconds by default.
+/// How long a gateway may take to see a new setup file. The kubelet updates a mounted ConfigMap
+/// only when it syncs the pod, every 60 to 90 seconds by default.
 const SETUP_FILE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Large enough for the metrics of a gateway with thousands of resources.
 const MAX_RESPONSE_BYTES: u64 = 32 << 20;
 
-/// Checks whether a gateway or agent is ready. Intended for container health checks and `helm test`.
+/// Checks whether a gateway or agent is ready. Intended for container health checks and
+/// `helm test`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -48,13 +51,16 @@ pub(crate) struct ProbeArgs {
     /// Check liveness instead of readiness
     #[arg(long)]
     live: bool,
-    /// Also fail if none of these processes can serve a group or resource, or if a setup file is not applied
+    /// Also fail if none of these processes can serve a group or resource, or if a setup file is
+    /// not applied
     #[arg(long)]
     resources: bool,
-    /// First wait up to 3 minutes for the gateways to read the setup file with this hash, and fail unless they apply it
+    /// First wait up to 3 minutes for the gateways to read the setup file with this hash, and fail
+    /// unless they apply it
     #[arg(long, value_name = "HEX")]
     setup_sha256: Option<String>,
-    /// Also open a session to this resource port (HOST:PORT), and fail if it is refused or reset; repeatable
+    /// Also open a session to this resource port (HOST:PORT), and fail if it is refused or reset;
+    /// repeatable
     #[arg(long, value_name = "ADDR")]
     connect: Vec<String>,
     /// Retry for this long before failing
@@ -125,7 +131,8 @@ async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
     }
 }
 
-/// Connects to a resource's port. The gateway refuses or resets a session that does not reach its target.
+/// Connects to a resource's port. The gateway refuses or resets a session that does not reach its
+/// target.
 async fn open_session(address: &str) -> Result<String, CliError> {
     let failed = || {
         CliError::new(
@@ -169,8 +176,8 @@ async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
     }
 }
 
-/// Sends a GET request and returns the raw response. An unspecified address, such as 0.0.0.0, reaches this
-/// machine.
+/// Sends a GET request and returns the raw response. An unspecified address, such as 0.0.0.0,
+/// reaches this machine.
 async fn http_get(address: &str, path: &str) -> std::io::Result<String> {
     let mut stream = match address.parse() {
         Ok(listen) => TcpStream::connect(warren_net::listen::local_client_address(listen)).await?,
@@ -257,7 +264,8 @@ mod tests {
             exit == Exit::Failed && message.contains("invalid HTTP response"),
             "{message}"
         );
-        // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+        // A socket that is bound but not listening refuses connections, and keeps the port from
+        // other tests.
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let (exit, message) = probe(closed.local_addr().unwrap().to_string(), false)

@@ -16,7 +16,8 @@ use crate::{
     views::{ConditionView, DisplayTime},
 };
 
-/// Maximum number of groups to show. Each costs a request, and the overview should fit on one screen.
+/// Maximum number of groups to show. Each costs a request, and the overview should fit on one
+/// screen.
 const MAX_GROUPS: u32 = 15;
 const MAX_PROBLEM_ROWS: usize = 15;
 
@@ -120,8 +121,8 @@ async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result
     Ok(GroupSummary::new(qualified_group_name(group), &status))
 }
 
-/// Updates the tunnel count and status of `member` if it is connected to any gateway. This is needed because
-/// a group's status includes only the tunnels of the gateway that reported it.
+/// Updates the tunnel count and status of `member` if it is connected to any gateway. This is
+/// needed because a group's status includes only the tunnels of the gateway that reported it.
 async fn refresh_from_other_gateways(
     api: &AdminClient,
     member: &mut v1::GroupMember,

@@ -151,8 +151,8 @@ async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
     })
 }
 
-/// Builds one row for each name that `name_of` returns for `edges`. `always_listed` holds the name and state
-/// of each row to include even if it has no traffic.
+/// Builds one row for each name that `name_of` returns for `edges`. `always_listed` holds the name
+/// and state of each row to include even if it has no traffic.
 fn build_rows(
     edges: &[v1::TrafficEdge],
     always_listed: Vec<(String, Option<String>)>,
@@ -175,7 +175,8 @@ fn build_rows(
     keep_top_rows(rows.collect())
 }
 
-/// Keeps the unhealthy entries, then those with the most open sessions, then those with the most new ones.
+/// Keeps the unhealthy entries, then those with the most open sessions, then those with the most
+/// new ones.
 fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
     let healthy = v1::GroupState::Healthy.json_name();
     let rank = |entry: &TopRow| {

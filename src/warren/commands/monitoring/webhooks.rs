@@ -21,10 +21,12 @@ pub(crate) enum WebhooksCommand {
     Create {
         /// The https URL to send events to
         url: String,
-        /// Send only this customer's events (name or ID) [default: all events that your account can see]
+        /// Send only this customer's events (name or ID) [default: all events that your account can
+        /// see]
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
-        /// Send only events of this type, such as warren.agent.connected; can be repeated [default: all types]
+        /// Send only events of this type, such as warren.agent.connected; can be repeated [default:
+        /// all types]
         #[arg(long = "event", value_name = "TYPE")]
         event_types: Vec<String>,
         /// What the webhook is for

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use warren_api::v1;
 
-/// Renders hosts file entries that map each target's hostname to the gateway's listen address. Targets that
-/// cannot be mapped, for example because the ports differ, are listed in comments.
+/// Renders hosts file entries that map each target's hostname to the gateway's listen address.
+/// Targets that cannot be mapped, for example because the ports differ, are listed in comments.
 pub(super) fn render(resources: &[v1::ResourceView]) -> String {
     let mut hosts = BTreeMap::new();
     let mut skipped = Vec::new();

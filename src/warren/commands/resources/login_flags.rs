@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use warren_core::config::{LoginConfig, LoginProtocol, spec::LoginSpec};
 
-/// The database login settings from the command line, by protocol. At most one protocol may be given.
+/// The database login settings from the command line, by protocol. At most one protocol may be
+/// given.
 ///
 /// Flatten this after `ResourceFlags`, because it adds its flags to that type's argument groups.
 #[derive(Debug)]

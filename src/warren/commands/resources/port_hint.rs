@@ -1,4 +1,5 @@
-//! Hints for servers that use UDP or redirect clients to other addresses, recognized by their default ports.
+//! Hints for servers that use UDP or redirect clients to other addresses, recognized by their
+//! default ports.
 
 /// Each server's default port, name and redirection behavior.
 const REDIRECTING_SERVERS: [(&str, &str, &str); 8] = [
@@ -56,7 +57,8 @@ const UDP_SERVICES: [(&str, &str); 12] = [
     ("47808", "BACnet/IP"),
 ];
 
-/// Returns a note if `target` (`HOST:PORT`) looks like a server that uses UDP or redirects its clients.
+/// Returns a note if `target` (`HOST:PORT`) looks like a server that uses UDP or redirects its
+/// clients.
 pub(super) fn hint_for_target(target: &str) -> Option<String> {
     let port = target.rsplit(':').next()?;
     if let Some((_, service)) = UDP_SERVICES

@@ -13,8 +13,8 @@ use crate::{
 /// Maximum number of open sessions counted for the confirmation prompt.
 const MAX_SESSIONS_COUNTED: u32 = 1_000;
 
-/// Returns whether to proceed with deleting a resource. Prompts only if stdin is a terminal and the resource
-/// has open sessions.
+/// Returns whether to proceed with deleting a resource. Prompts only if stdin is a terminal and the
+/// resource has open sessions.
 pub(super) async fn confirm_delete(
     api: &AdminClient,
     group: &str,

@@ -17,10 +17,13 @@ use crate::exit::CliError;
 
 #[derive(Debug, Args)]
 pub(super) struct PolicyFlags {
-    /// Server that may receive the secret or anything derived from it, written as in the resource's target, such as db.corp:5432 or *.corp:443 (repeatable)
+    /// Server that may receive the secret or anything derived from it, written as in the resource's
+    /// target, such as db.corp:5432 or *.corp:443 (repeatable)
     #[arg(long = "for", value_name = "HOST:PORT", required = true)]
     servers: Vec<DestinationPattern>,
-    /// Allowed use: database, authorization, header:NAME, oauth-client, client-certificate or ca-bundle (repeatable) [default: database and authorization, unless the value is PEM or --token-url is set]
+    /// Allowed use: database, authorization, header:NAME, oauth-client, client-certificate or
+    /// ca-bundle (repeatable) [default: database and authorization, unless the value is PEM or
+    /// --token-url is set]
     #[arg(long = "use", value_name = "USE")]
     uses: Vec<SecretUse>,
     /// Allowed Host header and TLS server name (repeatable) [default: the target's own host]
@@ -29,10 +32,12 @@ pub(super) struct PolicyFlags {
     /// OAuth token endpoint that may receive the secret as a client secret
     #[arg(long, value_name = "URL")]
     token_url: Option<TokenUrl>,
-    /// Minimum TLS for every authentication method: none, require or verify [default: verify for methods that send the value, none for challenge-response]
+    /// Minimum TLS for every authentication method: none, require or verify [default: verify for
+    /// methods that send the value, none for challenge-response]
     #[arg(long, value_name = "MODE")]
     min_tls: Option<MinTls>,
-    /// PEM file with the CA certificates that verify the server [default: the system CA certificates of each agent's host]
+    /// PEM file with the CA certificates that verify the server [default: the system CA
+    /// certificates of each agent's host]
     #[arg(long, value_name = "FILE")]
     server_ca: Option<PathBuf>,
     /// SHA-256 fingerprint of a server certificate that counts as verified (repeatable)
@@ -47,7 +52,8 @@ pub(super) struct PolicyFlags {
     /// HTTP method that requests with this secret may have, such as GET (repeatable) [default: any]
     #[arg(long = "method", value_name = "METHOD", value_delimiter = ',')]
     methods: Vec<String>,
-    /// Path that requests with this secret may have or be below, such as /api/orders (repeatable) [default: any]
+    /// Path that requests with this secret may have or be below, such as /api/orders (repeatable)
+    /// [default: any]
     #[arg(long = "path", value_name = "PREFIX")]
     paths: Vec<String>,
     /// Refuse LDAP operations that change the directory
@@ -81,8 +87,8 @@ impl PolicyFlags {
         validate_policy(policy)
     }
 
-    /// Sets the uses in `policy` for this kind of `value`, such as a password or a private key, and validates
-    /// the result.
+    /// Sets the uses in `policy` for this kind of `value`, such as a password or a private key, and
+    /// validates the result.
     pub(super) fn adapt_uses_to_value(
         &self,
         policy: SecretPolicy,

@@ -1,5 +1,5 @@
-//! Selects the public key that a secret is encrypted for. The gateway must not be able to choose this key,
-//! because it could then read the secret.
+//! Selects the public key that a secret is encrypted for. The gateway must not be able to choose
+//! this key, because it could then read the secret.
 
 use std::{
     io::{IsTerminal, stdin},
@@ -17,8 +17,8 @@ use crate::{
     output::{confirm, print_stderr},
 };
 
-/// Returns the public key that `--site-key` gives, either directly or as a file. Without the flag, returns
-/// `None` if stdin is a terminal and fails otherwise.
+/// Returns the public key that `--site-key` gives, either directly or as a file. Without the flag,
+/// returns `None` if stdin is a terminal and fails otherwise.
 pub(super) fn read_key_from_flag(flag: Option<&str>) -> anyhow::Result<Option<SitePublicKey>> {
     match flag {
         Some(text) if text.starts_with(SitePublicKey::PREFIX) => {
@@ -41,8 +41,8 @@ pub(super) fn read_key_from_flag(flag: Option<&str>) -> anyhow::Result<Option<Si
     }
 }
 
-/// Parses the group ID that the gateway returned. If `group` is itself an ID, the two must match, because the
-/// secret is encrypted for that ID.
+/// Parses the group ID that the gateway returned. If `group` is itself an ID, the two must match,
+/// because the secret is encrypted for that ID.
 pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, CliError> {
     let requested = group.parse::<GroupId>().ok();
     let id = returned
@@ -57,7 +57,8 @@ pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, Cl
     })
 }
 
-/// Returns the key that the gateway reports, once the user has confirmed its fingerprint now or earlier.
+/// Returns the key that the gateway reports, once the user has confirmed its fingerprint now or
+/// earlier.
 pub(super) fn confirm_reported_key(
     group: &str,
     id: GroupId,
@@ -95,7 +96,8 @@ pub(super) fn confirm_reported_key(
     Ok(key)
 }
 
-/// Pins `key` for `group` if a different key was pinned before, so that the old key is no longer trusted.
+/// Pins `key` for `group` if a different key was pinned before, so that the old key is no longer
+/// trusted.
 pub(super) fn replace_changed_pin(
     group: &str,
     id: GroupId,

@@ -76,7 +76,8 @@ fn format_row(cells: impl Iterator<Item = String>) -> String {
     padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
 }
 
-/// Returns a column's fixed width. Rows are printed as they arrive, so it cannot depend on their contents.
+/// Returns a column's fixed width. Rows are printed as they arrive, so it cannot depend on their
+/// contents.
 fn column_width(heading: &str) -> usize {
     match heading {
         "RESOURCE" | "CALLER" | "OUTCOME" => 22,

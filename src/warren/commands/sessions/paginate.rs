@@ -6,8 +6,8 @@ use warren_api::v1::{ListSessionsRequest, ListSessionsResponse, sessions_client:
 
 use crate::client::{AuthChannel, with_deadline};
 
-/// Fetches pages until it has `request.page_size` sessions or none remain. If a session appears on two pages,
-/// only the first record is kept.
+/// Fetches pages until it has `request.page_size` sessions or none remain. If a session appears on
+/// two pages, only the first record is kept.
 pub(crate) async fn list_all(
     sessions: &mut SessionsClient<AuthChannel>,
     request: ListSessionsRequest,

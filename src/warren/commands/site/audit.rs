@@ -116,7 +116,8 @@ fn parse_event(prefix: &str) -> Result<String, String> {
     ))
 }
 
-/// Opens all copies at once, so that a rotation during the search hides nothing. Returns the oldest first.
+/// Opens all copies at once, so that a rotation during the search hides nothing. Returns the oldest
+/// first.
 fn open_copies(file: AuditFile, dir: &Path) -> io::Result<Vec<File>> {
     let opened = file.paths(dir).into_iter().map(File::open);
     opened

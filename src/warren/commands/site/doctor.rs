@@ -40,7 +40,8 @@ Examples:
 
 Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 invalid config, 4 gateway unreachable.")]
 pub(crate) struct DoctorArgs {
-    /// Agent config file [default: /etc/warren/agent.yaml; no default if --gateway or --data-dir is set]
+    /// Agent config file [default: /etc/warren/agent.yaml; no default if --gateway or --data-dir is
+    /// set]
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -48,7 +49,8 @@ pub(crate) struct DoctorArgs {
     /// Timeout for all checks combined [default: 30s, or 3m with --throughput]
     #[arg(long, value_name = "DURATION", default_value = "30s", default_value_if("throughput", "true", "3m"), hide_default_value = true, value_parser = parse_nonzero_timeout)]
     timeout: Duration,
-    /// Measure the link to each gateway by filling it for 3 seconds each way; ignores bandwidth limits
+    /// Measure the link to each gateway by filling it for 3 seconds each way; ignores bandwidth
+    /// limits
     #[arg(long)]
     throughput: bool,
 }

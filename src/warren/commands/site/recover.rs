@@ -23,7 +23,8 @@ pub(crate) struct RecoverArgs {
     /// Show this agent's Raft state and the planned changes without applying them
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Force recovery even when a majority is reachable, this agent is not a voter, or an earlier recovery excluded this agent
+    /// Force recovery even when a majority is reachable, this agent is not a voter, or an earlier
+    /// recovery excluded this agent
     #[arg(long)]
     force: bool,
 }

@@ -19,7 +19,8 @@ pub(super) fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(Signal::KILL.as_raw())
 }
 
-/// Returns the path of the running binary, or `/proc/self/exe` if the file has been replaced since startup.
+/// Returns the path of the running binary, or `/proc/self/exe` if the file has been replaced since
+/// startup.
 pub(super) fn current_binary() -> anyhow::Result<PathBuf> {
     let program = std::env::current_exe().context("failed to locate the warren binary")?;
     Ok(if program.exists() {

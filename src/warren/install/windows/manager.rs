@@ -69,8 +69,8 @@ pub(super) fn register(paths: &InstallPaths) -> anyhow::Result<()> {
         .context("failed to configure automatic restart for the service")
 }
 
-/// Stops the service and waits until it has drained and exited. Does nothing if it is not installed or not
-/// running.
+/// Stops the service and waits until it has drained and exited. Does nothing if it is not installed
+/// or not running.
 pub(super) async fn stop(paths: &InstallPaths) -> anyhow::Result<()> {
     let Some(service) = open_service(paths)? else {
         return Ok(());

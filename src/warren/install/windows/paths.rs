@@ -1,5 +1,5 @@
-//! The file paths and service name of an installed agent on Windows. The paths are fixed, so that no
-//! environment variable can redirect the service.
+//! The file paths and service name of an installed agent on Windows. The paths are fixed, so that
+//! no environment variable can redirect the service.
 
 use std::path::{Path, PathBuf};
 
@@ -31,8 +31,8 @@ impl InstallPaths {
         format!("warren-{}", self.label())
     }
 
-    /// Returns the service's virtual account, which Windows creates with the service and which has no
-    /// password.
+    /// Returns the service's virtual account, which Windows creates with the service and which has
+    /// no password.
     pub(super) fn account(&self) -> String {
         format!(r"NT SERVICE\{}", self.service())
     }

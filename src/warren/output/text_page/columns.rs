@@ -50,7 +50,8 @@ const MINOR: &[&str] = &[
     "SENT",
     "SOURCE",
 ];
-/// Columns of unbounded length. They are wrapped before any column is dropped to make room for them.
+/// Columns of unbounded length. They are wrapped before any column is dropped to make room for
+/// them.
 const FREE_TEXT: &[&str] = &[
     "ALLOWED RESOURCES",
     "CHANGE",
@@ -97,8 +98,9 @@ pub(super) struct FittedColumn {
 
 /// Returns the columns to print within `width`, in their original order.
 ///
-/// Minor columns are dropped first, then columns with the same value in every row, then the rest, each from
-/// right to left. The result is wider than `width` only if the identifying and essential columns do not fit.
+/// Minor columns are dropped first, then columns with the same value in every row, then the rest,
+/// each from right to left. The result is wider than `width` only if the identifying and essential
+/// columns do not fit.
 pub(super) fn fit_to_width(
     headings: &[&str],
     rows: &[Vec<String>],

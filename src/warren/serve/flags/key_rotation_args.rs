@@ -1,4 +1,5 @@
-//! Flags that rotate the gateway's CA and operator key. They are safe to use while gateways are running.
+//! Flags that rotate the gateway's CA and operator key. They are safe to use while gateways are
+//! running.
 
 use std::path::PathBuf;
 
@@ -9,7 +10,8 @@ pub(crate) struct KeyRotationArgs {
     /// Run one step of a CA rotation and exit
     #[arg(long, value_name = "STEP", value_enum, help_heading = "Maintenance")]
     pub(in crate::serve) rotate_ca: Option<CaRotationStep>,
-    /// Add the operator key in FILE to the store and exit. FILE is created if it does not exist. Gateways can then start with either the old key or the new one
+    /// Add the operator key in FILE to the store and exit. FILE is created if it does not exist.
+    /// Gateways can then start with either the old key or the new one
     #[arg(
         long,
         value_name = "FILE",

@@ -23,7 +23,8 @@ pub(crate) struct SiteArgs {
     #[arg(long, env = "WARREN_PIN_GATEWAYS", help_heading = "Gateway connection", value_parser = clap::builder::BoolishValueParser::new())]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) pin_gateways: bool,
-    /// CA certificate (PEM) for verifying the gateway [default: the CA whose fingerprint the registration token carries, or else the system trust store]
+    /// CA certificate (PEM) for verifying the gateway [default: the CA whose fingerprint the
+    /// registration token carries, or else the system trust store]
     #[arg(
         long,
         env = "WARREN_CA",
@@ -31,7 +32,8 @@ pub(crate) struct SiteArgs {
         help_heading = "Gateway connection"
     )]
     pub(crate) ca: Option<PathBuf>,
-    /// Fingerprint of the gateway's CA certificate, for enrolling with a ServiceAccount token (see `warren ca --fingerprint`)
+    /// Fingerprint of the gateway's CA certificate, for enrolling with a ServiceAccount token (see
+    /// `warren ca --fingerprint`)
     #[arg(
         long,
         env = "WARREN_CA_FINGERPRINT",
@@ -47,7 +49,8 @@ pub(crate) struct SiteArgs {
         help_heading = "Gateway connection"
     )]
     pub(crate) ca_config_map: Option<String>,
-    /// File containing the site key, or the key itself (wsk_...), which decrypts the group's secrets; use the same key on every agent at the site
+    /// File containing the site key, or the key itself (wsk_...), which decrypts the group's
+    /// secrets; use the same key on every agent at the site
     #[arg(
         long,
         env = "WARREN_SITE_KEY",
@@ -77,7 +80,8 @@ pub(crate) struct SiteArgs {
         value_delimiter = ','
     )]
     pub(crate) labels: Vec<String>,
-    /// Destination that the agent may connect to, such as db.corp:5432, 10.20.0.0/16 or * for all (repeatable); the installer asks if it is missing
+    /// Destination that the agent may connect to, such as db.corp:5432, 10.20.0.0/16 or * for all
+    /// (repeatable); the installer asks if it is missing
     #[arg(
         long,
         env = "WARREN_EGRESS_ALLOW",
@@ -86,7 +90,8 @@ pub(crate) struct SiteArgs {
     )]
     #[serde(rename = "egress.allow")]
     pub(crate) egress_allow: Vec<String>,
-    /// Local address of connections to targets; give at most one per address family [default: chosen by the system]
+    /// Local address of connections to targets; give at most one per address family [default:
+    /// chosen by the system]
     #[arg(
         long = "source-address",
         env = "WARREN_SOURCE_ADDRESS",
@@ -95,7 +100,8 @@ pub(crate) struct SiteArgs {
     )]
     #[serde(rename = "source_address")]
     pub(crate) source_addresses: Vec<String>,
-    /// Proxy for gateway connections: http://HOST:PORT, https://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
+    /// Proxy for gateway connections: http://HOST:PORT, https://HOST:PORT, socks5://HOST:PORT or
+    /// none. To authenticate, put USER:PASSWORD@ before HOST
     #[arg(
         long,
         env = "WARREN_PROXY",
@@ -114,7 +120,8 @@ pub(crate) struct SiteArgs {
         )
     )]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Address to listen on for connections from other agents in the group, or `off` to use only the gateway's relay [default: port 7400 of every IPv4 and IPv6 address]
+    /// Address to listen on for connections from other agents in the group, or `off` to use only
+    /// the gateway's relay [default: port 7400 of every IPv4 and IPv6 address]
     #[arg(
         long,
         env = "WARREN_PEER_LISTEN",
@@ -122,7 +129,8 @@ pub(crate) struct SiteArgs {
         help_heading = "Group"
     )]
     pub(crate) peer_listen: Option<String>,
-    /// Address that other agents use to reach this agent [default: the --peer-listen address; if that is a wildcard, the local address of the connection to the gateway]
+    /// Address that other agents use to reach this agent [default: the --peer-listen address; if
+    /// that is a wildcard, the local address of the connection to the gateway]
     #[arg(
         long,
         env = "WARREN_PEER_ADVERTISE",
@@ -163,7 +171,8 @@ pub(crate) struct SiteArgs {
 }
 
 impl SiteArgs {
-    /// Returns the config keys that these flags set. The site key and the proxy have rules of their own.
+    /// Returns the config keys that these flags set. The site key and the proxy have rules of their
+    /// own.
     pub(crate) fn keys(&self) -> KeyOverrides {
         let mut keys = KeyOverrides::default();
         keys.add(self);

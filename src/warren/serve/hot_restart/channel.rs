@@ -1,7 +1,8 @@
-//! The messages between the processes of a hot restart, and the Unix socket that carries them with file descriptors.
+//! The messages between the processes of a hot restart, and the Unix socket that carries them with
+//! file descriptors.
 //!
-//! The two ends are different versions of Warren. A message may gain a field with a default, and nothing else may
-//! change. On the socket, each is a 4-byte big-endian length followed by JSON.
+//! The two ends are different versions of Warren. A message may gain a field with a default, and
+//! nothing else may change. On the socket, each is a 4-byte big-endian length followed by JSON.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -35,7 +36,8 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToSuccessor {
-    /// With the lock on the data directory, and then the first generation's standard input if it had one.
+    /// With the lock on the data directory, and then the first generation's standard input if it
+    /// had one.
     Offer {
         generation: Generation,
         program: PathBuf,
@@ -109,8 +111,8 @@ impl AsFd for Channel {
 }
 
 impl Channel {
-    /// Sends a message with up to [`MAX_DESCRIPTORS`] descriptors. Not cancel safe, unless the message is short enough
-    /// for one write.
+    /// Sends a message with up to [`MAX_DESCRIPTORS`] descriptors. Not cancel safe, unless the
+    /// message is short enough for one write.
     pub(super) async fn send(
         &self,
         message: &impl Serialize,
@@ -129,8 +131,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Returns the next message and its descriptors, or `None` once every process has closed the other end. Not cancel
-    /// safe.
+    /// Returns the next message and its descriptors, or `None` once every process has closed the
+    /// other end. Not cancel safe.
     pub(super) async fn receive<T: DeserializeOwned>(
         &self,
     ) -> io::Result<Option<(T, Vec<OwnedFd>)>> {

@@ -14,7 +14,8 @@ use tokio::time::sleep;
 use super::owner_files::{OwnerMark, Upgrade, UpgradeResult, now_ms};
 use crate::{exit::CliError, output::OutputFormat};
 
-/// Longer than the timeouts of the running process together, and shorter than systemd's for a reload.
+/// Longer than the timeouts of the running process together, and shorter than systemd's for a
+/// reload.
 const TIMEOUT: Duration = Duration::from_secs(80);
 /// How long the result may take after the process has given up its mark.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(7);
@@ -35,7 +36,8 @@ struct DataDirSetting {
     data_dir: Option<PathBuf>,
 }
 
-/// Asks the running process for a hot restart, and waits for the result. `role` is "agent" or "gateway".
+/// Asks the running process for a hot restart, and waits for the result. `role` is "agent" or
+/// "gateway".
 pub(crate) async fn run(
     args: &UpgradeArgs,
     role: &str,

@@ -46,10 +46,11 @@ pub(super) struct Takeover {
     pub(super) released: ReleasedState,
 }
 
-/// Loads the config and runs the server. In a hot restart, reports an error of either to the old process.
+/// Loads the config and runs the server. In a hot restart, reports an error of either to the old
+/// process.
 ///
-/// The old process's child only checks the config and starts another process, which the service manager adopts.
-/// systemd would not notice the exit of a main process that is not its own child.
+/// The old process's child only checks the config and starts another process, which the service
+/// manager adopts. systemd would not notice the exit of a main process that is not its own child.
 pub(in crate::serve) fn run_detached<C>(
     load_config: impl FnOnce() -> anyhow::Result<C>,
     run: impl FnOnce(C) -> anyhow::Result<()>,
@@ -99,8 +100,9 @@ fn send_blocking(message: &FromSuccessor) -> io::Result<()> {
 }
 
 impl Takeover {
-    /// Receives the old process's offer, with the path of the binary and the first generation's standard input. Returns
-    /// `None` if there is no old process, or if it has died before it made one.
+    /// Receives the old process's offer, with the path of the binary and the first generation's
+    /// standard input. Returns `None` if there is no old process, or if it has died before it made
+    /// one.
     pub(super) async fn receive(
         data_dir: &Path,
         own_store: &str,
@@ -195,8 +197,8 @@ impl Takeover {
         drop(self.channel.send(&message, &[]).await);
     }
 
-    /// Returns the old process's next step, and keeps the sockets and channels that come before it. Returns `None` if
-    /// that process has died.
+    /// Returns the old process's next step, and keeps the sockets and channels that come before it.
+    /// Returns `None` if that process has died.
     async fn receive_step(&self) -> anyhow::Result<Option<ToSuccessor>> {
         loop {
             match self

@@ -40,11 +40,13 @@ use crate::{
     telemetry::{Telemetry, metrics_catalog::count_hot_restart},
 };
 
-/// How long the new process may take to read its config and, for a gateway, to open its store and ports.
+/// How long the new process may take to read its config and, for a gateway, to open its store and
+/// ports.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the rest of the handover may take. An agent gives up sooner by itself, and says why.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to wait for a new process that was killed to exit, or for one that has taken over to serve.
+/// How long to wait for a new process that was killed to exit, or for one that has taken over to
+/// serve.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a message that has either been sent already, or never will be.
 const UNREAD_TIMEOUT: Duration = Duration::from_millis(100);
@@ -97,7 +99,8 @@ struct Successor {
     sockets_sent: u64,
 }
 
-/// Returns the path by which this process was started, which may be a symbolic link that an upgrade changes.
+/// Returns the path by which this process was started, which may be a symbolic link that an upgrade
+/// changes.
 pub(super) fn find_program() -> anyhow::Result<PathBuf> {
     // Without procfs, this fails, and a hot restart reports that.
     let binary = env::current_exe().unwrap_or_default();
@@ -118,7 +121,8 @@ pub(super) fn find_program() -> anyhow::Result<PathBuf> {
 }
 
 impl Owner {
-    /// Hands over after one of `requests`, and then lingers. `takeover` is the hot restart that has started this process.
+    /// Hands over after one of `requests`, and then lingers. `takeover` is the hot restart that has
+    /// started this process.
     pub(super) async fn run(self, mut requests: unix::Signal, takeover: Option<Takeover>) {
         let role = if matches!(self.server, Server::Agent(_)) {
             "agent"
@@ -189,7 +193,8 @@ impl Owner {
         );
     }
 
-    /// Starts a successor and waits until it is ready. Also returns the channel for its later requests.
+    /// Starts a successor and waits until it is ready. Also returns the channel for its later
+    /// requests.
     async fn start_successor(
         &self,
         generation: Generation,

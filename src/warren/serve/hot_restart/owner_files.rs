@@ -1,7 +1,8 @@
 //! The files through which `upgrade` finds the running process, and learns the result.
 //!
-//! A socket in the data directory would break the tools that back it up. A file with a process ID could be out of
-//! date, or from another PID namespace. So the system is asked who holds a POSIX lock.
+//! A socket in the data directory would break the tools that back it up. A file with a process ID
+//! could be out of date, or from another PID namespace. So the system is asked who holds a POSIX
+//! lock.
 
 use std::{
     fs::{File, OpenOptions},
@@ -62,13 +63,15 @@ impl OwnerMark {
         locked.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to lock a file that `upgrade` needs")).ok()
     }
 
-    /// Returns the process that has the mark, unless there is none or it is in a PID namespace that is not visible.
+    /// Returns the process that has the mark, unless there is none or it is in a PID namespace that
+    /// is not visible.
     pub(super) fn find_holder(data_dir: &Path, role: &str) -> io::Result<Option<Pid>> {
         match open_untrusted(&mark_path(data_dir, role)) {
             Ok(file) => {
                 let holder = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?
                     .and_then(|lock| lock.pid);
-                // A lock that belongs to no single process is reported as -1, which `kill` takes to mean all of them.
+                // A lock that belongs to no single process is reported as -1, which `kill` takes to
+                // mean all of them.
                 Ok(holder.filter(|pid| pid.as_raw_pid() > 0))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -107,7 +110,8 @@ fn mark_path(data_dir: &Path, role: &str) -> PathBuf {
     data_dir.join(format!("{role}.process"))
 }
 
-/// Opens a file that the service's user controls, perhaps as root. A link could make root signal any process.
+/// Opens a file that the service's user controls, perhaps as root. A link could make root signal
+/// any process.
 fn open_untrusted(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)

@@ -1,7 +1,8 @@
-//! The processes that linger after hot restarts, as the current one sees them, and the other way around.
+//! The processes that linger after hot restarts, as the current one sees them, and the other way
+//! around.
 //!
-//! Each has one channel, whose other end passes from successor to successor. Its closing tells the current process
-//! that the old one has exited, and the old one that it has been left alone.
+//! Each has one channel, whose other end passes from successor to successor. Its closing tells the
+//! current process that the old one has exited, and the old one that it has been left alone.
 
 use std::{io, os::fd::AsFd, sync::Arc, time::Duration};
 
@@ -28,7 +29,8 @@ use crate::telemetry::Telemetry;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a process without sessions lingers, at most.
 const IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long a process drains after its successor has crashed. A service manager waits for it before it starts another.
+/// How long a process drains after its successor has crashed. A service manager waits for it before
+/// it starts another.
 const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -58,7 +60,8 @@ impl Predecessors {
         self.0.send_replace(Vec::new());
     }
 
-    /// Supervises each one's sessions until it exits or the result is dropped. Drains those beyond the limit.
+    /// Supervises each one's sessions until it exits or the result is dropped. Drains those beyond
+    /// the limit.
     pub(super) fn supervise(self: &Arc<Self>, server: &Server) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for (newer, predecessor) in self.list().into_iter().rev().enumerate() {
@@ -84,7 +87,8 @@ impl Predecessors {
         tasks
     }
 
-    /// If the next hot restart would exceed the limit, gives those that have no sessions time to exit.
+    /// If the next hot restart would exceed the limit, gives those that have no sessions time to
+    /// exit.
     pub(super) async fn wait_for_room(&self) {
         let mut all = self.0.subscribe();
         let _ = timeout(
@@ -127,7 +131,8 @@ impl Predecessors {
 }
 
 impl Predecessor {
-    /// Returns when it has exited. If that cannot be done, drains it, so that no session escapes the rules.
+    /// Returns when it has exited. If that cannot be done, drains it, so that no session escapes
+    /// the rules.
     async fn supervise(&self, server: &Server) {
         let supervising = async {
             server
@@ -171,8 +176,8 @@ impl Predecessor {
     }
 }
 
-/// Answers the `requests` of this process's successors. Drains if they ask for that, and stops if they exit without
-/// asking, because nothing would check its sessions anymore.
+/// Answers the `requests` of this process's successors. Drains if they ask for that, and stops if
+/// they exit without asking, because nothing would check its sessions anymore.
 pub(super) async fn serve_successors(
     requests: Channel,
     server: &Server,

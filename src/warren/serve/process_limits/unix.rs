@@ -27,8 +27,8 @@ pub(crate) fn raise_open_files() {
     }
 }
 
-/// Disables core dumps, which would contain keys. This also stops other processes of the same user from
-/// reading this process's memory.
+/// Disables core dumps, which would contain keys. This also stops other processes of the same user
+/// from reading this process's memory.
 #[cfg(target_os = "linux")]
 pub(crate) fn keep_memory_private() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};

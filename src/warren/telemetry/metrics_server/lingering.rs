@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// The counters and gauges that describe a process's own sessions, so that their sum covers all of them.
+/// The counters and gauges that describe a process's own sessions, so that their sum covers all of
+/// them.
 const SESSION_METRICS: [&str; 9] = [
     "warren_agent_sessions",
     "warren_agent_sessions_total",
@@ -23,8 +24,9 @@ struct Family<'a> {
     samples: String,
 }
 
-/// Returns `own` with the samples of each of `predecessors`, which get its number as the label `generation`. All are in
-/// the Prometheus text format, which requires the lines of one metric to be together.
+/// Returns `own` with the samples of each of `predecessors`, which get its number as the label
+/// `generation`. All are in the Prometheus text format, which requires the lines of one metric to
+/// be together.
 pub(super) fn add_session_metrics(own: String, predecessors: &[(u32, String)]) -> String {
     let mut families = BTreeMap::<&str, Family<'_>>::new();
     for (generation, text) in predecessors {

@@ -34,8 +34,8 @@ enum ExportError {
     Collector(Status),
 }
 
-/// Formats the gRPC status of a failed export for the log, avoiding the `Debug` output in its `Display`
-/// implementation.
+/// Formats the gRPC status of a failed export for the log, avoiding the `Debug` output in its
+/// `Display` implementation.
 fn describe_status(status: &Status) -> String {
     match std::iter::successors(status.source(), |&error| error.source()).last() {
         Some(cause) => format!("connection failed: {cause}"),
@@ -83,8 +83,8 @@ impl CollectorClient {
         Self { resource, ..self }
     }
 
-    /// Exports `spans`, retrying transient errors for up to [`RETRY_TIMEOUT`], and updates the metrics. Does
-    /// not retry during shutdown.
+    /// Exports `spans`, retrying transient errors for up to [`RETRY_TIMEOUT`], and updates the
+    /// metrics. Does not retry during shutdown.
     pub(super) async fn export_with_retry(&mut self, spans: &[Span], closing: &CancellationToken) {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut backoff = Backoff::STANDARD;

@@ -18,8 +18,8 @@ const SAMPLED_AND_RANDOM_FLAGS: u32 = 0b11;
 pub(crate) struct OtlpResource(Vec<KeyValue>);
 
 impl OtlpResource {
-    /// Creates the attributes for a service, such as `warren-gateway`. `id` identifies this instance of the
-    /// service.
+    /// Creates the attributes for a service, such as `warren-gateway`. `id` identifies this
+    /// instance of the service.
     pub(crate) fn new(service: &str, id: &str) -> Self {
         Self(Vec::new())
             .with_attribute("service.name", service)
@@ -103,8 +103,8 @@ fn encode_span(span: &Span, state: &str) -> SpanMessage {
     }
 }
 
-/// Returns the `tracestate` value with the sampling threshold, from which a collector can estimate the
-/// unsampled span count.
+/// Returns the `tracestate` value with the sampling threshold, from which a collector can estimate
+/// the unsampled span count.
 fn trace_state(sample: SampleRatio) -> String {
     match sample.threshold() {
         0 => String::new(),

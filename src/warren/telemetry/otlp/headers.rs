@@ -1,5 +1,5 @@
-//! Request headers for the collector. Their files are read for every request, so a rotated token takes effect
-//! immediately.
+//! Request headers for the collector. Their files are read for every request, so a rotated token
+//! takes effect immediately.
 
 use std::error::Error;
 
@@ -13,8 +13,8 @@ use warren_net::text_file;
 
 pub(super) struct CollectorHeaders(Vec<OtlpHeader>);
 
-/// Redacts the values of the configured request headers from the collector's responses, so that the responses
-/// are safe to log.
+/// Redacts the values of the configured request headers from the collector's responses, so that the
+/// responses are safe to log.
 pub(super) struct HeaderRedactor(Vec<String>);
 
 impl CollectorHeaders {
@@ -22,14 +22,16 @@ impl CollectorHeaders {
         Self(headers)
     }
 
-    /// Returns an error for each header whose value cannot be read. Export is paused while there are any.
+    /// Returns an error for each header whose value cannot be read. Export is paused while there
+    /// are any.
     pub(super) fn read_errors(&self) -> impl Iterator<Item = OtlpHeaderError> {
         self.0
             .iter()
             .filter_map(|header| header.value(|path| text_file::read(path)).err())
     }
 
-    /// Reads the header values and adds them to `metadata`. Fails if a value is unreadable or invalid.
+    /// Reads the header values and adds them to `metadata`. Fails if a value is unreadable or
+    /// invalid.
     pub(super) fn insert_into(
         &self,
         metadata: &mut MetadataMap,
@@ -51,7 +53,8 @@ impl CollectorHeaders {
 }
 
 impl HeaderRedactor {
-    /// Redacts an error from the collector. Transport errors cannot contain header values and are unchanged.
+    /// Redacts an error from the collector. Transport errors cannot contain header values and are
+    /// unchanged.
     pub(super) fn redact_status(&self, status: Status) -> Status {
         match status.source() {
             Some(_) => status,
@@ -69,8 +72,8 @@ impl HeaderRedactor {
         response
     }
 
-    /// Replaces each word of each header value in `text`. Words are matched separately, because a response
-    /// may quote only the token from `Bearer TOKEN`.
+    /// Replaces each word of each header value in `text`. Words are matched separately, because a
+    /// response may quote only the token from `Bearer TOKEN`.
     fn redact(&self, text: &str) -> String {
         let words = self
             .0

@@ -1,4 +1,5 @@
-//! Tracks collector outages so that only their start and end are logged, and classifies export errors.
+//! Tracks collector outages so that only their start and end are logged, and classifies export
+//! errors.
 
 use std::{
     error::Error,
@@ -55,8 +56,8 @@ impl OutageTracker {
     }
 }
 
-/// Returns whether a failed export may succeed later: after a transport error, or a status code that the OTLP
-/// specification lists as retryable.
+/// Returns whether a failed export may succeed later: after a transport error, or a status code
+/// that the OTLP specification lists as retryable.
 pub(super) fn is_retryable_status(status: &Status) -> bool {
     let is_transient = matches!(
         status.code(),

@@ -191,8 +191,9 @@ struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
 impl CapturedLog {
     fn capture() -> (Self, DefaultGuard) {
-        // While only one subscriber exists, tracing asks the current thread whether a new callsite is enabled,
-        // and caches the answer for all threads. A test without a subscriber would disable it for this one.
+        // While only one subscriber exists, tracing asks the current thread whether a new callsite
+        // is enabled, and caches the answer for all threads. A test without a subscriber would
+        // disable it for this one.
         static SECOND_SUBSCRIBER: OnceLock<Dispatch> = OnceLock::new();
         SECOND_SUBSCRIBER.get_or_init(|| Dispatch::new(NoSubscriber::new()));
         let log = Self::default();

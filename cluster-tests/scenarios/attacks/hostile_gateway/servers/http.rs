@@ -1,4 +1,5 @@
-//! An HTTP application and OAuth token endpoint. It accepts HTTP/1.1 and HTTP/2, with or without TLS.
+//! An HTTP application and OAuth token endpoint. It accepts HTTP/1.1 and HTTP/2, with or without
+//! TLS.
 
 use std::{
     convert::Infallible,

@@ -1,4 +1,5 @@
-//! Crash and disk-full tests. The disk may lose any unsynced data, but acknowledged writes must survive.
+//! Crash and disk-full tests. The disk may lose any unsynced data, but acknowledged writes must
+//! survive.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -24,7 +25,8 @@ use crate::store::{
 /// Size of the unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 
-/// An in-memory disk that simulates power loss and a full disk. After `syncs_left` syncs, every sync fails.
+/// An in-memory disk that simulates power loss and a full disk. After `syncs_left` syncs, every
+/// sync fails.
 #[derive(Debug, Clone)]
 pub(crate) struct FaultyDisk(Arc<Mutex<DiskImage>>);
 

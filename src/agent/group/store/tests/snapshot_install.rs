@@ -40,7 +40,8 @@ async fn purge_waits_for_snapshot_on_disk() {
     let mut log = store.log.clone();
     let mut purging = pin!(log.purge(log_id_at(SNAPSHOT_INDEX)));
     assert!(poll!(&mut purging).is_pending());
-    // Writes are ordered, so a queued purge would be on disk after this vote. Closing then simulates a kill.
+    // Writes are ordered, so a queued purge would be on disk after this vote. Closing then
+    // simulates a kill.
     store.log.save_vote(&Vote::new(3, 7)).await.unwrap();
     store.writer.close().await;
     assert!(purging.await.is_err());

@@ -1,4 +1,5 @@
-//! Injects random partitions, delays, crashes, hot restarts, rollbacks and clones into the simulation.
+//! Injects random partitions, delays, crashes, hot restarts, rollbacks and clones into the
+//! simulation.
 
 use std::{sync::Arc, time::Duration};
 

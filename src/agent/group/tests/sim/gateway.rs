@@ -1,5 +1,6 @@
-//! The product's [`GroupController`] on a store that never fails. It reads the views of the connected members, and
-//! leaves its requests for their hosts to pick up. `warren-control` has a simulation with several gateways.
+//! The product's [`GroupController`] on a store that never fails. It reads the views of the
+//! connected members, and leaves its requests for their hosts to pick up. `warren-control` has a
+//! simulation with several gateways.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

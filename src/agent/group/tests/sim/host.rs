@@ -58,7 +58,8 @@ pub(super) struct SimHost {
 enum Handover {
     #[default]
     None,
-    /// The member is to release its log. If the successor fails after this time, the member takes the log back.
+    /// The member is to release its log. If the successor fails after this time, the member takes
+    /// the log back.
     Requested { fails_after: Option<Duration> },
     /// The successor may open the log.
     Released,
@@ -116,7 +117,8 @@ impl SimHost {
             .send_replace(Handover::Requested { fails_after });
     }
 
-    /// Starts the successor once the log is released. Unlike after a crash, the gateway sees no gap.
+    /// Starts the successor once the log is released. Unlike after a crash, the gateway sees no
+    /// gap.
     pub(super) fn finish_handover(&self, sim: &mut Sim<'_>) {
         if *self.handover.borrow() == Handover::Released {
             let contents = self.back_up();
@@ -274,7 +276,8 @@ impl SimHost {
             })
             .collect();
         group.set_peer_hints(&others);
-        // Like the agent, a member that has a log and has not moved leaves the announcing to the group.
+        // Like the agent, a member that has a log and has not moved leaves the announcing to the
+        // group.
         while (self.is_clone || !group.has_log())
             && group.join(&others, Duration::from_secs(5)).await.is_err()
         {

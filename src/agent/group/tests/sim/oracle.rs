@@ -1,5 +1,5 @@
-//! Checks the safety properties that must hold under any faults: one history per epoch, one writer, and no lost
-//! writes.
+//! Checks the safety properties that must hold under any faults: one history per epoch, one writer,
+//! and no lost writes.
 
 use std::collections::BTreeMap;
 
@@ -102,8 +102,8 @@ impl Oracle {
         self.0.lock().may_fork = true;
     }
 
-    /// Checks a member's view. Each term has one leader, and all states of an epoch are prefixes of one
-    /// history.
+    /// Checks a member's view. Each term has one leader, and all states of an epoch are prefixes of
+    /// one history.
     pub(super) fn check_view(&self, view: &GroupView) {
         let GroupView {
             me,

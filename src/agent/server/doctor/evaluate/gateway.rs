@@ -23,13 +23,14 @@ use crate::{
     uplink::gateway_tls,
 };
 
-/// Clock skew above this triggers a warning, because log timestamps on the two hosts no longer line up.
+/// Clock skew above this triggers a warning, because log timestamps on the two hosts no longer line
+/// up.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 /// The resolution of the `Date` header.
 const DATE_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// Reports the proxy in use. `source` is the flag, variable or file that set it, and `ignored` lists
-/// unsupported `NO_PROXY` entries.
+/// Reports the proxy in use. `source` is the flag, variable or file that set it, and `ignored`
+/// lists unsupported `NO_PROXY` entries.
 pub(in crate::doctor) fn proxy_settings_check(
     proxy: Option<&Proxy>,
     source: Option<&str>,
@@ -239,8 +240,8 @@ pub(in crate::doctor) fn tls_check(
         .mark_gateway_unreachable()
 }
 
-/// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any other issuer
-/// is a TLS inspection proxy or a third-party CA.
+/// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any
+/// other issuer is a TLS inspection proxy or a third-party CA.
 fn untrusted_issuer_hint(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> String {
     if gateway.is_websocket() || issuer.contains(ca::ROOT_NAME_PREFIX) {
         let fix = "--ca (to print the certificate, run `warren ca` on the gateway host)";
@@ -285,7 +286,8 @@ fn describe_validity(validity: Option<Validity>, now: SystemTime) -> String {
     }
 }
 
-/// Evaluates the gateway's HTTP response. `enrolled` says whether the agent presented a certificate.
+/// Evaluates the gateway's HTTP response. `enrolled` says whether the agent presented a
+/// certificate.
 pub(in crate::doctor) fn auth_check(
     gateway: &GatewayUrl,
     response: Result<&GatewayResponse, &DialError>,
@@ -345,8 +347,9 @@ pub(in crate::doctor) fn auth_check(
     CheckKind::Auth.failed(message, hint)
 }
 
-/// Evaluates clock skew. `date` is the gateway's `Date` header. `start` and `end` are the local times before
-/// the request and after the response. Skew that latency or rounding can explain is ignored.
+/// Evaluates clock skew. `date` is the gateway's `Date` header. `start` and `end` are the local
+/// times before the request and after the response. Skew that latency or rounding can explain is
+/// ignored.
 pub(in crate::doctor) fn clock_skew_check(
     date: SystemTime,
     start: SystemTime,

@@ -101,8 +101,8 @@ pub(in crate::doctor) fn identity_check(
     }
 }
 
-/// Evaluates the certificate's validity period. Expiry is only a warning if the agent has a token, because it
-/// then re-enrolls automatically under the same ID.
+/// Evaluates the certificate's validity period. Expiry is only a warning if the agent has a token,
+/// because it then re-enrolls automatically under the same ID.
 pub(super) fn certificate_check(
     agent: &str,
     validity: Validity,

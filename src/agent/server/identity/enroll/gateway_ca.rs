@@ -1,8 +1,8 @@
 //! Finds the CA with which a new agent verifies the gateway, if it has no CA file.
 //!
-//! A fingerprint, from the config or the registration token, selects one of the certificates that the still
-//! unverified gateway offers. A ConfigMap is read from the cluster's API server, which the pod already trusts.
-//! Either way, the token is sent only after the gateway has been verified.
+//! A fingerprint, from the config or the registration token, selects one of the certificates that
+//! the still unverified gateway offers. A ConfigMap is read from the cluster's API server, which
+//! the pod already trusts. Either way, the token is sent only after the gateway has been verified.
 
 use std::sync::Arc;
 

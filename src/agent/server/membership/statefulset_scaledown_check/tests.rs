@@ -128,7 +128,8 @@ fn missing_fields_use_kubernetes_defaults() {
     ));
 }
 
-/// Starts a fake API server that sends `response` to every valid request, or never responds if it is `None`.
+/// Starts a fake API server that sends `response` to every valid request, or never responds if it
+/// is `None`.
 async fn start_fake_api(site: &TestSite, response: Option<&'static str>) -> KubernetesConfig {
     let names = ["127.0.0.1".to_owned()];
     let now = SystemTime::now();

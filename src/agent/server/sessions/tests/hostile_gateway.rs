@@ -1,5 +1,5 @@
-//! Tests against a compromised gateway, which controls the group's config and everything sent through the
-//! tunnel.
+//! Tests against a compromised gateway, which controls the group's config and everything sent
+//! through the tunnel.
 
 use std::{fs, os::unix::fs::symlink};
 
@@ -10,8 +10,8 @@ use warren_protocols::s3::{BUCKET_HEADER, PATH_PREFIX};
 use super::*;
 use crate::config::AgentConfig;
 
-/// Creates a resource such as `folder drop`, and sends one request to it. Returns the response, or the
-/// rejection.
+/// Creates a resource such as `folder drop`, and sends one request to it. Returns the response, or
+/// the rejection.
 async fn send_http_request(
     agent: &TestAgent,
     target: &str,

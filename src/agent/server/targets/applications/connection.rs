@@ -41,18 +41,20 @@ const MAX_BUFFER_LEN: usize = 64 << 10;
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// How long a connection is reused before the target's name is resolved again.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The kernel starts to count `TCP_USER_TIMEOUT` at the first retransmission, which may take this long.
+/// The kernel starts to count `TCP_USER_TIMEOUT` at the first retransmission, which may take this
+/// long.
 const RETRANSMISSION_MARGIN: Duration = Duration::from_secs(1);
 /// The HTTP/2 receive window, in bytes.
 const HTTP2_WINDOW: u32 = 4 << 20;
 
-/// Discards writes after the application has closed the connection, so that an early response, such as a 413
-/// during an upload, can still be read.
+/// Discards writes after the application has closed the connection, so that an early response, such
+/// as a 413 during an upload, can still be read.
 #[derive(Debug)]
 struct EarlyResponseStream<S> {
     stream: S,
     is_write_closed: bool,
-    /// Set once the connection has switched protocols (HTTP upgrade). After that, writes are never discarded.
+    /// Set once the connection has switched protocols (HTTP upgrade). After that, writes are never
+    /// discarded.
     is_upgraded: Arc<AtomicBool>,
 }
 
@@ -89,7 +91,8 @@ impl TcpPeer {
         })
     }
 
-    /// Sets how long sent data may stay unacknowledged (RFC 9293, section 3.8.3). Only Linux supports this.
+    /// Sets how long sent data may stay unacknowledged (RFC 9293, section 3.8.3). Only Linux
+    /// supports this.
     fn set_user_timeout(&self, limit: Option<Duration>) {
         #[cfg(target_os = "linux")]
         if let Err(error) = self.socket.set_tcp_user_timeout(limit) {
@@ -121,8 +124,8 @@ impl UpstreamConnection {
         self.opened_at.elapsed() > MAX_AGE
     }
 
-    /// Performs the HTTP handshake. The connection stays open until it is dropped or the application closes
-    /// it.
+    /// Performs the HTTP handshake. The connection stays open until it is dropped or the
+    /// application closes it.
     pub(super) async fn handshake(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         is_http2: bool,
@@ -147,7 +150,8 @@ impl UpstreamConnection {
             let mut builder = http1::Builder::new();
             // Some embedded devices match header names case-sensitively.
             builder.preserve_header_case(true).title_case_headers(true);
-            // A proxy repairs both of these, and clients accept them (RFC 9112, sections 5.1 and 5.2).
+            // A proxy repairs both of these, and clients accept them (RFC 9112, sections 5.1 and
+            // 5.2).
             builder.allow_spaces_after_header_name_in_responses(true);
             builder.allow_obsolete_multiline_headers_in_responses(true);
             builder
@@ -175,16 +179,16 @@ impl UpstreamConnection {
         }
     }
 
-    /// Prepares an idle connection for another request. The host must acknowledge that request within
-    /// `dial_timeout`, as it would have to accept a new connection.
+    /// Prepares an idle connection for another request. The host must acknowledge that request
+    /// within `dial_timeout`, as it would have to accept a new connection.
     ///
     /// Returns the peer's address, unless the connection is to a service inside the agent.
     pub(super) fn peer_address(&self) -> Option<IpAddr> {
         self.peer.as_ref().map(|peer| peer.address)
     }
 
-    /// Returns the peer's address if it is time to check that the target still resolves to it. If it does
-    /// not, the connection must be dropped.
+    /// Returns the peer's address if it is time to check that the target still resolves to it. If
+    /// it does not, the connection must be dropped.
     pub(super) fn reuse(&mut self, dial_timeout: Duration) -> Option<IpAddr> {
         self.ack_timeout = Some(dial_timeout);
         let peer = self
@@ -219,8 +223,8 @@ impl UpstreamConnection {
         });
         let mut early = None;
         if let Some((peer, limit)) = self.peer.as_ref().zip(self.ack_timeout.take()) {
-            // The option must not stay set. It would also end a connection whose server reads slowly, or
-            // that loses one keepalive probe.
+            // The option must not stay set. It would also end a connection whose server reads
+            // slowly, or that loses one keepalive probe.
             peer.set_user_timeout(Some(limit));
             early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending)
                 .await
@@ -259,8 +263,8 @@ impl<S> EarlyResponseStream<S> {
         !self.is_upgraded.load(Relaxed)
     }
 
-    /// Reports a write as successful if it failed because the application closed the connection. This lets
-    /// the response be read before a later read reports the error.
+    /// Reports a write as successful if it failed because the application closed the connection.
+    /// This lets the response be read before a later read reports the error.
     fn ignore_write_error_if_closed(
         &mut self,
         written: Poll<io::Result<usize>>,

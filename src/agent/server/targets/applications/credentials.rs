@@ -29,7 +29,8 @@ pub(super) struct ResourceSecrets {
     pub(super) credential: Option<Secret>,
 }
 
-/// The CA and client certificate used in a TLS handshake. A connection is reused only if they are unchanged.
+/// The CA and client certificate used in a TLS handshake. A connection is reused only if they are
+/// unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TlsSecrets {
     pub(super) ca: Option<Secret>,
@@ -73,7 +74,8 @@ impl ResourceSecrets {
 }
 
 impl ApplicationClient {
-    /// Reads the resource's secrets. Fails early if their policies would forbid this use on any connection.
+    /// Reads the resource's secrets. Fails early if their policies would forbid this use on any
+    /// connection.
     pub(super) async fn read_secrets(
         &self,
         application: &Application,
@@ -112,8 +114,8 @@ impl ApplicationClient {
         Ok(secrets)
     }
 
-    /// Returns the credential to add to a request, if the secrets' policies allow sending it to `peer` for
-    /// the host `authority`. `authority` is `None` if the request has not arrived yet.
+    /// Returns the credential to add to a request, if the secrets' policies allow sending it to
+    /// `peer` for the host `authority`. `authority` is `None` if the request has not arrived yet.
     pub(super) async fn release_request_credential(
         &self,
         application: &Application,
@@ -305,8 +307,8 @@ impl Application {
         }))
     }
 
-    /// Returns the names by which the server can select a virtual host: the TLS server name and the request's
-    /// host.
+    /// Returns the names by which the server can select a virtual host: the TLS server name and the
+    /// request's host.
     fn virtual_hosts<'a>(&'a self, authority: Option<&'a str>) -> Vec<&'a str> {
         let configured =
             (self.http.host != HostHeader::Preserve).then_some(self.key.authority.as_str());

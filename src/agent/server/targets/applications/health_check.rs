@@ -1,7 +1,7 @@
 //! HTTP health checks.
 //!
-//! A check never carries the site's credentials, so it cannot lock an account. It reads only the response's head,
-//! and follows no redirect.
+//! A check never carries the site's credentials, so it cannot lock an account. It reads only the
+//! response's head, and follows no redirect.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use crate::targets::{CheckFailure, logins::LoginFailure};
 const USER_AGENT: &str = "warren-health-check";
 
 impl ApplicationClient {
-    /// Runs `check` against an HTTP resource, if the policies of its secrets would allow a caller's request.
+    /// Runs `check` against an HTTP resource, if the policies of its secrets would allow a caller's
+    /// request.
     pub(crate) async fn check_http(
         &self,
         target: &Target,
@@ -37,7 +38,8 @@ impl ApplicationClient {
         let stream = self
             .connect_application(&application, &secrets, time_limit)
             .await?;
-        // The credential is not sent, but releasing it checks the host and may be what verifies the server.
+        // The credential is not sent, but releasing it checks the host and may be what verifies the
+        // server.
         let peer = stream.tls_peer();
         self.release_request_credential(
             &application,

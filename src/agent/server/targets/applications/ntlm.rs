@@ -1,6 +1,7 @@
 //! Authenticates an HTTP connection with NTLM (MS-NTHT).
 //!
-//! The negotiation uses a `HEAD` request, so that the caller's request and its body are sent only once.
+//! The negotiation uses a `HEAD` request, so that the caller's request and its body are sent only
+//! once.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -18,7 +19,8 @@ use zeroize::Zeroizing;
 
 use super::UpstreamConnection;
 
-/// The authentication schemes to try. IIS may offer only `Negotiate`, which also accepts NTLM messages.
+/// The authentication schemes to try. IIS may offer only `Negotiate`, which also accepts NTLM
+/// messages.
 const SCHEMES: [&str; 2] = ["NTLM", "Negotiate"];
 /// Seconds from the Windows `FILETIME` epoch (1601) to the Unix epoch.
 const FILETIME_EPOCH_OFFSET_S: u64 = 11_644_473_600;
@@ -55,8 +57,8 @@ impl fmt::Debug for NtlmAccount {
     }
 }
 
-/// Runs the NTLM challenge exchange on `connection`. Returns the `Authorization` value to send with the
-/// request `head`, or `None` if the application needs no authentication.
+/// Runs the NTLM challenge exchange on `connection`. Returns the `Authorization` value to send with
+/// the request `head`, or `None` if the application needs no authentication.
 pub(super) async fn log_in(
     connection: &mut UpstreamConnection,
     head: &request::Parts,
@@ -121,7 +123,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that sends `responses` in order. Its task returns the request heads that it received.
+    /// Starts a server that sends `responses` in order. Its task returns the request heads that it
+    /// received.
     async fn start_server(
         responses: Vec<String>,
     ) -> (UpstreamConnection, tokio::task::JoinHandle<Vec<String>>) {

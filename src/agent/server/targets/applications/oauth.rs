@@ -1,8 +1,9 @@
-//! Fetches and caches OAuth access tokens with the client credentials grant (RFC 6749, section 4.4).
+//! Fetches and caches OAuth access tokens with the client credentials grant (RFC 6749, section
+//! 4.4).
 //!
-//! A token is used for 90% of its lifetime, or until the application rejects it. Concurrent requests for the
-//! same account share one fetch. Rejections are cached too, because many servers lock an account after
-//! repeated failures.
+//! A token is used for 90% of its lifetime, or until the application rejects it. Concurrent
+//! requests for the same account share one fetch. Rejections are cached too, because many servers
+//! lock an account after repeated failures.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +36,8 @@ const MIN_TTL: Duration = Duration::from_secs(5);
 const REJECTION_TTL: Duration = Duration::from_secs(30);
 /// How long an account's last accepted client secret is remembered after its token has expired.
 const SECRET_RETENTION: Duration = Duration::from_secs(86_400);
-/// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client secret.
+/// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client
+/// secret.
 const ERROR_CODES: [&str; 6] = [
     "invalid_request",
     "invalid_client",
@@ -58,10 +60,11 @@ pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
 pub(super) struct CachedToken {
     /// The token, or the endpoint's rejection.
     pub(super) result: Result<Secret, OAuthTokenError>,
-    /// The value that the client secret had when the token was requested. If its value or policy changes, the
-    /// cached result is not used.
+    /// The value that the client secret had when the token was requested. If its value or policy
+    /// changes, the cached result is not used.
     pub(super) secret: Secret,
-    /// The value for which the endpoint issued the token. It differs from `secret` during a rotation.
+    /// The value for which the endpoint issued the token. It differs from `secret` during a
+    /// rotation.
     pub(super) accepted: Option<Secret>,
     fetched_at: Instant,
     expires_at: Instant,
@@ -117,8 +120,8 @@ impl AccessTokenCache {
         self.0.lock().retain(|(name, _), _| exists(name));
     }
 
-    /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers could
-    /// force a fetch with every request for a forbidden URL.
+    /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers
+    /// could force a fetch with every request for a forbidden URL.
     pub(super) fn invalidate_unless_recent(&self, account: &OAuthConfig) {
         let slot = self.slot(account);
         if let Ok(mut cached) = slot.try_lock()
@@ -162,11 +165,11 @@ impl CachedToken {
     }
 }
 
-/// Requests an access token from the token endpoint. `released` holds the bytes of the client secret
-/// `secret`.
+/// Requests an access token from the token endpoint. `released` holds the bytes of the client
+/// secret `secret`.
 ///
-/// If the endpoint rejects the client, the rejection is returned inside `Ok` so that it can be cached.
-/// Transport and server errors are returned as `Err`.
+/// If the endpoint rejects the client, the rejection is returned inside `Ok` so that it can be
+/// cached. Transport and server errors are returned as `Err`.
 pub(super) async fn fetch_token(
     mut connection: UpstreamConnection,
     account: &OAuthConfig,

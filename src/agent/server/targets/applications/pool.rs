@@ -28,12 +28,13 @@ pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
 /// What two requests must have in common to share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct ConnectionKey {
-    /// The resource's name. Resources never share a connection, because a request without credentials could
-    /// leave bytes that the server would treat as part of another resource's authenticated request.
+    /// The resource's name. Resources never share a connection, because a request without
+    /// credentials could leave bytes that the server would treat as part of another resource's
+    /// authenticated request.
     pub(super) resource: String,
-    /// The resource's credential settings, so that a connection is never reused with different credentials.
-    /// `rules` alone does not ensure this, because the gateway can delay a session until after a
-    /// config change.
+    /// The resource's credential settings, so that a connection is never reused with different
+    /// credentials. `rules` alone does not ensure this, because the gateway can delay a session
+    /// until after a config change.
     pub(super) credentials: Option<HttpCredentials>,
     /// The rules under which the connection was opened.
     pub(super) rules: DialRules,
@@ -78,7 +79,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Closes the idle connections for `key`. When one has failed, the others have often failed too.
+    /// Closes the idle connections for `key`. When one has failed, the others have often failed
+    /// too.
     pub(super) fn clear(&self, key: &ConnectionKey) {
         self.0.lock().connections.remove(key);
     }

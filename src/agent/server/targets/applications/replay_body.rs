@@ -58,7 +58,8 @@ pub(super) fn is_small(body: &impl Body) -> bool {
 }
 
 impl<B> BodyRecorder<B> {
-    /// Ends the [`RecordedBody`] and returns the whole body again, unless too much of it has been sent.
+    /// Ends the [`RecordedBody`] and returns the whole body again, unless too much of it has been
+    /// sent.
     pub(super) fn replay(self) -> Option<ReplayedBody<B>> {
         let mut recording = self.0.lock();
         if let Some(waker) = recording.waker.take() {

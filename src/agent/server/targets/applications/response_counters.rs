@@ -9,8 +9,8 @@ use crate::metrics::REQUESTS_TOTAL;
 
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// The response counters of one resource, by HTTP status class. Their handles are cached for the whole
-/// session.
+/// The response counters of one resource, by HTTP status class. Their handles are cached for the
+/// whole session.
 pub(super) struct ResponseCounters {
     resource: String,
     counters: [OnceLock<Counter>; CLASSES.len()],

@@ -1,11 +1,11 @@
 //! Decides which value of a secret an HTTP request carries while the secret is rotated.
 //!
-//! HTTP has no login, and a 401 may concern the URL rather than the credential. A 401 alone therefore blocks
-//! nothing. The request is repeated with the secret's other value, and later requests start with whichever
-//! worked.
+//! HTTP has no login, and a 401 may concern the URL rather than the credential. A 401 alone
+//! therefore blocks nothing. The request is repeated with the secret's other value, and later
+//! requests start with whichever worked.
 //!
-//! A password is paused only if URLs that used to accept it start to challenge it. Otherwise every request
-//! would count toward a lockout.
+//! A password is paused only if URLs that used to accept it start to challenge it. Otherwise every
+//! request would count toward a lockout.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,7 +19,8 @@ use warren_secrets::Secret;
 
 /// How long a rejected value is not tried first, and how long a password is paused.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// How long the previous value is kept after the current one was first accepted, perhaps by a public URL.
+/// How long the previous value is kept after the current one was first accepted, perhaps by a
+/// public URL.
 const PREVIOUS_RETENTION: Duration = Duration::from_secs(300);
 /// Number of consecutive challenges from known URLs after which a password is paused.
 const MAX_CHALLENGES: u32 = 2;
@@ -198,8 +199,8 @@ impl CredentialRotation {
         if planned != Some(&self.current) {
             return;
         }
-        // A probe that was not rejected passes its turn on. Other requests cannot, so that a caller gets no
-        // more than one rejection per pause.
+        // A probe that was not rejected passes its turn on. Other requests cannot, so that a caller
+        // gets no more than one rejection per pause.
         if matches!(
             outcome,
             PlanOutcome::FirstAccepted | PlanOutcome::SecondAccepted
@@ -236,7 +237,8 @@ impl CredentialRotation {
 
     /// Records that a request with a password succeeded. `url` is a hash of its method and URL.
     pub(super) fn record_success(&mut self, url: u64, now: Instant) {
-        // A request that began before the pause proves nothing, because its URL may need no password.
+        // A request that began before the pause proves nothing, because its URL may need no
+        // password.
         if self.paused_until.is_none_or(|until| until <= now) {
             self.challenges = 0;
             self.paused_until = None;
@@ -247,7 +249,8 @@ impl CredentialRotation {
         }
     }
 
-    /// Records that the application asked for a password again. Returns whether the password is now paused.
+    /// Records that the application asked for a password again. Returns whether the password is now
+    /// paused.
     pub(super) fn record_challenge(&mut self, url: u64, now: Instant) -> bool {
         self.challenges = self
             .challenges
@@ -263,7 +266,8 @@ impl CredentialRotation {
 mod tests {
     use super::*;
 
-    /// Sends a request to a server that accepts `valid`. Returns whether that worked, and the number of 401s.
+    /// Sends a request to a server that accepts `valid`. Returns whether that worked, and the
+    /// number of 401s.
     fn send(
         state: &mut CredentialRotation,
         valid: &[&str],

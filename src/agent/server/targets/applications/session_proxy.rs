@@ -43,8 +43,8 @@ use crate::targets::logins::LoginFailure;
 
 mod rotation_retry;
 
-/// How long to wait, after a session ends, for its connection to become idle so that it can return to the
-/// pool.
+/// How long to wait, after a session ends, for its connection to become idle so that it can return
+/// to the pool.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const HTTP2_WINDOW: u32 = 4 << 20;
 /// Maximum number of response bytes that are buffered while the gateway is not reading.
@@ -74,8 +74,8 @@ pub(crate) struct HttpSessionProxy {
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// The error for a session whose resource, secrets or target address have changed since it opened. The
-/// gateway retries the request on a new session.
+/// The error for a session whose resource, secrets or target address have changed since it opened.
+/// The gateway retries the request on a new session.
 #[derive(Debug, Error)]
 #[error("the resource's config or its target has changed")]
 struct StaleSession;
@@ -98,7 +98,8 @@ pub(super) struct ProxyState {
     connection: Option<UpstreamConnection>,
     /// Set if the application has switched protocols.
     upgrade: Option<OnUpgrade>,
-    /// The connection must not carry another request, for example because NTLM has authenticated it.
+    /// The connection must not carry another request, for example because NTLM has authenticated
+    /// it.
     must_close: bool,
     /// Whether the session has already served a request.
     has_served_request: bool,
@@ -152,7 +153,8 @@ impl HttpSessionProxy {
             SpliceOutcome::Finished
         } else {
             let mut builder = http1::Builder::new();
-            // The agent's config file may define the folder or commands differently by the next request.
+            // The agent's config file may define the folder or commands differently by the next
+            // request.
             builder.keep_alive(proxy.upstream.application().is_some());
             builder.preserve_header_case(true).auto_date_header(false);
             builder
@@ -281,8 +283,8 @@ impl HttpSessionProxy {
                     self.applications.tokens.invalidate_unless_recent(account);
                 }
                 if response.headers().contains_key(header::TRANSFER_ENCODING) {
-                    // `Transfer-Encoding` takes precedence (RFC 9112, section 6.3), and the gateway would
-                    // reject both together.
+                    // `Transfer-Encoding` takes precedence (RFC 9112, section 6.3), and the gateway
+                    // would reject both together.
                     response.headers_mut().remove(header::CONTENT_LENGTH);
                 }
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -313,8 +315,8 @@ impl HttpSessionProxy {
         Ok(response)
     }
 
-    /// Reloads the secrets for a later request. Fails if the resource, the target's address, the egress
-    /// policy or the TLS secrets have changed.
+    /// Reloads the secrets for a later request. Fails if the resource, the target's address, the
+    /// egress policy or the TLS secrets have changed.
     async fn reload_secrets(&self) -> Result<ResourceSecrets, StaleSession> {
         let Application { http, key } = self.upstream.application().ok_or(StaleSession)?;
         let current =
@@ -359,7 +361,8 @@ impl HttpSessionProxy {
         Ok(secrets)
     }
 
-    /// Sends the request. If `may_retry` is set and the connection fails, retries once on a new connection.
+    /// Sends the request. If `may_retry` is set and the connection fails, retries once on a new
+    /// connection.
     async fn send_with_retry(
         &self,
         mut head: request::Parts,
@@ -437,8 +440,8 @@ impl HttpSessionProxy {
         Ok(response)
     }
 
-    /// Returns how requests are addressed to the application if the resource uses any secrets, and `None`
-    /// otherwise.
+    /// Returns how requests are addressed to the application if the resource uses any secrets, and
+    /// `None` otherwise.
     fn credentialed_route(&self) -> Option<UpstreamRoute<'_>> {
         let Application { http, key } = self.upstream.application()?;
         http.secret_names().next().map(|_| UpstreamRoute {
@@ -449,7 +452,8 @@ impl HttpSessionProxy {
         })
     }
 
-    /// Adds the site's credentials, if their policies allow this request on this connection, and sends it.
+    /// Adds the site's credentials, if their policies allow this request on this connection, and
+    /// sends it.
     async fn send_with_site_credentials(
         &self,
         connection: &mut UpstreamConnection,
@@ -494,8 +498,9 @@ impl HttpSessionProxy {
         let sent = connection.send(Request::from_parts(head, body)).await;
         let mut response = sent.map_err(|error| RequestError::Upstream(describe_error(&error)))?;
         if let Some((name, _)) = &credential {
-            // Some servers copy request headers into the response. This goes by name, because matching the value
-            // would let the gateway confirm a guess that it had the server reflect.
+            // Some servers copy request headers into the response. This goes by name, because
+            // matching the value would let the gateway confirm a guess that it had the server
+            // reflect.
             remove_header_all_spellings(response.headers_mut(), name);
         }
         Ok(response)

@@ -1,4 +1,5 @@
-//! The latest greeting of each server that speaks first. Gateways send it to unauthenticated clients.
+//! The latest greeting of each server that speaks first. Gateways send it to unauthenticated
+//! clients.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,8 +11,8 @@ use warren_core::net::destination::Target;
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SERVERS: usize = 4_096;
 
-/// The latest greeting that each database server sent on a new connection, recorded during health checks and
-/// logins. Cheap to clone.
+/// The latest greeting that each database server sent on a new connection, recorded during health
+/// checks and logins. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct GreetingCache(watch::Sender<BTreeMap<String, Bytes>>);
 
@@ -34,7 +35,8 @@ impl GreetingCache {
         }
     }
 
-    /// Returns the server's latest greeting without connecting to it. It is empty after a failed first check.
+    /// Returns the server's latest greeting without connecting to it. It is empty after a failed
+    /// first check.
     pub(crate) async fn get(&self, target: &Target, has_health_checks: bool) -> Option<Bytes> {
         let mut greetings = self.0.subscribe();
         let key = target.to_string();

@@ -1,14 +1,16 @@
-//! Decides which password a login uses, so that a rotation neither interrupts logins nor locks the account.
+//! Decides which password a login uses, so that a rotation neither interrupts logins nor locks the
+//! account.
 //!
-//! Servers lock an account after a few failed logins, which health checks and callers would cause within
-//! seconds. A rejected password is therefore not retried for a while. A new password is tried at once,
-//! unless [`super::password_trial`] leaves that to another agent.
+//! Servers lock an account after a few failed logins, which health checks and callers would cause
+//! within seconds. A rejected password is therefore not retried for a while. A new password is
+//! tried at once, unless [`super::password_trial`] leaves that to another agent.
 //!
-//! If the secret changes before the server does, logins continue with the password that the server last
-//! accepted. As soon as the server rejects that one, the new password gets another attempt.
+//! If the secret changes before the server does, logins continue with the password that the server
+//! last accepted. As soon as the server rejects that one, the new password gets another attempt.
 //!
-//! A server can authenticate each database differently, and callers choose the database. A rejection therefore
-//! has a [`LoginScope`], so that one caller cannot block the password for the others.
+//! A server can authenticate each database differently, and callers choose the database. A
+//! rejection therefore has a [`LoginScope`], so that one caller cannot block the password for the
+//! others.
 
 use std::{
     collections::VecDeque,
@@ -90,8 +92,8 @@ pub(super) struct PasswordTrial {
     user: String,
     password: Secret,
     pub(super) first_seen: Instant,
-    /// Whether a server has since rejected the previous value. Its password has then changed, so earlier rejections
-    /// of this value no longer count.
+    /// Whether a server has since rejected the previous value. Its password has then changed, so
+    /// earlier rejections of this value no longer count.
     pub(super) is_previous_rejected: bool,
 }
 
@@ -115,7 +117,8 @@ impl PasswordHistory {
     ///
     /// # Errors
     ///
-    /// Returns the server's error if it has rejected `current`, no retry is due, and there is no alternative.
+    /// Returns the server's error if it has rejected `current`, no retry is due, and there is no
+    /// alternative.
     pub(super) fn choose(
         &mut self,
         account: &AccountKey,
@@ -153,8 +156,8 @@ impl PasswordHistory {
         })
     }
 
-    /// Returns the earlier value of `current` that the server last accepted, if it may be used. Only for servers
-    /// whose rejections have no database scope.
+    /// Returns the earlier value of `current` that the server last accepted, if it may be used.
+    /// Only for servers whose rejections have no database scope.
     pub(super) fn previous(&self, account: &AccountKey, current: &Secret) -> Option<&Secret> {
         let accepted = self
             .accepted
@@ -164,7 +167,8 @@ impl PasswordHistory {
             .filter(|previous| *previous != current && current.may_fall_back_to(previous))
     }
 
-    /// Returns what `targets` have answered to `password` for `user`, or `None` if none of them has received it.
+    /// Returns what `targets` have answered to `password` for `user`, or `None` if none of them has
+    /// received it.
     pub(super) fn account_result(
         &self,
         user: &str,
@@ -211,7 +215,8 @@ impl PasswordHistory {
     }
 
     pub(super) fn record_accepted(&mut self, account: AccountKey, password: Secret) {
-        // If the password was known to work, another success says nothing about a database that rejected it.
+        // If the password was known to work, another success says nothing about a database that
+        // rejected it.
         let was_accepted = self
             .accepted
             .iter()
@@ -281,8 +286,8 @@ impl PasswordHistory {
         self.trials.retain(|record| exists(record.password.name()));
     }
 
-    /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
-    /// password only once.
+    /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a
+    /// wrong password only once.
     pub(super) fn attempt_lock(&mut self, account: &AccountKey) -> Arc<AsyncMutex<()>> {
         self.attempt_locks
             .get_or_insert(account.clone(), AsyncMutex::default())
@@ -350,7 +355,8 @@ mod tests {
         log_in_to(history, None, secret, server)
     }
 
-    /// Logs in to a server that locks accounts. Returns whether that worked, and the number of rejections.
+    /// Logs in to a server that locks accounts. Returns whether that worked, and the number of
+    /// rejections.
     fn log_in_to(
         history: &mut PasswordHistory,
         database: Option<u64>,

@@ -1,11 +1,13 @@
 //! Decides which agent tries a new password, where a few wrong ones lock the account.
 //!
-//! The lockout threshold belongs to the account, however many agents and targets use it. Agents therefore take turns
-//! in the order of their IDs, and publish the result in their replicated health records. A turn passes on by time
-//! alone, so an agent that is stuck delays the others, but cannot stop them.
+//! The lockout threshold belongs to the account, however many agents and targets use it. Agents
+//! therefore take turns in the order of their IDs, and publish the result in their replicated
+//! health records. A turn passes on by time alone, so an agent that is stuck delays the others, but
+//! cannot stop them.
 //!
-//! An agent decides alone if the group has no quorum, because the records may be stale. It also does so for a secret
-//! from its own config file: only a digest could show that another agent has the same value.
+//! An agent decides alone if the group has no quorum, because the records may be stale. It also
+//! does so for a secret from its own config file: only a digest could show that another agent has
+//! the same value.
 
 use std::time::{Duration, Instant};
 
@@ -68,8 +70,8 @@ impl<'a> SharedAccount<'a> {
             .collect()
     }
 
-    /// Advises on the secret that was stored in the group at `stored_at_ms`, and that this agent first read at
-    /// `first_seen`. Any agent's success outweighs the rejections.
+    /// Advises on the secret that was stored in the group at `stored_at_ms`, and that this agent
+    /// first read at `first_seen`. Any agent's success outweighs the rejections.
     pub(super) fn advise(
         &self,
         stored_at_ms: u64,
@@ -108,7 +110,8 @@ impl<'a> SharedAccount<'a> {
         })
     }
 
-    /// Returns the IDs and names of the other agents, except those that are down and cannot withdraw a result.
+    /// Returns the IDs and names of the other agents, except those that are down and cannot
+    /// withdraw a result.
     fn live_peers(&self) -> impl Iterator<Item = (AgentId, &str)> {
         let GroupView { me, state, .. } = self.view;
         let peers = state

@@ -1,4 +1,5 @@
-//! The agent's [`BackendContext`], which applies the egress policy, the secret policy and lockout protection.
+//! The agent's [`BackendContext`], which applies the egress policy, the secret policy and lockout
+//! protection.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -28,7 +29,8 @@ use super::{
 };
 use crate::{metrics, targets::CheckFailure};
 
-/// Maximum number of rejected passwords after which a login continues: a new one, and then the previous one.
+/// Maximum number of rejected passwords after which a login continues: a new one, and then the
+/// previous one.
 const MAX_RETRIES: u32 = 2;
 
 /// The state of one login.
@@ -36,8 +38,8 @@ const MAX_RETRIES: u32 = 2;
 pub(super) struct LoginContext {
     logins: LoginClient,
     configured: LoginTarget,
-    /// The login settings in effect. They equal `configured` unless the server has redirected the login to
-    /// another target.
+    /// The login settings in effect. They equal `configured` unless the server has redirected the
+    /// login to another target.
     current: LoginTarget,
     caller: LoginCaller,
     scope: LoginScope,
@@ -45,7 +47,8 @@ pub(super) struct LoginContext {
     /// The password of the current attempt, once the backend has requested it.
     password: Option<PasswordChoice>,
     retries: u32,
-    /// Held from [`BackendContext::account`] until the result is recorded, if a rejection is likely or costly.
+    /// Held from [`BackendContext::account`] until the result is recorded, if a rejection is likely
+    /// or costly.
     attempt_permits: Vec<OwnedMutexGuard<()>>,
 }
 
@@ -63,8 +66,8 @@ impl LoginContext {
         caller: LoginCaller,
         dial_timeout: Duration,
     ) -> Self {
-        // A rejection must not hide another resource's TLS error. Where servers lock accounts, it applies to
-        // every resource, and backends negotiate TLS first.
+        // A rejection must not hide another resource's TLS error. Where servers lock accounts, it
+        // applies to every resource, and backends negotiate TLS first.
         let tls = (!backend_for(resource.protocol).servers_lock_accounts())
             .then(|| resource.login.tls.clone());
         Self {
@@ -87,8 +90,8 @@ impl LoginContext {
         &self.configured
     }
 
-    /// Fails if the password is unavailable or its policy rules out any login. If servers block hosts, also
-    /// fails if there is no password to try.
+    /// Fails if the password is unavailable or its policy rules out any login. If servers block
+    /// hosts, also fails if there is no password to try.
     pub(super) async fn precheck_password(&self) -> Result<(), LoginFailure> {
         let secret = self.load_password(false).await?;
         TargetPassword::new(secret, &self.current)?;
@@ -102,9 +105,9 @@ impl LoginContext {
         backend_for(self.configured.protocol).servers_lock_accounts()
     }
 
-    /// Records whether the password was accepted, lets the next login proceed, and classifies the error.
-    /// The inner error is a server error to pass on to the client. The outer error is a failure at the site,
-    /// such as a rejected password.
+    /// Records whether the password was accepted, lets the next login proceed, and classifies the
+    /// error. The inner error is a server error to pass on to the client. The outer error is a
+    /// failure at the site, such as a rejected password.
     pub(super) fn record_and_classify_result(
         &mut self,
         result: Result<LoginOutcome, LoginError>,
@@ -186,7 +189,8 @@ impl LoginContext {
         self.login_rejected_failure(error)
     }
 
-    /// Records a rejected password. If there is another one to try, connects to the configured target again.
+    /// Records a rejected password. If there is another one to try, connects to the configured
+    /// target again.
     pub(super) async fn retry_with_other_password(
         &mut self,
         error: ServerError,
@@ -217,7 +221,8 @@ impl LoginContext {
             .await?)
     }
 
-    /// Chooses the password for the next attempt. Bypasses the secret's cache if it leaves nothing to try.
+    /// Chooses the password for the next attempt. Bypasses the secret's cache if it leaves nothing
+    /// to try.
     async fn choose_password(
         &self,
         mut bypass_cache: bool,
@@ -252,7 +257,8 @@ impl LoginContext {
             self.logins.advise_on_password(&self.configured, current),
             previous,
         ) {
-            // A caller does not wait for another agent's turn. Health checks have done so before they connect.
+            // A caller does not wait for another agent's turn. Health checks have done so before
+            // they connect.
             (TrialAdvice::Try, _) | (TrialAdvice::Wait { .. }, None) => Ok(choice),
             (_, Some(password)) => Ok(PasswordChoice {
                 password,
@@ -266,9 +272,11 @@ impl LoginContext {
         }
     }
 
-    /// Chooses the password, after waiting for the account's other attempts if they could change the choice.
+    /// Chooses the password, after waiting for the account's other attempts if they could change
+    /// the choice.
     async fn begin_attempt(&mut self) -> Result<PasswordChoice, LoginFailure> {
-        // A recent success is no exemption from a lockout: the server's password can change at any time.
+        // A recent success is no exemption from a lockout: the server's password can change at any
+        // time.
         let locks_accounts = self.server_locks_accounts();
         let is_exclusive =
             |choice: &PasswordChoice| locks_accounts || choice.status != PasswordStatus::Accepted;
@@ -314,8 +322,8 @@ impl LoginContext {
             .await?)
     }
 
-    /// Returns the username to log in with: the one that came with the password, such as a dynamic Vault
-    /// user, or else the one configured on the resource.
+    /// Returns the username to log in with: the one that came with the password, such as a dynamic
+    /// Vault user, or else the one configured on the resource.
     fn user(&self, password: Option<&Secret>) -> String {
         let user = password.and_then(Secret::user);
         user.unwrap_or(self.configured.login.user.as_str())
@@ -432,8 +440,8 @@ impl From<LoginFailure> for LoginError {
 }
 
 impl TargetPassword {
-    /// Pairs `secret` with the resource's target. Fails if the secret's policy forbids even the protocol's
-    /// safest authentication method.
+    /// Pairs `secret` with the resource's target. Fails if the secret's policy forbids even the
+    /// protocol's safest authentication method.
     fn new(secret: Secret, resource: &LoginTarget) -> Result<Self, SecretNotAllowed> {
         let password = Self {
             secret,
@@ -453,7 +461,8 @@ impl TargetPassword {
         Ok(password)
     }
 
-    /// Describes sending the password to the target with `method`, for checking against the secret's policy.
+    /// Describes sending the password to the target with `method`, for checking against the
+    /// secret's policy.
     const fn purpose(&self, method: AuthMethod) -> SecretPurpose<'_> {
         SecretPurpose {
             recipient: Recipient::Server(&self.target),

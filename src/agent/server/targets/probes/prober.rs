@@ -27,10 +27,12 @@ use crate::{
     },
 };
 
-/// How often a healthy target that refuses a check is tried again before the failure counts. Another agent's
-/// check may have taken its only slot, or a session that the gateway has not reported yet.
+/// How often a healthy target that refuses a check is tried again before the failure counts.
+/// Another agent's check may have taken its only slot, or a session that the gateway has not
+/// reported yet.
 const REFUSAL_RETRIES: u32 = 2;
-/// The delay before each of those retries, in milliseconds. It is random, so that the agents take turns.
+/// The delay before each of those retries, in milliseconds. It is random, so that the agents take
+/// turns.
 const RETRY_DELAY_MS: std::ops::Range<u64> = 250..450;
 
 /// Runs individual health checks. Cheap to clone.
@@ -126,7 +128,8 @@ impl Prober {
         Ok(applications.services.probe(service, time_limit).await?)
     }
 
-    /// Runs `check`, and counts it as passed if it found no free slot because of the group's own sessions.
+    /// Runs `check`, and counts it as passed if it found no free slot because of the group's own
+    /// sessions.
     async fn probe_protocol(
         &self,
         name: &Name,
@@ -150,7 +153,8 @@ impl Prober {
         if is_full { Ok(()) } else { Err(failure) }
     }
 
-    /// Checks a TCP target, unless a session counts as the check (see [`warren_core::status::target_usage`]).
+    /// Checks a TCP target, unless a session counts as the check (see
+    /// [`warren_core::status::target_usage`]).
     async fn probe_tcp<F: Future<Output = Result<(), LoginFailure>>>(
         &self,
         failover: TargetFailover<'_>,

@@ -1,4 +1,5 @@
-//! Tracks each resource's health and schedules its next probe. Performs no I/O and does not read the clock.
+//! Tracks each resource's health and schedules its next probe. Performs no I/O and does not read
+//! the clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +32,8 @@ pub(crate) type HealthByResource = BTreeMap<Name, (HealthState, String)>;
 #[derive(Debug, Default)]
 pub(crate) struct HealthResults {
     pub(crate) health: HealthByResource,
-    /// What this agent has learned about the passwords of the resources whose servers lock accounts.
+    /// What this agent has learned about the passwords of the resources whose servers lock
+    /// accounts.
     passwords: BTreeMap<Name, PasswordResult>,
     pub(crate) progress: ProbeProgress,
 }
@@ -61,17 +63,18 @@ struct ResourceProbeState {
     kind: ResourceKind,
     fallback_targets: Vec<Target>,
     application_check: Option<ApplicationCheck>,
-    /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix epoch.
+    /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix
+    /// epoch.
     secret_updated_ms: Option<u64>,
     probe: HealthCheckMode,
     tracker: HealthTracker,
     /// When the next probe is due. `None` while a probe is running, or if probes are disabled.
     due: Option<Instant>,
-    /// Whether the resource's health has been determined at least once. Until then, there is nothing to
-    /// report.
+    /// Whether the resource's health has been determined at least once. Until then, there is
+    /// nothing to report.
     is_evaluated: bool,
-    /// When the last failed session stops counting against the resource's health. Used only if probes are
-    /// disabled.
+    /// When the last failed session stops counting against the resource's health. Used only if
+    /// probes are disabled.
     failure_expires_at: Option<Instant>,
 }
 
@@ -81,8 +84,8 @@ impl ProbeScheduler {
         self.results.subscribe()
     }
 
-    /// Applies the group's config. New and changed resources become due immediately. Returns the names of
-    /// resources that were removed or no longer select this agent.
+    /// Applies the group's config. New and changed resources become due immediately. Returns the
+    /// names of resources that were removed or no longer select this agent.
     pub(super) fn apply_config(&mut self, view: &GroupView, now: Instant) -> Vec<Name> {
         let resources = &view.state.config.resources;
         let rules = &view.state.config.destinations;
@@ -189,8 +192,8 @@ impl ProbeScheduler {
             .for_each(|due| *due = now);
     }
 
-    /// Makes the probes of unhealthy resources with this target due now, for use after its last session has
-    /// freed a slot.
+    /// Makes the probes of unhealthy resources with this target due now, for use after its last
+    /// session has freed a slot.
     pub(super) fn recheck_if_unhealthy(&mut self, target: &Target, now: Instant) {
         let unhealthy = self.resources.values_mut().filter(|state| {
             state.tracker.status() != HealthState::Up
@@ -218,8 +221,8 @@ impl ProbeScheduler {
             .min()
     }
 
-    /// Records a session's dial outcome, which counts only if the resource's probes are disabled. Returns the
-    /// new health if it changed.
+    /// Records a session's dial outcome, which counts only if the resource's probes are disabled.
+    /// Returns the new health if it changed.
     pub(super) fn record_dial_outcome(
         &mut self,
         outcome: &DialOutcome,
@@ -247,8 +250,8 @@ impl ProbeScheduler {
         changed.then_some(status)
     }
 
-    /// Expires old session failures. Without probes, the agent could not otherwise learn that a target has
-    /// recovered.
+    /// Expires old session failures. Without probes, the agent could not otherwise learn that a
+    /// target has recovered.
     pub(super) fn expire_session_failures(&mut self, now: Instant) {
         for (name, state) in &mut self.resources {
             if state
@@ -268,8 +271,8 @@ impl ProbeScheduler {
         std::mem::take(&mut self.reset_resources)
     }
 
-    /// Records a probe's result, and schedules the next probe after `interval` ± 20%. Returns the new health
-    /// if it changed. A result for the resource's previous config is ignored.
+    /// Records a probe's result, and schedules the next probe after `interval` ± 20%. Returns the
+    /// new health if it changed. A result for the resource's previous config is ignored.
     #[expect(
         clippy::too_many_arguments,
         reason = "a parameter struct would have only one use"
@@ -322,7 +325,8 @@ impl ProbeScheduler {
         changed
     }
 
-    /// Records what a probe has shown about the password. A result for the resource's previous config is ignored.
+    /// Records what a probe has shown about the password. A result for the resource's previous
+    /// config is ignored.
     pub(super) fn record_password(
         &self,
         name: &Name,
@@ -371,8 +375,8 @@ fn secret_updated_ms(resource: &Resource, view: &GroupView) -> Option<u64> {
         .max()
 }
 
-/// Returns the results that differ from the group's replicated state. Returns nothing until this agent is a
-/// member.
+/// Returns the results that differ from the group's replicated state. Returns nothing until this
+/// agent is a member.
 pub(super) fn unreported_health_changes(
     results: &HealthResults,
     view: &GroupView,

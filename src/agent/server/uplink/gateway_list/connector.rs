@@ -72,7 +72,8 @@ impl GatewayConnector {
         connected.map_err(failed)
     }
 
-    /// Connects to the very addresses that were checked, because a second lookup could return others.
+    /// Connects to the very addresses that were checked, because a second lookup could return
+    /// others.
     async fn connect_directly(&self, target: &Target) -> io::Result<Transport> {
         let mut allowed = Vec::new();
         for address in self

@@ -17,7 +17,8 @@ use crate::{
     uplink,
 };
 
-/// Starts a proxy that intercepts TLS to `gateway` with a certificate from `authority`. Returns its URL.
+/// Starts a proxy that intercepts TLS to `gateway` with a certificate from `authority`. Returns its
+/// URL.
 pub(crate) async fn start_inspecting_proxy(
     authority: &TestSite,
     gateway: &FakeGateway,

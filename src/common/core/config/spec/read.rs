@@ -1,4 +1,5 @@
-//! Reads a [`ResourceSpec`] from a YAML document, reporting unknown keys and values of the wrong type.
+//! Reads a [`ResourceSpec`] from a YAML document, reporting unknown keys and values of the wrong
+//! type.
 
 use serde_json::Value;
 
@@ -8,9 +9,11 @@ use super::{
 };
 use crate::{config::LoginProtocol, settings::config_reader::SectionReader};
 
-/// Reads a resource's settings from `fields`. The caller must then call `finish` to report unknown keys.
+/// Reads a resource's settings from `fields`. The caller must then call `finish` to report unknown
+/// keys.
 pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSpec {
-    // Treating these as absent would leave the port open, for example after their contents are commented out.
+    // Treating these as absent would leave the port open, for example after their contents are
+    // commented out.
     for key in LoginProtocol::ALL
         .map(LoginProtocol::as_str)
         .into_iter()
@@ -56,8 +59,8 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
     }
 }
 
-/// Reads `allowed_networks`. An empty list is an error, because it looks like "allow nobody" but would leave
-/// the port open.
+/// Reads `allowed_networks`. An empty list is an error, because it looks like "allow nobody" but
+/// would leave the port open.
 fn read_allowed_networks(fields: &mut SectionReader<'_>) -> Vec<String> {
     let networks = fields.list("allowed_networks");
     if networks.as_ref().is_some_and(Vec::is_empty) {
@@ -69,8 +72,8 @@ fn read_allowed_networks(fields: &mut SectionReader<'_>) -> Vec<String> {
     networks.unwrap_or_default()
 }
 
-/// Reads `agents`, which is written as `{names: [..], labels: ..}`, or as just the names. An empty value is an
-/// error, because it looks like "no agents" but would select all of them.
+/// Reads `agents`, which is written as `{names: [..], labels: ..}`, or as just the names. An empty
+/// value is an error, because it looks like "no agents" but would select all of them.
 fn read_agents(fields: &mut SectionReader<'_>) -> Option<AgentsSpec> {
     fn require_items(
         fields: &SectionReader<'_>,
@@ -203,8 +206,8 @@ fn read_tls(fields: &mut SectionReader<'_>) -> Option<TlsSpec> {
     }
 }
 
-/// Reads a secret reference, `{secret: NAME}`. Any other value is discarded, because it may be the secret
-/// itself. Validation later reports the field as invalid.
+/// Reads a secret reference, `{secret: NAME}`. Any other value is discarded, because it may be the
+/// secret itself. Validation later reports the field as invalid.
 fn read_secret_ref(fields: &mut SectionReader<'_>, key: &'static str) -> Option<SecretSpec> {
     let secret = match fields.take(key)? {
         value @ Value::Object(_) => {

@@ -63,8 +63,8 @@ impl TryFrom<HttpSpec> for HttpConfig {
     }
 }
 
-/// Collects the errors of a resource's fields. A method returns `None` for a required value only after it has
-/// recorded an error.
+/// Collects the errors of a resource's fields. A method returns `None` for a required value only
+/// after it has recorded an error.
 #[derive(Default)]
 struct SpecValidator {
     path: Vec<&'static str>,
@@ -125,7 +125,8 @@ impl SpecValidator {
         self.check(key, text.parse())
     }
 
-    /// Parses a reference to a secret. The error never repeats the input, which may be the secret's value.
+    /// Parses a reference to a secret. The error never repeats the input, which may be the secret's
+    /// value.
     fn validate_secret_ref(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<SecretRef> {
         const EXPECTED: &str = "expected the name of a secret, such as {secret: orders-db}; \
                                 secret values are never stored in the config";
@@ -238,7 +239,8 @@ impl SpecValidator {
                 _ if kind.target() == Some(target) => {
                     format!("`{target}` is listed more than once")
                 }
-                // A port that defaults to plain HTTP must not silently replace one that defaults to TLS.
+                // A port that defaults to plain HTTP must not silently replace one that defaults to
+                // TLS.
                 ResourceKind::Http(first, http) if http.tls_for(target) != http.tls_for(first) => {
                     format!(
                         "only one of {first} and {target} uses TLS by default; set `http.tls` for both"
@@ -496,7 +498,8 @@ impl SpecValidator {
         })
     }
 
-    /// Checks that the TLS fields are consistent. Returns `None` if no field is set, or after an error.
+    /// Checks that the TLS fields are consistent. Returns `None` if no field is set, or after an
+    /// error.
     fn validate_tls(&mut self, spec: TlsSpec) -> Option<ValidatedTls> {
         match (spec.mode, spec.ca, spec.pin) {
             (mode, None, None) => mode.map(ValidatedTls::Mode),

@@ -8,8 +8,8 @@ use sha2::{Digest, Sha256};
 use super::Setting;
 use crate::group::state::Revision;
 
-/// How many earlier changes an entry lists. Older ones are assumed to be known, which can hide a conflict but
-/// never changes the result of a merge.
+/// How many earlier changes an entry lists. Older ones are assumed to be known, which can hide a
+/// conflict but never changes the result of a merge.
 const MAX_REPLACED: usize = 8;
 
 /// Orders the changes to an entry.

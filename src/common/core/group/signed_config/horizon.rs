@@ -1,7 +1,8 @@
 //! Bounds the tombstones of a config, which are the entries of deleted resources and secrets.
 //!
-//! A config that has forgotten some takes an older entry in another config for one of them. That is wrong only for a
-//! change that a restored store has missed for so long that the later deletions alone exceed the limit.
+//! A config that has forgotten some takes an older entry in another config for one of them. That is
+//! wrong only for a change that a restored store has missed for so long that the later deletions
+//! alone exceed the limit.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
@@ -15,8 +16,8 @@ pub(super) const MAX_TOMBSTONE_BYTES: usize = 4 << 20;
 
 type Entries = BTreeMap<SettingKey, Arc<Entry>>;
 
-/// The latest revision and the latest time of any forgotten tombstone. Neither is enough alone, because a restored
-/// store uses revisions again, and a clock may be wrong.
+/// The latest revision and the latest time of any forgotten tombstone. Neither is enough alone,
+/// because a restored store uses revisions again, and a clock may be wrong.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Horizon {
     pub(super) revision: Revision,
@@ -42,7 +43,8 @@ impl Horizon {
         }
     }
 
-    /// Returns the horizon that also covers the oldest tombstones of `entries`, as far as they exceed the limit.
+    /// Returns the horizon that also covers the oldest tombstones of `entries`, as far as they
+    /// exceed the limit.
     pub(super) fn advanced_for(self, entries: &Entries) -> Self {
         let mut tombstones: Vec<_> = entries
             .values()

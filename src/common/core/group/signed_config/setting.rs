@@ -34,8 +34,8 @@ pub enum Setting {
     Bandwidth(BandwidthLimit),
 }
 
-/// A resource with its listen address. They are one setting, so that a port never serves under the access rule
-/// that was meant for another.
+/// A resource with its listen address. They are one setting, so that a port never serves under the
+/// access rule that was meant for another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResourceSetting {
@@ -140,8 +140,8 @@ impl Setting {
         }
     }
 
-    /// Describes the change to `newer`, which has the same key, in lines such as `+ resource db {...}`. The lines
-    /// never have the text of a secret.
+    /// Describes the change to `newer`, which has the same key, in lines such as
+    /// `+ resource db {...}`. The lines never have the text of a secret.
     pub fn diff(&self, newer: &Self) -> Vec<String> {
         let mut lines = self.to_config().diff(&newer.to_config());
         let key = self.key();

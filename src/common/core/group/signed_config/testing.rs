@@ -71,8 +71,8 @@ pub fn install(state: &mut GroupState, settings: Vec<Setting>) {
     }));
 }
 
-/// Creates and deletes resources, until the config has forgotten every deletion that `config` has. The changes are
-/// made with `input`, whose time and ID increase.
+/// Creates and deletes resources, until the config has forgotten every deletion that `config` has.
+/// The changes are made with `input`, whose time and ID increase.
 pub fn churned(config: &SignedConfig, mut input: RevisionInput<'_>) -> SignedConfig {
     let mut churned = config.clone();
     let resource = "db:1".parse().map(Resource::new);

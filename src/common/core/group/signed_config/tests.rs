@@ -230,8 +230,8 @@ fn diff_names_a_secret_without_its_text() {
 }
 
 proptest! {
-    /// Three copies are edited and merged at random. In the end, the holder of any config that ever existed
-    /// accepts the final one.
+    /// Three copies are edited and merged at random. In the end, the holder of any config that ever
+    /// existed accepts the final one.
     #[test]
     fn merges_converge(steps in prop::collection::vec((0..3_usize, 0..3_usize, 0..4_u16, 0..50_u64), 1..40)) {
         let mut copies = vec![SignedConfig::default(); 3];

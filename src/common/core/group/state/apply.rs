@@ -19,7 +19,8 @@ const MAX_RECENT_CHANGES: usize = 20;
 const MAX_DIFF_BYTES: usize = 8 << 10;
 
 impl GroupState {
-    /// Applies a committed proposal. A repeated request ID returns the cached result and changes nothing.
+    /// Applies a committed proposal. A repeated request ID returns the cached result and changes
+    /// nothing.
     ///
     /// # Errors
     ///
@@ -155,8 +156,8 @@ impl GroupState {
         self.resource_health.insert(member, health);
     }
 
-    /// Removes an agent and bars it from rejoining. An agent that never joined is barred too, because its
-    /// certificate may still be valid.
+    /// Removes an agent and bars it from rejoining. An agent that never joined is barred too,
+    /// because its certificate may still be valid.
     fn remove_permanently(&mut self, id: AgentId) {
         self.members.remove(&id);
         self.resource_health.remove(&id);
@@ -171,7 +172,8 @@ impl GroupState {
         self.departed.push_back(id);
     }
 
-    /// Applies a health change. Changes for members or resources that have since been removed are ignored.
+    /// Applies a health change. Changes for members or resources that have since been removed are
+    /// ignored.
     fn set_health(&mut self, change: &HealthChange, at_ms: u64) {
         let HealthChange {
             member: id,

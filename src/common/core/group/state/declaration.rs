@@ -1,8 +1,8 @@
 //! The rules for the quick-start resources that agents declare.
 //!
-//! A quick-start resource belongs to the agents that declare it with one target. An agent that declares
-//! another target gets the resource only when none of them is left in the group. Being down is not enough,
-//! because an outage would then send callers to a different server.
+//! A quick-start resource belongs to the agents that declare it with one target. An agent that
+//! declares another target gets the resource only when none of them is left in the group. Being
+//! down is not enough, because an outage would then send callers to a different server.
 
 use super::{GroupState, Revision};
 use crate::{
@@ -13,8 +13,9 @@ use crate::{
     group::signed_config::{Setting, SettingKey, SignedConfig},
 };
 
-/// Agents cannot create quick-start resources while the group has this many that no member declares. Each one
-/// holds a port on the gateway, and an agent leaves one behind whenever it declares another name.
+/// Agents cannot create quick-start resources while the group has this many that no member
+/// declares. Each one holds a port on the gateway, and an agent leaves one behind whenever it
+/// declares another name.
 const MAX_ABANDONED_RESOURCES: usize = 16;
 
 /// How a quick-start declaration relates to the group's config.
@@ -22,7 +23,8 @@ const MAX_ABANDONED_RESOURCES: usize = 16;
 pub enum QuickStartStatus {
     /// The group has no resource with this name.
     Missing,
-    /// The resource is missing, and the group has too many resources, or too many abandoned ones, to get it.
+    /// The resource is missing, and the group has too many resources, or too many abandoned ones,
+    /// to get it.
     NoRoom,
     /// The resource selects the agents that make this declaration.
     Current,
@@ -30,7 +32,8 @@ pub enum QuickStartStatus {
     Abandoned,
     /// Another member declares the resource with another target.
     Conflict,
-    /// An operator has created the resource or chosen its agents, so declarations have no effect on it.
+    /// An operator has created the resource or chosen its agents, so declarations have no effect on
+    /// it.
     OperatorManaged,
 }
 
@@ -126,7 +129,8 @@ impl Declarations<'_> {
                 let known = self.config.resource(name)?;
                 let mut resource = known.resource.clone();
                 let previous = resource.agents.quick_start.replace(target.clone());
-                // An agent never changes targets that an operator chose, or where the site's credentials go.
+                // An agent never changes targets that an operator chose, or where the site's
+                // credentials go.
                 if resource.targets().eq(&previous) && !resource.uses_site_privileges() {
                     resource.kind = resource.kind.with_target(target.clone())?;
                 }
@@ -167,7 +171,8 @@ mod tests {
         }
     }
 
-    /// Returns the config after the first of `members` has declared its resource at revision `declared_at`.
+    /// Returns the config after the first of `members` has declared its resource at revision
+    /// `declared_at`.
     fn declare(
         config: &SignedConfig,
         members: &[&AgentAttributes],

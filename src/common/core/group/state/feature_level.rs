@@ -1,11 +1,11 @@
 //! Feature levels, which make rolling upgrades of a group safe.
 //!
-//! Members may run different versions. A group runs at the lowest level among them, and a command that needs
-//! a higher level is kept out of the log. The level is replicated, so all members raise it at the same log
-//! index, and it never decreases.
+//! Members may run different versions. A group runs at the lowest level among them, and a command
+//! that needs a higher level is kept out of the log. The level is replicated, so all members raise
+//! it at the same log index, and it never decreases.
 //!
-//! Every addition to the log or snapshot format, and every change in how an entry is applied, needs a new
-//! level, an arm in [`GroupCommand::required_level`], and a row here:
+//! Every addition to the log or snapshot format, and every change in how an entry is applied, needs
+//! a new level, an arm in [`GroupCommand::required_level`], and a row here:
 //!
 //! | level | adds |
 //! |---|---|
@@ -26,8 +26,8 @@
 //!
 //! A new login protocol declares its level in [`LoginProtocol::info`] instead.
 //!
-//! Fields with default values are not serialized, because a version that does not know a field rejects the
-//! whole entry.
+//! Fields with default values are not serialized, because a version that does not know a field
+//! rejects the whole entry.
 
 use std::fmt;
 
@@ -59,7 +59,8 @@ impl FeatureLevel {
     pub const APPLICATION_CHECKS: Self = Self(12);
     pub const FOLDER_CLAIMS: Self = Self(13);
     pub(super) const SESSION_AGE: Self = Self(14);
-    /// The highest feature level that this binary supports, including the levels of the login protocols.
+    /// The highest feature level that this binary supports, including the levels of the login
+    /// protocols.
     pub const NEWEST: Self = {
         let mut newest = Self::SESSION_AGE.0;
         let mut index = 0;

@@ -1,7 +1,8 @@
 //! Decides which directory a folder resource means when the agents that serve it disagree.
 //!
-//! Each agent publishes the identity of its directory. Among the agents that a resource selects, the oldest claim
-//! counts. A majority would not do: two new agents without the mount must not outvote the one that has the files.
+//! Each agent publishes the identity of its directory. Among the agents that a resource selects,
+//! the oldest claim counts. A majority would not do: two new agents without the mount must not
+//! outvote the one that has the files.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,8 @@ pub enum FolderIdentity {
     Location(u64),
 }
 
-/// The directory that one member serves as a folder. The claim stays while the directory is not mounted.
+/// The directory that one member serves as a folder. The claim stays while the directory is not
+/// mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FolderClaim {
@@ -38,15 +40,16 @@ impl GroupState {
         Some(self.folder_claims[index].identity)
     }
 
-    /// Returns the identity that an agent's directory must have to serve `resource`, or `None` if no agent that
-    /// the resource selects has published one.
+    /// Returns the identity that an agent's directory must have to serve `resource`, or `None` if
+    /// no agent that the resource selects has published one.
     pub fn expected_folder(&self, resource: &Name) -> Option<FolderIdentity> {
         self.folder_claims_of(resource)
             .next()
             .map(|claim| claim.identity)
     }
 
-    /// Returns the names of the agents that have the directory which [`Self::expected_folder`] identifies.
+    /// Returns the names of the agents that have the directory which [`Self::expected_folder`]
+    /// identifies.
     pub fn agents_with_expected_folder(&self, resource: &Name) -> Vec<&str> {
         let expected = self.expected_folder(resource);
         let matching = self
@@ -57,8 +60,8 @@ impl GroupState {
             .collect()
     }
 
-    /// Replaces or withdraws a claim. A changed claim becomes the newest, so one agent that accepts another
-    /// directory does not move the whole group there.
+    /// Replaces or withdraws a claim. A changed claim becomes the newest, so one agent that accepts
+    /// another directory does not move the whole group there.
     pub(super) fn set_folder_claim(
         &mut self,
         member: AgentId,
@@ -163,7 +166,8 @@ mod tests {
         );
     }
 
-    /// Returns a group of the agents `a1` to `a3`. The resource `all` selects each, and `own` only `a3`.
+    /// Returns a group of the agents `a1` to `a3`. The resource `all` selects each, and `own` only
+    /// `a3`.
     fn group() -> GroupState {
         let mut state = GroupState::default();
         for number in 1..=3 {

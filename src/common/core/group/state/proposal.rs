@@ -42,7 +42,8 @@ pub enum GroupCommand {
         peer_address: String,
         version: String,
     },
-    /// Records a member's labels and quick-start declaration. A gateway then creates the declared resource.
+    /// Records a member's labels and quick-start declaration. A gateway then creates the declared
+    /// resource.
     Declare {
         member: AgentId,
         attributes: AgentAttributes,
@@ -66,7 +67,8 @@ pub enum GroupCommand {
     Level { level: FeatureLevel },
 }
 
-/// A new health status of a member, or, if `resource` is set, of a resource as seen from that member.
+/// A new health status of a member, or, if `resource` is set, of a resource as seen from that
+/// member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthChange {

@@ -1,7 +1,8 @@
-//! Caches the DNS results of denied host names, so that a denied host cannot be reached by address or alias.
+//! Caches the DNS results of denied host names, so that a denied host cannot be reached by address
+//! or alias.
 //!
-//! The cache performs no I/O. Its owner resolves each name that [`DeniedNameCache::take_due_name`] returns, and
-//! reports the result.
+//! The cache performs no I/O. Its owner resolves each name that [`DeniedNameCache::take_due_name`]
+//! returns, and reports the result.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,8 +52,8 @@ struct CachedLookup {
 }
 
 impl DeniedNameCache {
-    /// Schedules an immediate lookup for each newly denied name, and drops the names that are no longer
-    /// denied.
+    /// Schedules an immediate lookup for each newly denied name, and drops the names that are no
+    /// longer denied.
     pub fn sync_with_rules(&mut self, rules: &EgressRules, now: Instant) {
         let denied: BTreeSet<_> = rules.denied_names().collect();
         self.0.retain(|name, _| denied.contains(name.as_str()));
@@ -69,7 +70,8 @@ impl DeniedNameCache {
         }
     }
 
-    /// Returns a name that is due for a lookup. It is not returned again until its result has been recorded.
+    /// Returns a name that is due for a lookup. It is not returned again until its result has been
+    /// recorded.
     pub fn take_due_name(&mut self, now: Instant) -> Option<String> {
         let is_due = |entry: &CachedLookup| entry.due.is_some_and(|due| due <= now);
         let (name, entry) = self.0.iter_mut().find(|(_, entry)| is_due(entry))?;
@@ -101,8 +103,8 @@ impl DeniedNameCache {
         }
     }
 
-    /// Records a failed lookup and keeps the cached addresses. Returns the number of cached addresses, or
-    /// `None` if the previous lookup also failed, so that an outage is logged once.
+    /// Records a failed lookup and keeps the cached addresses. Returns the number of cached
+    /// addresses, or `None` if the previous lookup also failed, so that an outage is logged once.
     pub fn record_failure(&mut self, name: &str, now: Instant) -> Option<usize> {
         let entry = self.0.get_mut(name)?;
         entry.due = Some(now + RETRY_INTERVAL);

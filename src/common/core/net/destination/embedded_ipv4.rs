@@ -18,8 +18,8 @@ pub(super) fn unwrap_ipv4(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns the addresses to check against deny rules: `ip` itself and any IPv4 address embedded in it,
-/// including by 6to4 (`2002::/16`) or local NAT64 (`64:ff9b:1::/48`).
+/// Returns the addresses to check against deny rules: `ip` itself and any IPv4 address embedded in
+/// it, including by 6to4 (`2002::/16`) or local NAT64 (`64:ff9b:1::/48`).
 pub(super) fn equivalent_addresses(ip: IpAddr) -> impl Iterator<Item = IpAddr> + Clone {
     const SIX_TO_FOUR: u128 = 0x2002;
     const LOCAL_NAT64: u128 = 0x0064_ff9b_0001;

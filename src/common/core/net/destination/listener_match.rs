@@ -6,8 +6,9 @@ use super::embedded_ipv4::unwrap_ipv4;
 
 /// Whether a connection to `destination` can arrive at a socket that is bound to `listener`.
 ///
-/// A wildcard listener counts for every local address of both IP versions. `is_local` says whether an address
-/// belongs to this host. It is called only if the ports match and the address is not a loopback address.
+/// A wildcard listener counts for every local address of both IP versions. `is_local` says whether
+/// an address belongs to this host. It is called only if the ports match and the address is not a
+/// loopback address.
 pub fn reaches_listener(
     destination: SocketAddr,
     listener: SocketAddr,

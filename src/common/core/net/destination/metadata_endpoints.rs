@@ -8,8 +8,8 @@ use super::embedded_ipv4;
 
 /// The networks of cloud metadata services, taken from each provider's documentation.
 const METADATA_NETWORKS: [IpNet; 11] = [
-    // Link-local. 169.254.169.254 and fe80::a9fe:a9fe of most clouds, 169.254.170.2 and .23 of Amazon's
-    // containers, 169.254.0.23 of Tencent, 169.254.42.42 of Scaleway.
+    // Link-local. 169.254.169.254 and fe80::a9fe:a9fe of most clouds, 169.254.170.2 and .23 of
+    // Amazon's containers, 169.254.0.23 of Tencent, 169.254.42.42 of Scaleway.
     ipv4_net([169, 254, 0, 0], 16),
     ipv6_net([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),
     // Amazon's services for an instance: ::254 for machines, ::23 for pods.

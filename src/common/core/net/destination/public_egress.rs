@@ -1,5 +1,5 @@
-//! Decides which addresses the gateway may connect to for a URL that an API user supplied. This prevents
-//! server-side request forgery (SSRF).
+//! Decides which addresses the gateway may connect to for a URL that an API user supplied. This
+//! prevents server-side request forgery (SSRF).
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -13,8 +13,8 @@ use thiserror::Error;
 use super::{embedded_ipv4, metadata_endpoints::find_metadata_network};
 use crate::config::{canonical_network, parse_network};
 
-/// The blocks of the IANA IPv4 Special-Purpose Address Registry (RFC 6890) that are not globally reachable,
-/// and multicast.
+/// The blocks of the IANA IPv4 Special-Purpose Address Registry (RFC 6890) that are not globally
+/// reachable, and multicast.
 const SPECIAL_IPV4: [Ipv4Net; 14] = [
     ipv4_net([0, 0, 0, 0], 8),
     ipv4_net([10, 0, 0, 0], 8),
@@ -32,7 +32,8 @@ const SPECIAL_IPV4: [Ipv4Net; 14] = [
     ipv4_net([224, 0, 0, 0], 3),
 ];
 const GLOBAL_UNICAST_IPV6: Ipv6Net = ipv6_net(0x2000, 0, 3);
-/// The special-purpose blocks within global unicast: protocol assignments such as Teredo, documentation, and 6to4.
+/// The special-purpose blocks within global unicast: protocol assignments such as Teredo,
+/// documentation, and 6to4.
 const SPECIAL_IPV6: [Ipv6Net; 4] = [
     ipv6_net(0x2001, 0, 23),
     ipv6_net(0x2001, 0xdb8, 32),
@@ -40,7 +41,8 @@ const SPECIAL_IPV6: [Ipv6Net; 4] = [
     ipv6_net(0x3fff, 0, 20),
 ];
 
-/// Permits public addresses and `allowed_networks`, except for `denied_networks` and cloud metadata services.
+/// Permits public addresses and `allowed_networks`, except for `denied_networks` and cloud metadata
+/// services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct PublicEgress {
     pub allowed_networks: Vec<EgressNetwork>,
@@ -56,7 +58,8 @@ pub struct EgressNetwork(IpNet);
 pub struct EgressNetworkError(String);
 
 impl PublicEgress {
-    /// Whether a request may be sent to `address`. Without TLS, only `allowed_networks` are permitted.
+    /// Whether a request may be sent to `address`. Without TLS, only `allowed_networks` are
+    /// permitted.
     pub fn permits(&self, address: IpAddr, uses_tls: bool) -> bool {
         let is_in = |networks: &[EgressNetwork], ip: IpAddr| {
             networks

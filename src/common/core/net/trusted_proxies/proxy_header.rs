@@ -1,6 +1,7 @@
 //! Parses the PROXY protocol header with which a load balancer starts a connection.
 //!
-//! <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>, sections 2.1 (version 1) and 2.2 (version 2).
+//! <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>, sections 2.1 (version 1) and 2.2
+//! (version 2).
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -9,7 +9,8 @@ pub(super) struct LineIndex(HashMap<String, usize>);
 
 /// A mapping or sequence whose end has not been reached yet.
 enum Container {
-    /// A YAML mapping. `value_path` is the path of the key just read, until its value has been read too.
+    /// A YAML mapping. `value_path` is the path of the key just read, until its value has been read
+    /// too.
     Mapping {
         path: String,
         value_path: Option<String>,
@@ -20,7 +21,8 @@ enum Container {
     },
 }
 
-/// Maximum length of an indexed path, so that one huge key with many children cannot exhaust memory.
+/// Maximum length of an indexed path, so that one huge key with many children cannot exhaust
+/// memory.
 const MAX_PATH_LEN: usize = 512;
 
 impl LineIndex {

@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-/// Maximum number of unknown keys that get a suggestion. Each suggestion searches the whole document.
+/// Maximum number of unknown keys that get a suggestion. Each suggestion searches the whole
+/// document.
 const MAX_KEYS_WITH_SUGGESTIONS: usize = 100;
 const MAX_SUGGESTIONS: usize = 3;
 /// Only this many characters of an unknown key are compared.
@@ -26,7 +27,8 @@ pub(super) struct UnknownKey {
     pub(super) children: Vec<String>,
 }
 
-/// Returns "did you mean" hints for unknown keys, each with the index of the config error to append it to.
+/// Returns "did you mean" hints for unknown keys, each with the index of the config error to append
+/// it to.
 pub(super) fn hints_for_unknown_keys(
     unknown: &[UnknownKey],
     sections: &[SectionKeys],
@@ -47,8 +49,8 @@ pub(super) fn hints_for_unknown_keys(
         .collect()
 }
 
-/// Returns a "did you mean" hint for an unknown key, and whether the match is close enough that the error
-/// need not list all valid keys.
+/// Returns a "did you mean" hint for an unknown key, and whether the match is close enough that the
+/// error need not list all valid keys.
 fn suggest_key(unknown: &UnknownKey, sections: &[SectionKeys]) -> (String, bool) {
     let section = &sections[unknown.section];
     let key = unknown
@@ -93,7 +95,8 @@ fn suggest_key(unknown: &UnknownKey, sections: &[SectionKeys]) -> (String, bool)
     }
 }
 
-/// Finds the section that an unknown key may have meant: a sibling in which all of its nested keys are valid.
+/// Finds the section that an unknown key may have meant: a sibling in which all of its nested keys
+/// are valid.
 fn section_with_same_keys(unknown: &UnknownKey, sections: &[SectionKeys]) -> Option<&'static str> {
     let parent = &sections[unknown.section];
     let accepts_children = |section: &SectionKeys| {
@@ -115,8 +118,8 @@ fn section_with_same_keys(unknown: &UnknownKey, sections: &[SectionKeys]) -> Opt
         })
 }
 
-/// Suggests sections above or below `path` in which `key` is valid. This catches wrong indentation, and `a.b`
-/// written as one key.
+/// Suggests sections above or below `path` in which `key` is valid. This catches wrong indentation,
+/// and `a.b` written as one key.
 fn suggest_other_sections<'a>(
     key: &'a str,
     path: &'a str,
@@ -159,7 +162,8 @@ fn split_words(key: &str) -> impl Iterator<Item = &str> {
         .filter(|word| !word.is_empty())
 }
 
-/// Whether two words are equal, or one is a typo or prefix of the other, such as `clear` for `cleartext`.
+/// Whether two words are equal, or one is a typo or prefix of the other, such as `clear` for
+/// `cleartext`.
 fn is_similar_word(a: &str, b: &str) -> bool {
     let shorter = a.len().min(b.len());
     a == b

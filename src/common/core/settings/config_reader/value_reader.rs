@@ -14,7 +14,8 @@ use serde_json::Value;
 
 use super::{ProblemCollector, SectionReader, join_path, parse_duration, type_name_of};
 
-/// A value with its place in the file. Each getter records an error and returns `None` if the value is invalid.
+/// A value with its place in the file. Each getter records an error and returns `None` if the value
+/// is invalid.
 #[derive(Debug, Clone)]
 pub struct ValueReader<'p> {
     pub path: String,
@@ -83,7 +84,8 @@ impl<'p> ValueReader<'p> {
     /// Reads a string and parses it with [`FromStr`].
     pub fn parse<T: FromStr<Err: Display>>(&self) -> Option<T> {
         let text = self.string()?;
-        // Environment files and comma-separated lists add white space, which only a path can contain on purpose.
+        // Environment files and comma-separated lists add white space, which only a path can
+        // contain on purpose.
         let is_padded =
             self.problems.is_overridden(&self.path) && type_name::<T>() != type_name::<PathBuf>();
         self.parse_text(if is_padded { text.trim() } else { &text })
@@ -104,7 +106,8 @@ impl<'p> ValueReader<'p> {
         }
     }
 
-    /// Returns the items of a list. A single string counts as a list of one, and `null` as an empty list.
+    /// Returns the items of a list. A single string counts as a list of one, and `null` as an empty
+    /// list.
     pub fn items(self) -> Option<Vec<Self>> {
         let items = match self.value {
             Value::Array(items) => items,
@@ -128,7 +131,8 @@ impl<'p> ValueReader<'p> {
         Some(self.items()?.iter().filter_map(Self::parse).collect())
     }
 
-    /// Reads a mapping, or a list of `key=value` strings, and parses each entry in the form `key=value`.
+    /// Reads a mapping, or a list of `key=value` strings, and parses each entry in the form
+    /// `key=value`.
     pub fn key_value_list<T: FromStr<Err: Display>>(self) -> Option<Vec<T>> {
         if !self.value.is_object() {
             return self.list();

@@ -1,7 +1,8 @@
 //! Parses YAML without changing the text of any scalar.
 //!
-//! A YAML parser guesses types before the schema is known, so `0042` becomes 42, `1.10` becomes 1.1 and `no`
-//! becomes `false`. Here a scalar is a number or a boolean only if it prints as it was written.
+//! A YAML parser guesses types before the schema is known, so `0042` becomes 42, `1.10` becomes 1.1
+//! and `no` becomes `false`. Here a scalar is a number or a boolean only if it prints as it was
+//! written.
 
 use std::fmt;
 
@@ -24,7 +25,8 @@ pub(super) fn parse(text: &str) -> Result<Value, Error> {
     // An unknown tag would be dropped, which turns `!important note` into `note`.
     options.reject_unsupported_tags = true;
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
-    // The parser returns a scalar's text only if asked for a string, so a first pass finds the scalars.
+    // The parser returns a scalar's text only if asked for a string, so a first pass finds the
+    // scalars.
     let guessed: Value = serde_saphyr::from_str_with_options(text, options.clone())?;
     serde_saphyr::with_deserializer_from_str_with_options(text, options, |document| {
         AsWritten(&guessed).deserialize(document)

@@ -8,16 +8,19 @@ use serde_json::{Value, json};
 use super::insert_at;
 use crate::settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
 
-/// Unvalidated values by dotted key. They replace those of the file, and are then read in the same way.
+/// Unvalidated values by dotted key. They replace those of the file, and are then read in the same
+/// way.
 #[derive(Clone, Default)]
 pub struct KeyOverrides(pub BTreeMap<String, Value>);
 
 impl KeyOverrides {
-    /// Adds `flags`, a struct or map whose fields are named after keys. A `None` or a list without items is unset.
+    /// Adds `flags`, a struct or map whose fields are named after keys. A `None` or a list without
+    /// items is unset.
     ///
     /// # Panics
     ///
-    /// Panics if a path is not valid UTF-8. The binary refuses such arguments and variables at startup.
+    /// Panics if a path is not valid UTF-8. The binary refuses such arguments and variables at
+    /// startup.
     pub fn add(&mut self, flags: impl Serialize) {
         let Value::Object(flags) = json!(flags) else {
             return;
@@ -45,8 +48,8 @@ impl KeyOverrides {
         }
     }
 
-    /// Reads the config file `text` with these overrides. `origin` names the file in errors, and `read` must
-    /// read every valid key.
+    /// Reads the config file `text` with these overrides. `origin` names the file in errors, and
+    /// `read` must read every valid key.
     ///
     /// # Errors
     ///

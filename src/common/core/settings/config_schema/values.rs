@@ -127,7 +127,8 @@ impl<T: ConfigValue> ConfigValue for Option<T> {
         if !reader.value.is_null() {
             return Some(T::read(reader));
         }
-        // An absent section is read too, so that its keys can be suggested for one at the wrong level.
+        // An absent section is read too, so that its keys can be suggested for one at the wrong
+        // level.
         reader.problems.ignore_errors(|| T::read(reader));
         Some(None)
     }

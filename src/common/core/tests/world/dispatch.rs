@@ -58,7 +58,8 @@ impl Simulation {
         self.try_next_member(self.last_session);
     }
 
-    /// Opens the session on the best remaining member. A first attempt waits for a member to connect.
+    /// Opens the session on the best remaining member. A first attempt waits for a member to
+    /// connect.
     fn try_next_member(&mut self, number: u64) {
         let random = self.rng.next_u64();
         let clock = (self.now, self.instant());

@@ -8,7 +8,8 @@ pub(crate) enum Fault {
     Partition(Node, Node),
     /// Slow and lossy, both ways.
     LossyLink(Node, Node),
-    /// The process dies, and restarts when the fault ends. With `sends_reset`, its connections are reset.
+    /// The process dies, and restarts when the fault ends. With `sends_reset`, its connections are
+    /// reset.
     Crash { node: Node, sends_reset: bool },
     /// The process is frozen; incoming messages wait.
     Freeze(Node),

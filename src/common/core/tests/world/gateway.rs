@@ -30,7 +30,8 @@ pub(crate) struct SimGateway {
     pub(crate) unverified: BTreeMap<TunnelId, Ms>,
     pub(crate) tunnels: BTreeMap<TunnelId, SimTunnel>,
     pub(crate) members: BTreeMap<AgentId, MemberEntry>,
-    /// The latest state that any member has reported. It survives a restart, as it would in the store.
+    /// The latest state that any member has reported. It survives a restart, as it would in the
+    /// store.
     pub(crate) view: Option<Arc<GroupState>>,
     pub(crate) balancer: Balancer,
     pub(crate) budget: RetryBudget,

@@ -78,7 +78,8 @@ impl Simulation {
         answer
     }
 
-    /// Requests a change through a member. Sometimes the answer is lost, and the same request is sent again.
+    /// Requests a change through a member. Sometimes the answer is lost, and the same request is
+    /// sent again.
     pub(crate) fn propose(&mut self, by: usize, command: GroupCommand) -> Option<ProposalResult> {
         let reached = self.agents[by].is_up(self.now) && self.in_quorum(by);
         if !reached {
@@ -102,13 +103,15 @@ impl Simulation {
         Some(answer)
     }
 
-    /// Installs a setting through a member. Returns `None` without quorum, or if the setting changes nothing.
+    /// Installs a setting through a member. Returns `None` without quorum, or if the setting
+    /// changes nothing.
     pub(crate) fn edit(&mut self, by: usize, setting: Setting) -> Option<ProposalResult> {
         let update = testing::update(&self.raft.latest_state().signed_config, vec![setting])?;
         self.propose(by, GroupCommand::Install { update })
     }
 
-    /// Applies the entries that the agent has not applied yet, one by one, and informs the gateways.
+    /// Applies the entries that the agent has not applied yet, one by one, and informs the
+    /// gateways.
     pub(crate) fn catch_up(&mut self, agent: usize) {
         let applied = self.agents[agent].applied;
         let end = self.raft.log.len();
@@ -195,7 +198,8 @@ impl Simulation {
         self.update_peer_health();
     }
 
-    /// Updates the leader's view of its peers' health. A member that another peer can reach is only suspect.
+    /// Updates the leader's view of its peers' health. A member that another peer can reach is only
+    /// suspect.
     fn update_peer_health(&mut self) {
         let Some(leader) = self.raft.leader.filter(|leader| self.in_quorum(*leader)) else {
             return;

@@ -1,9 +1,9 @@
-//! Simulates core's pure parts together: agents, gateways, callers and targets on a fake network, with all
-//! kinds of faults.
+//! Simulates core's pure parts together: agents, gateways, callers and targets on a fake network,
+//! with all kinds of faults.
 //!
-//! The main test simulates one run for each of `WARREN_WORLD_SEEDS` seeds, starting at `WARREN_WORLD_FROM`.
-//! If a run violates an invariant, it prints the seed, the faults and the last events. Runs are
-//! deterministic.
+//! The main test simulates one run for each of `WARREN_WORLD_SEEDS` seeds, starting at
+//! `WARREN_WORLD_FROM`. If a run violates an invariant, it prints the seed, the faults and the last
+//! events. Runs are deterministic.
 
 #![allow(
     clippy::unwrap_used,

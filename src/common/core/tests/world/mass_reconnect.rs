@@ -1,8 +1,8 @@
 //! Simulates up to 100,000 agents reconnecting after a gateway outage.
 //!
-//! Each agent is a real [`Uplink`](warren_core::uplink::Uplink) with two tunnels. The gateway is a queue in
-//! front of a few cores, and each handshake costs the measured CPU time. The results are in
-//! `cluster-tests/reconnect-simulation.md`.
+//! Each agent is a real [`Uplink`](warren_core::uplink::Uplink) with two tunnels. The gateway is a
+//! queue in front of a few cores, and each handshake costs the measured CPU time. The results are
+//! in `cluster-tests/reconnect-simulation.md`.
 
 mod fleet;
 mod listener;

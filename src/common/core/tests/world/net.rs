@@ -1,7 +1,7 @@
 //! The network between all processes: delays, loss, and cuts that may affect one direction only.
 //!
-//! A tunnel is a stream: lost data is sent again and arrives late, but always in order. Data sent while the
-//! path is cut arrives once it is open again, if the tunnel still exists then.
+//! A tunnel is a stream: lost data is sent again and arrives late, but always in order. Data sent
+//! while the path is cut arrives once it is open again, if the tunnel still exists then.
 
 use std::collections::{BTreeMap, BTreeSet};
 

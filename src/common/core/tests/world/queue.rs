@@ -1,5 +1,5 @@
-//! The coming events, in order. Events at the same time happen in the order in which they were planned, so
-//! that a seed always gives the same run.
+//! The coming events, in order. Events at the same time happen in the order in which they were
+//! planned, so that a seed always gives the same run.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! A model of the group's replicated log.
 //!
-//! This does not simulate Raft, only its guarantees: there is one log, an entry is in it once a leader in
-//! touch with a majority has accepted it, and members apply the entries in order, some time later. The
-//! entries and their effects are core's own code.
+//! This does not simulate Raft, only its guarantees: there is one log, an entry is in it once a
+//! leader in touch with a majority has accepted it, and members apply the entries in order, some
+//! time later. The entries and their effects are core's own code.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ pub(crate) struct ReplicatedLog {
 }
 
 impl ReplicatedLog {
-    /// Keeps a leader with a majority, or elects one after a while. `can_lead` are members with a majority.
+    /// Keeps a leader with a majority, or elects one after a while. `can_lead` are members with a
+    /// majority.
     pub(crate) fn elect(&mut self, can_lead: &[usize], now: Ms) -> bool {
         if self.leader.is_some_and(|leader| can_lead.contains(&leader)) {
             return false;

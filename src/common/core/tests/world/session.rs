@@ -49,7 +49,8 @@ pub(crate) enum OpenFailure {
 pub(crate) enum SessionOutcome {
     Open,
     NoMember,
-    /// The last attempt failed. `exhausted` means that the failure was retryable but no retries were left.
+    /// The last attempt failed. `exhausted` means that the failure was retryable but no retries
+    /// were left.
     Failed {
         failed: OpenFailure,
         exhausted: bool,

@@ -79,6 +79,6 @@ impl RunConfig {
     }
 }
 
-/// Faults end at 40 s. Recovery must be complete 60 s later: the longest dial delay is 30 s, and a flapping
-/// target needs up to 16 checks at 2.4 s intervals.
+/// Faults end at 40 s. Recovery must be complete 60 s later: the longest dial delay is 30 s, and a
+/// flapping target needs up to 16 checks at 2.4 s intervals.
 pub(crate) const RECOVERED_AT: Ms = 100_000;

@@ -1,7 +1,7 @@
 //! One deterministic run of a site's agents, gateways and targets on a simulated network.
 //!
-//! Core's real code makes all decisions. The simulation delivers messages, injects faults and checks the
-//! invariants. The first violation ends the run.
+//! Core's real code makes all decisions. The simulation delivers messages, injects faults and
+//! checks the invariants. The first violation ends the run.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,7 +35,8 @@ use super::{
     tunnel::{Side, TunnelId, TunnelMessage},
 };
 
-/// How many events are printed for a failed run, unless `WARREN_WORLD_TRACE_LEN` sets another number.
+/// How many events are printed for a failed run, unless `WARREN_WORLD_TRACE_LEN` sets another
+/// number.
 const DEFAULT_TRACE_LEN: u64 = 60;
 pub(crate) const GROUP_TICK_INTERVAL: Ms = 250;
 

@@ -78,8 +78,8 @@ impl ProxyFailure {
         }
     }
 
-    /// Whether this failure persists until an operator changes a setting. Retries are then useless and could
-    /// lock an account.
+    /// Whether this failure persists until an operator changes a setting. Retries are then useless
+    /// and could lock an account.
     pub const fn needs_operator(&self) -> bool {
         matches!(
             self,

@@ -39,8 +39,8 @@ pub(super) async fn handshake(
     check_response(&head, destination, credentials.is_some()).map_err(AttemptError::from)
 }
 
-/// Reads the response head, up to and including the empty line. Reads single bytes, so that it consumes nothing
-/// more.
+/// Reads the response head, up to and including the empty line. Reads single bytes, so that it
+/// consumes nothing more.
 async fn read_head(socket: &mut Transport) -> Result<Vec<u8>, AttemptError> {
     let mut head = Vec::new();
     // Lines may end with a bare LF (RFC 9112, section 2.2).
@@ -132,8 +132,8 @@ fn classify_auth_failure(
     }
 }
 
-/// Returns the authentication schemes in a `Proxy-Authenticate` header. Commas separate both challenges and
-/// their parameters (RFC 9110, section 11.7.1).
+/// Returns the authentication schemes in a `Proxy-Authenticate` header. Commas separate both
+/// challenges and their parameters (RFC 9110, section 11.7.1).
 fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     let mut is_escaped = false;

@@ -1,4 +1,5 @@
-//! The SOCKS5 client (RFC 1928) with username and password authentication (RFC 1929), on `tokio-socks`.
+//! The SOCKS5 client (RFC 1928) with username and password authentication (RFC 1929), on
+//! `tokio-socks`.
 
 use std::io::ErrorKind;
 
@@ -18,15 +19,17 @@ pub(super) fn is_valid_field_length(text: &str) -> bool {
     (1..=255).contains(&text.len())
 }
 
-/// Asks the proxy to resolve `host` and connect to it. Bytes that follow the reply stay in the socket.
+/// Asks the proxy to resolve `host` and connect to it. Bytes that follow the reply stay in the
+/// socket.
 pub(super) async fn handshake(
     socket: &mut Transport,
     host: &str,
     port: u16,
     credentials: Option<&ProxyCredentials>,
 ) -> Result<(), AttemptError> {
-    // Some proxies reject a password by closing the connection, or with the wrong version byte. The library's
-    // error does not say in which step that happened, and retrying a wrong password could lock the account.
+    // Some proxies reject a password by closing the connection, or with the wrong version byte. The
+    // library's error does not say in which step that happened, and retrying a wrong password could
+    // lock the account.
     let mut is_authenticating = false;
     let socket = InspectWriter::new(socket, |sent: &[u8]| {
         is_authenticating = sent.first() == Some(&AUTH_VERSION)

@@ -24,8 +24,8 @@ where
     (address, task)
 }
 
-/// Spawns a proxy that responds to CONNECT with these chunks and then closes. Returns its address and the
-/// request that it received.
+/// Spawns a proxy that responds to CONNECT with these chunks and then closes. Returns its address
+/// and the request that it received.
 async fn spawn_http_proxy(chunks: &'static [&'static [u8]]) -> (String, JoinHandle<String>) {
     let (request_tx, request) = tokio::sync::oneshot::channel();
     let (address, _) = spawn_scripted_proxy(async move |mut socket: TcpStream| {
@@ -211,7 +211,8 @@ async fn oversized_response_head_is_rejected() {
 async fn unresponsive_proxy_times_out() {
     for scheme in ["http", "socks5"] {
         let (address, _) = spawn_scripted_proxy(async |mut socket: TcpStream| {
-            // Pausing earlier could expire the connect timeout while the kernel completes the handshake.
+            // Pausing earlier could expire the connect timeout while the kernel completes the
+            // handshake.
             socket.read_u8().await.unwrap();
             tokio::time::pause();
             std::future::pending::<()>().await;
@@ -231,7 +232,8 @@ async fn unresponsive_proxy_times_out() {
 
 #[tokio::test]
 async fn unreachable_proxy_error_names_proxy_and_cause() {
-    // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+    // A socket that is bound but not listening refuses connections, and keeps the port from other
+    // tests.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = closed.local_addr().unwrap();
@@ -250,7 +252,8 @@ async fn unreachable_proxy_error_names_proxy_and_cause() {
     assert!(!format!("{error:?}").contains("secret"));
 }
 
-/// Spawns a SOCKS5 proxy that alternately expects and sends these messages, starting with an expected one.
+/// Spawns a SOCKS5 proxy that alternately expects and sends these messages, starting with an
+/// expected one.
 async fn spawn_socks_proxy(messages: &'static [&'static [u8]]) -> String {
     let (address, _) = spawn_scripted_proxy(async move |mut socket: TcpStream| {
         for (number, message) in messages.iter().enumerate() {

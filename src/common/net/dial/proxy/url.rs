@@ -42,8 +42,8 @@ impl Proxy {
     ///
     /// # Errors
     ///
-    /// Fails if the URL is malformed or its scheme unsupported, or if the credentials are incomplete or
-    /// conflict.
+    /// Fails if the URL is malformed or its scheme unsupported, or if the credentials are
+    /// incomplete or conflict.
     pub fn parse(url: &str, password_file: Option<PathBuf>) -> Result<Self, ProxyUrlError> {
         let (scheme, rest) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
         if is_pac_url(rest) {
@@ -52,7 +52,8 @@ impl Proxy {
         let (protocol, port) = match scheme.to_ascii_lowercase().as_str() {
             "http" => (ProxyProtocol::Http, HTTP_PORT),
             "https" => (ProxyProtocol::Https, HTTPS_PORT),
-            // `socks5h` conventionally means that the proxy resolves names. Warren always does that.
+            // `socks5h` conventionally means that the proxy resolves names. Warren always does
+            // that.
             "socks5" | "socks5h" => (ProxyProtocol::Socks5, SOCKS_PORT),
             _ => return Err(ProxyUrlError::Malformed),
         };

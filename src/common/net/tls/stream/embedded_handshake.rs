@@ -42,8 +42,8 @@ impl EmbeddedHandshake {
         })
     }
 
-    /// Processes bytes from the peer, and returns whether the handshake is complete. A client starts with an
-    /// empty slice. Send [`Self::take_output`] after every call, even a failed one.
+    /// Processes bytes from the peer, and returns whether the handshake is complete. A client
+    /// starts with an empty slice. Send [`Self::take_output`] after every call, even a failed one.
     ///
     /// # Errors
     ///
@@ -68,7 +68,8 @@ impl EmbeddedHandshake {
 
     /// Continues a completed handshake as plain TLS records on `socket`.
     pub async fn into_stream(self, socket: TcpStream) -> io::Result<TlsStream> {
-        // tokio-rustls cannot wrap an existing connection, but it lets us replace the one that it creates.
+        // tokio-rustls cannot wrap an existing connection, but it lets us replace the one that it
+        // creates.
         let socket = ReadAhead::new(socket);
         match (self.config, *self.connection) {
             (SideConfig::Client(config, name), Connection::Client(established)) => {

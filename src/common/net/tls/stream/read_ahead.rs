@@ -17,7 +17,8 @@ use crate::transport::Transport;
 /// Maximum size of one read from the transport, in bytes.
 const READ_SIZE: usize = 64 * 1024;
 
-/// A buffered reader that, unlike [`tokio::io::BufReader`], holds no buffer while the connection is idle.
+/// A buffered reader that, unlike [`tokio::io::BufReader`], holds no buffer while the connection is
+/// idle.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     transport: Transport,
@@ -77,8 +78,8 @@ impl AsyncWrite for ReadAhead {
             Transport::Tcp(socket) => Pin::new(socket).poll_write_vectored(cx, slices),
             Transport::Layered(layer) => {
                 let count = ready!(Pin::new(&mut *layer).poll_write_vectored(cx, slices))?;
-                // tokio-rustls does not flush the alert that ends a failed connection, so a layer that buffers
-                // would lose it. The next write or flush reports an error.
+                // tokio-rustls does not flush the alert that ends a failed connection, so a layer
+                // that buffers would lose it. The next write or flush reports an error.
                 let _ = Pin::new(layer).poll_flush(cx);
                 Poll::Ready(Ok(count))
             }

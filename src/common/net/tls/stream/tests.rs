@@ -49,7 +49,8 @@ async fn connect_pair(
     tokio::join!(accept, connect)
 }
 
-/// Returns the error that `end` reports and the bytes that it sends when its peer does not speak TLS.
+/// Returns the error that `end` reports and the bytes that it sends when its peer does not speak
+/// TLS.
 async fn response_to_non_tls_input(
     end: impl AsyncFnOnce(TcpStream) -> io::Error,
 ) -> (io::Error, Vec<u8>) {

@@ -1,22 +1,23 @@
 //! Tracks abandoned tunnels, and whether the peer has been told about each.
 //!
-//! Before a session resumes, the peer must know that all of its earlier tunnels are abandoned. Otherwise, a
-//! late frame on one of them could move the session back. An announcement is lost if the tunnel that carries
-//! it fails too, so the next tunnel repeats it.
+//! Before a session resumes, the peer must know that all of its earlier tunnels are abandoned.
+//! Otherwise, a late frame on one of them could move the session back. An announcement is lost if
+//! the tunnel that carries it fails too, so the next tunnel repeats it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::TunnelKey;
 
-/// Maximum number of abandoned tunnels that each set remembers. Older ones are forgotten, since the peer has
-/// detected their failure by then.
+/// Maximum number of abandoned tunnels that each set remembers. Older ones are forgotten, since the
+/// peer has detected their failure by then.
 const MAX_TRACKED: usize = 32;
 
-/// Tracks which tunnels either side has abandoned, and whether the peer has been notified. Tunnels are
-/// identified by their `connection_seq`.
+/// Tracks which tunnels either side has abandoned, and whether the peer has been notified. Tunnels
+/// are identified by their `connection_seq`.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedTunnels {
-    /// Tunnels that have ended on this side, and for which no `Abandon` frame has been sent on a live tunnel.
+    /// Tunnels that have ended on this side, and for which no `Abandon` frame has been sent on a
+    /// live tunnel.
     unannounced: BTreeSet<u64>,
     /// Tunnels for which an `Abandon` frame was sent, keyed by the tunnel that carried the frame.
     announced: BTreeMap<TunnelKey, BTreeSet<u64>>,
@@ -25,8 +26,8 @@ pub(super) struct AbandonedTunnels {
 }
 
 impl AbandonedTunnels {
-    /// Records that a tunnel has ended. Any `Abandon` frames that it carried may be lost, so they will be
-    /// sent again.
+    /// Records that a tunnel has ended. Any `Abandon` frames that it carried may be lost, so they
+    /// will be sent again.
     pub(super) fn record_ended(&mut self, key: TunnelKey, connection_seq: u64) {
         self.unannounced
             .extend(self.announced.remove(&key).unwrap_or_default());
@@ -34,7 +35,8 @@ impl AbandonedTunnels {
         drop_oldest_over_limit(&mut self.unannounced);
     }
 
-    /// Returns the abandoned tunnels to announce on tunnel `key`, and marks them as announced there.
+    /// Returns the abandoned tunnels to announce on tunnel `key`, and marks them as announced
+    /// there.
     pub(super) fn take_announcements(&mut self, key: TunnelKey) -> BTreeSet<u64> {
         let connection_seqs = std::mem::take(&mut self.unannounced);
         if !connection_seqs.is_empty() {

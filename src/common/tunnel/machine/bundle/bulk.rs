@@ -1,9 +1,10 @@
 //! Spreads the data of bulk senders over a bundle's bulk connections.
 //!
-//! Sessions that share a TCP connection share its congestion window, its queue and every wait for a lost
-//! packet. So on a long path, bulk data leaves the tunnels, which stay free for small messages. Sessions do not
-//! move: all of their other frames remain on their tunnel, and the receiver reorders the data by offset. When a
-//! bulk connection ends, the data that it has not delivered is sent again.
+//! Sessions that share a TCP connection share its congestion window, its queue and every wait for a
+//! lost packet. So on a long path, bulk data leaves the tunnels, which stay free for small
+//! messages. Sessions do not move: all of their other frames remain on their tunnel, and the
+//! receiver reorders the data by offset. When a bulk connection ends, the data that it has not
+//! delivered is sent again.
 
 use std::{
     collections::BTreeMap,
@@ -28,9 +29,11 @@ use crate::{
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// A bulk connection that is no longer needed closes after this long without data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How many round trips bulk senders wait for the first bulk connection. Opening it takes about five.
+/// How many round trips bulk senders wait for the first bulk connection. Opening it takes about
+/// five.
 const FIRST_CONNECTION_RTTS: u32 = 10;
-/// The delivery rate is measured over at least this many round trips, because acknowledgments come in bursts.
+/// The delivery rate is measured over at least this many round trips, because acknowledgments come
+/// in bursts.
 const MEASUREMENT_RTTS: f64 = 4.0;
 /// A connection takes no more segments while this many bytes wait for its socket.
 const MAX_QUEUED_LEN: usize = 2 * PACKET_PAYLOAD_SIZE;
@@ -54,9 +57,11 @@ pub(super) struct BulkPool {
     last_wanted: Instant,
     /// When bulk senders stop waiting for the first connection, and use their tunnels.
     wait_deadline: Option<Instant>,
-    /// The tunnels' smoothed RTT, which includes the path's queue but not that of a bulk connection's socket.
+    /// The tunnels' smoothed RTT, which includes the path's queue but not that of a bulk
+    /// connection's socket.
     rtt: Duration,
-    /// The start of a measurement and the bytes delivered since, while there are senders and connections.
+    /// The start of a measurement and the bytes delivered since, while there are senders and
+    /// connections.
     delivered: Option<(Instant, u64)>,
     bytes_per_rtt: Option<u64>,
     /// Set while this side sends on one connection with BBR.
@@ -164,8 +169,9 @@ impl Bundle {
         result
     }
 
-    /// Data for a session that has ended is ignored. The sender waits until both sides know a session, so one
-    /// that was never offered belongs to another bundle. Acknowledging its data would lose it for good.
+    /// Data for a session that has ended is ignored. The sender waits until both sides know a
+    /// session, so one that was never offered belongs to another bundle. Acknowledging its data
+    /// would lose it for good.
     fn receive_bulk_data(
         &mut self,
         session: u64,
@@ -219,8 +225,8 @@ impl Bundle {
         }
     }
 
-    /// Assigns segments to the bulk connections that have room. The oldest connection is filled first, so
-    /// that those that are not needed become idle.
+    /// Assigns segments to the bulk connections that have room. The oldest connection is filled
+    /// first, so that those that are not needed become idle.
     pub(super) fn distribute_segments(&mut self, now: Option<Instant>) {
         let Some(pool) = &mut self.bulk else { return };
         pool.now = now.unwrap_or(pool.now);
@@ -408,9 +414,11 @@ impl Bundle {
         pool.wanted = wanted;
     }
 
-    /// Closes the connections that are not needed, and retransmits what ended connections may have lost.
+    /// Closes the connections that are not needed, and retransmits what ended connections may have
+    /// lost.
     fn remove_bulk_connections(&mut self, pool: &mut BulkPool, now: Instant) {
-        // Only tunnels are subject to revocation, fencing and drills, so no bulk connection may outlive them.
+        // Only tunnels are subject to revocation, fencing and drills, so no bulk connection may
+        // outlive them.
         let has_tunnel = self.session_carriers().next().is_some();
         let keys: Vec<_> = pool.connections.keys().rev().copied().collect();
         for key in keys {

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 /// How long the peer's demand is valid. The peer repeats it while it lasts.
 const PEER_DEMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// TCP sends about this many bytes per round trip even under heavy loss. If a connection's share is smaller,
-/// the path is full, and more connections would only add timeouts.
+/// TCP sends about this many bytes per round trip even under heavy loss. If a connection's share is
+/// smaller, the path is full, and more connections would only add timeouts.
 const MIN_BYTES_PER_RTT: u64 = 4 * 1024;
 
 /// What this side is sending.
@@ -19,8 +19,8 @@ pub(super) struct BulkLoad {
 }
 
 impl BulkLoad {
-    /// With loss-based congestion control, each sender gets the connection that it would have without a
-    /// tunnel. A few more make up for the time that it takes to open them.
+    /// With loss-based congestion control, each sender gets the connection that it would have
+    /// without a tunnel. A few more make up for the time that it takes to open them.
     pub(super) fn connections(self) -> usize {
         if self.senders == 0 || self.tolerates_loss {
             return self.senders.min(1);
@@ -32,7 +32,8 @@ impl BulkLoad {
     }
 }
 
-/// The peer's highest recent demand. Its announcements use several connections, so they may be out of order.
+/// The peer's highest recent demand. Its announcements use several connections, so they may be out
+/// of order.
 #[derive(Debug, Default)]
 pub(super) struct PeerDemand(Option<(usize, Instant)>);
 

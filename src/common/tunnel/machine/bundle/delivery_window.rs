@@ -1,7 +1,8 @@
-//! Tracks the data in flight on one bulk connection, and limits it to what the connection has been delivering.
+//! Tracks the data in flight on one bulk connection, and limits it to what the connection has been
+//! delivering.
 //!
-//! A socket or a proxy may buffer megabytes. Without the limit, one slow connection would swallow a session's
-//! whole window while the others idle. This works without socket options or `TCP_INFO`.
+//! A socket or a proxy may buffer megabytes. Without the limit, one slow connection would swallow a
+//! session's whole window while the others idle. This works without socket options or `TCP_INFO`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,9 +13,11 @@ use crate::machine::{PACKET_PAYLOAD_SIZE, ProtocolError};
 
 /// The limit of a connection that has delivered nothing recently, in bytes.
 const MIN_LIMIT: u64 = 32 * 1024;
-/// The limit covers this many round trips: one for the path, one for a retransmission and one to spare.
+/// The limit covers this many round trips: one for the path, one for a retransmission and one to
+/// spare.
 const HORIZON_RTTS: u32 = 3;
-/// Data that is delivered without queueing raises the limit by this factor, since the path can carry more.
+/// Data that is delivered without queueing raises the limit by this factor, since the path can
+/// carry more.
 const PROMPT_WEIGHT: u64 = 4;
 const MIN_SEGMENT_LEN: usize = PACKET_PAYLOAD_SIZE / 4;
 /// Bounds the memory that a peer can hold by not acknowledging.
@@ -65,7 +68,8 @@ impl DeliveryWindow {
         self.sent - self.delivered
     }
 
-    /// The maximum length of the next segment. A slow connection gets short ones, so that sessions take turns.
+    /// The maximum length of the next segment. A slow connection gets short ones, so that sessions
+    /// take turns.
     pub(super) fn segment_len(&self) -> usize {
         usize::try_from(self.limit / 16)
             .unwrap_or(usize::MAX)

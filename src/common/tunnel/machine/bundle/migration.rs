@@ -8,11 +8,11 @@ use crate::{
     machine::{BundleEvent, Liveness, Tunnel, TunnelEvent, TunnelRole},
 };
 
-/// Sessions preferably migrate to a tunnel that received a frame within this time, since a silent tunnel may
-/// be failing too.
+/// Sessions preferably migrate to a tunnel that received a frame within this time, since a silent
+/// tunnel may be failing too.
 const RECENT_ACTIVITY: Duration = Duration::from_millis(2_500);
-/// How much longer than the gateway the agent waits for a session to resume, so that the gateway always times
-/// out first.
+/// How much longer than the gateway the agent waits for a session to resume, so that the gateway
+/// always times out first.
 const AGENT_GRACE: Duration = Duration::from_secs(5);
 
 impl Bundle {
@@ -48,8 +48,8 @@ impl Bundle {
         }
     }
 
-    /// Parks the sessions of an ended tunnel until they can resume, which is immediately if another tunnel is
-    /// available.
+    /// Parks the sessions of an ended tunnel until they can resume, which is immediately if another
+    /// tunnel is available.
     fn handle_tunnel_ended(&mut self, key: TunnelKey, reason: CloseReason, now: Instant) {
         let Some(tunnel) = self.tunnels.get_mut(&key) else {
             return;
@@ -82,8 +82,8 @@ impl Bundle {
                 connection_seq,
                 deadline,
             };
-            // If the agent cannot know of the session, or no data was sent with the open, retrying on another
-            // agent is better than waiting for this one.
+            // If the agent cannot know of the session, or no data was sent with the open, retrying
+            // on another agent is better than waiting for this one.
             if other.is_none() && parked.entry.open_unsent {
                 if !parked.entry.released {
                     let result = OpenResult::Internal;
@@ -150,9 +150,9 @@ impl Bundle {
         }
     }
 
-    /// Moves the sessions of abandoned tunnels to tunnel `key`. Both sides send an `Abandon` frame for each
-    /// abandoned tunnel. The gateway then sends a `Resume` for each waiting session, followed by
-    /// `ResumeDone`.
+    /// Moves the sessions of abandoned tunnels to tunnel `key`. Both sides send an `Abandon` frame
+    /// for each abandoned tunnel. The gateway then sends a `Resume` for each waiting session,
+    /// followed by `ResumeDone`.
     pub(super) fn migrate_to(&mut self, key: TunnelKey) {
         let Some(tunnel) = self.tunnels.get_mut(&key) else {
             return;
@@ -180,7 +180,8 @@ impl Bundle {
     /// Agent: handles the gateway's request to resume a session on tunnel `key`.
     fn handle_resume(&mut self, key: TunnelKey, id: u64, point: &ResumePoint, now: Instant) {
         let parked_entry = self.parked.remove(id).map(|parked| parked.entry);
-        // The gateway may notice the failure first, in which case the session is still on its old tunnel.
+        // The gateway may notice the failure first, in which case the session is still on its old
+        // tunnel.
         let entry = parked_entry.or_else(|| {
             self.tunnels
                 .values_mut()
@@ -225,8 +226,8 @@ impl Bundle {
         self.modified.push(key);
     }
 
-    /// Handles `ResumeDone` on the agent: resets the sessions from tunnel `connection_seq` that the gateway
-    /// did not resume.
+    /// Handles `ResumeDone` on the agent: resets the sessions from tunnel `connection_seq` that the
+    /// gateway did not resume.
     fn handle_resume_done(&mut self, connection_seq: u64, now: Instant) {
         for id in self.parked.ids_from_tunnel(connection_seq) {
             if let Some(parked) = self.parked.remove(id) {
@@ -256,7 +257,8 @@ impl Bundle {
         if !released && (done || entry.is_fully_delivered()) {
             self.parked.keep_for_reader(session, entry);
         }
-        // The application needs no event if it has released the session or seen both directions close.
+        // The application needs no event if it has released the session or seen both directions
+        // close.
         if released || done {
             return;
         }

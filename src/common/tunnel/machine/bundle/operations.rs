@@ -50,8 +50,9 @@ impl Bundle {
 
     /// Replaces the configured resume timeout for one session. Both sides must set the same value.
     ///
-    /// With zero, the session is reset when its tunnel breaks, and on the agent already when the tunnel
-    /// becomes suspect. Returns `false` if that is too late, because the session has already been delayed.
+    /// With zero, the session is reset when its tunnel breaks, and on the agent already when the
+    /// tunnel becomes suspect. Returns `false` if that is too late, because the session has already
+    /// been delayed.
     pub fn set_resume_timeout(&mut self, id: u64, timeout: Duration) -> bool {
         let (entry, is_stalled) = match self.locate_session(id) {
             SessionLocation::Attached(tunnel) => {
@@ -78,7 +79,8 @@ impl Bundle {
         }
     }
 
-    /// Agent: see [`Tunnel::reject`]. If the session is parked, the gateway does not learn the reason.
+    /// Agent: see [`Tunnel::reject`]. If the session is parked, the gateway does not learn the
+    /// reason.
     pub fn reject(&mut self, id: u64, result: OpenResult, detail: &str) {
         match self.locate_session(id) {
             SessionLocation::Attached(tunnel) => tunnel.reject(id, result, detail),
@@ -191,7 +193,8 @@ impl Bundle {
         }
     }
 
-    /// See [`Tunnel::reset`]. If the session is parked, the peer learns of the reset on the next tunnel.
+    /// See [`Tunnel::reset`]. If the session is parked, the peer learns of the reset on the next
+    /// tunnel.
     pub fn reset(&mut self, id: u64, reason: ResetReason, detail: &str) {
         match self.locate_session(id) {
             SessionLocation::Attached(tunnel) => tunnel.reset(id, reason, detail),

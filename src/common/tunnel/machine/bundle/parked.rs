@@ -32,12 +32,14 @@ impl ParkedSession {
 pub(super) struct ParkedSessions {
     sessions: BTreeMap<u64, ParkedSession>,
     by_deadline: BTreeSet<(Instant, u64)>,
-    /// Sessions that will not resume, but whose remaining data or EOF the application can still read.
+    /// Sessions that will not resume, but whose remaining data or EOF the application can still
+    /// read.
     finished: BTreeMap<u64, SessionEntry>,
 }
 
 impl ParkedSessions {
-    /// Parks a session. Replaces one with the same ID, since a faulty peer may have opened it on two tunnels.
+    /// Parks a session. Replaces one with the same ID, since a faulty peer may have opened it on
+    /// two tunnels.
     pub(super) fn insert(&mut self, id: u64, parked: ParkedSession) {
         self.remove(id);
         self.by_deadline.insert((parked.deadline, id));

@@ -1,11 +1,13 @@
 //! Limits the data in flight on a BBR connection while the path has a standing queue.
 //!
-//! One BBR flow keeps the queue short. Several flows, such as those of a site's agents, each overestimate their
-//! share and together fill the queue until it overflows: see Hock, Bless and Zitterbart, "Experimental
-//! evaluation of BBR congestion control" (ICNP 2017). Small requests are then lost too.
+//! One BBR flow keeps the queue short. Several flows, such as those of a site's agents, each
+//! overestimate their share and together fill the queue until it overflows: see Hock, Bless and
+//! Zitterbart, "Experimental evaluation of BBR congestion control" (ICNP 2017). Small requests are
+//! then lost too.
 //!
-//! The limit steers the queueing delay to a third of the RTT. A sender that reacts to delay can be starved by
-//! jitter or by loss-based flows, so the limit has a floor, and is lifted when it does not help.
+//! The limit steers the queueing delay to a third of the RTT. A sender that reacts to delay can be
+//! starved by jitter or by loss-based flows, so the limit has a floor, and is lifted when it does
+//! not help.
 
 use std::time::{Duration, Instant};
 
@@ -52,8 +54,8 @@ impl QueueLimit {
         self.delivered = self.delivered.map(|(since, total)| (since, total + bytes));
     }
 
-    /// Applies a sample of the queueing delay. There should be one per round trip. Returns `false` if the
-    /// delay has not responded to the limit.
+    /// Applies a sample of the queueing delay. There should be one per round trip. Returns `false`
+    /// if the delay has not responded to the limit.
     pub(super) fn update(&mut self, delay: Duration, base_rtt: Duration, now: Instant) -> bool {
         let peak = self.peak;
         self.peak *= 15.0 / 16.0;
@@ -76,7 +78,8 @@ impl QueueLimit {
             };
             return false;
         }
-        // Half of the change that would reach the target, because its effect shows a round trip late.
+        // Half of the change that would reach the target, because its effect shows a round trip
+        // late.
         let change = ((base_rtt + target).div_duration_f64(base_rtt + delay) - 1.0) / 2.0;
         self.applied = if is_high {
             Some((
@@ -84,7 +87,8 @@ impl QueueLimit {
                 floor,
             ))
         } else if limit <= floor && delay < target / 4 {
-            // The queue is empty, so what pushed the limit down was jitter, or traffic that has ended.
+            // The queue is empty, so what pushed the limit down was jitter, or traffic that has
+            // ended.
             None
         } else if limit < peak * 1.25 {
             Some((limit * (1.0 + change) + ADDITIVE_INCREASE, floor))
@@ -116,8 +120,9 @@ mod tests {
     /// The bandwidth-delay product of the path, in bytes.
     const BDP: f64 = 600_000.0;
 
-    /// Runs senders that would each keep `unlimited` bytes in flight, with `extra_delay` from other causes.
-    /// Returns the senders' own queueing delay and the bytes in flight, for each round trip after the 50th.
+    /// Runs senders that would each keep `unlimited` bytes in flight, with `extra_delay` from other
+    /// causes. Returns the senders' own queueing delay and the bytes in flight, for each round trip
+    /// after the 50th.
     fn simulate(
         senders: usize,
         unlimited: f64,

@@ -2,7 +2,8 @@
 
 use std::collections::{HashSet, VecDeque};
 
-/// Maximum number of session IDs that are remembered. A busy tunnel opens this many in about a second.
+/// Maximum number of session IDs that are remembered. A busy tunnel opens this many in about a
+/// second.
 const CAPACITY: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
@@ -29,7 +30,8 @@ impl RecentSessions {
         self.ids.contains(&session)
     }
 
-    /// Whether the ID was definitely never inserted. Returns `false` for an ID that may have been evicted.
+    /// Whether the ID was definitely never inserted. Returns `false` for an ID that may have been
+    /// evicted.
     pub(super) fn was_never_inserted(&self, session: u64) -> bool {
         !self.contains(session) && self.highest_evicted < Some(session)
     }

@@ -1,4 +1,5 @@
-//! Forward compatibility with a peer that sends extra fields, new frame types and unknown reason codes.
+//! Forward compatibility with a peer that sends extra fields, new frame types and unknown reason
+//! codes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -424,7 +424,8 @@ fn rejections_and_bounded_resets_precede_close() {
         .iter()
         .map(|frame| (frame.name(), frame.session()))
         .collect();
-    // The successful ack is dropped. The close would void it, and it would prevent a retry on another agent.
+    // The successful ack is dropped. The close would void it, and it would prevent a retry on
+    // another agent.
     assert_eq!(kinds, [("open_ack", 1), ("close", 0)]);
 
     let mut pair = MachinePair::new();

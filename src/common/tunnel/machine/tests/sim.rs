@@ -256,7 +256,8 @@ impl TunnelSimulation {
         self.live.entry(side).or_default().remove(&id);
     }
 
-    /// Finishes and drains all sessions, then asserts that every byte arrived and no memory is held.
+    /// Finishes and drains all sessions, then asserts that every byte arrived and no memory is
+    /// held.
     fn finish_and_verify(&mut self) {
         for round in 0..20_000 {
             let mut busy = false;
@@ -312,8 +313,8 @@ fn end(pair: &mut MachinePair, side: Side) -> &mut PairEndpoint {
     }
 }
 
-/// Test data that depends on the session, direction and offset, so that any gap, duplicate or mix-up is
-/// detected.
+/// Test data that depends on the session, direction and offset, so that any gap, duplicate or
+/// mix-up is detected.
 fn pattern(id: u64, side: Side, offset: u64, len: usize) -> Bytes {
     let start = id.wrapping_mul(7919) + u64::from(side == Side::Agent) * 13;
     (offset..offset + len as u64)

@@ -1,4 +1,5 @@
-//! Tests on a link with a limited rate and an unlimited queue, as behind a proxy with large buffers.
+//! Tests on a link with a limited rate and an unlimited queue, as behind a proxy with large
+//! buffers.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ fn connect(bytes_per_second: u32, sessions: u64) -> MachinePair {
     pair
 }
 
-/// Keeps both directions of the sessions busy for one step. Returns the bytes that reached the agent.
+/// Keeps both directions of the sessions busy for one step. Returns the bytes that reached the
+/// agent.
 fn transfer(pair: &mut MachinePair, sessions: u64) -> usize {
     let mut received = 0;
     for id in 1..=sessions {

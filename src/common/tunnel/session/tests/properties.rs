@@ -162,8 +162,8 @@ proptest! {
         prop_assert_eq!(rest, Vec::from(model));
     }
 
-    /// Bytes are sent as they were queued, in order, within the credit. The session holds exactly the
-    /// unacknowledged bytes.
+    /// Bytes are sent as they were queued, in order, within the credit. The session holds exactly
+    /// the unacknowledged bytes.
     #[test]
     fn sending_follows_the_model(window in 0u32..50_000, steps in vec(send_step(), 1..120)) {
         let budget = Budget::new(BUDGET);
@@ -214,8 +214,8 @@ proptest! {
         prop_assert_eq!((budget.held_bytes(), budget.window_growth()), (0, 0));
     }
 
-    /// Bytes are read in the order that they arrived. The limit never decreases, data beyond it is rejected,
-    /// and window growth stays within the budget.
+    /// Bytes are read in the order that they arrived. The limit never decreases, data beyond it is
+    /// rejected, and window growth stays within the budget.
     #[test]
     fn receiving_follows_the_model(
         initial in 100u32..40_000,

@@ -44,8 +44,8 @@ fn step() -> impl Strategy<Value = TransferStep> {
 }
 
 proptest! {
-    /// Neither side reports a violation, all bytes and the fin arrive in order, and no memory remains held.
-    /// The transfer completes even if only urgent credits are sent.
+    /// Neither side reports a violation, all bytes and the fin arrive in order, and no memory
+    /// remains held. The transfer completes even if only urgent credits are sent.
     #[test]
     fn transfer_completes_in_order_despite_resumes(
         window in 100u32..40_000,
@@ -83,7 +83,8 @@ proptest! {
         let acked = direction.written - sender.unacknowledged();
         let point = |received, consumed, finished| ResumePoint { received, consumed, window: 0, finished };
         let wrong = match which {
-            // Data from before a rewind may still arrive on a bulk connection, so only more is invalid.
+            // Data from before a rewind may still arrive on a bulk connection, so only more is
+            // invalid.
             0 => point(max_sent + by, acked, false),
             1 => point(acked, acked + by, false),
             2 if acked > 0 => point(sent, acked - by.min(acked), false),

@@ -1,7 +1,7 @@
 //! Resolves names relative to the user's scope.
 //!
-//! A name never matches a record in a narrower scope, so a repeated delete cannot hit another record with the
-//! same name.
+//! A name never matches a record in a narrower scope, so a repeated delete cannot hit another
+//! record with the same name.
 
 use warren_store::{CallerRecord, GroupRecord, Scope, UserRecord};
 
@@ -17,8 +17,8 @@ pub(super) trait ScopedRecord {
     fn id_and_name(&self) -> (String, String);
 }
 
-/// Returns the record whose ID or qualified name is `text`. The user's own scope may be omitted from the
-/// name.
+/// Returns the record whose ID or qualified name is `text`. The user's own scope may be omitted
+/// from the name.
 pub(super) fn find_by_scoped_name<T: ScopedRecord>(
     records: Vec<T>,
     text: &str,

@@ -1,5 +1,6 @@
-//! A sign-in attempt. The browser holds a random seed in a cookie, from which the `state`, the nonce and the
-//! PKCE verifier are derived. Each attempt has its own cookie, so several tabs can sign in at the same time.
+//! A sign-in attempt. The browser holds a random seed in a cookie, from which the `state`, the
+//! nonce and the PKCE verifier are derived. Each attempt has its own cookie, so several tabs can
+//! sign in at the same time.
 
 use std::time::Duration;
 
@@ -7,21 +8,22 @@ use axum::http::{HeaderMap, header::COOKIE};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::bearer_secret;
 
-/// The start of a sign-in cookie's name. `__Host-` stops other hosts, such as a resource's, from setting one.
+/// The start of a sign-in cookie's name. `__Host-` stops other hosts, such as a resource's, from
+/// setting one.
 const COOKIE_PREFIX: &str = "__Host-warren-login-";
 /// `SameSite=Lax`, because the browser returns from another site.
 const COOKIE_ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Lax";
 const MAX_SEED_BYTES: usize = 64;
-/// Maximum number of unfinished attempts per browser. With [`MAX_PAGE_BYTES`], this keeps the cookies below the
-/// 8 kB that common proxies allow for a header.
+/// Maximum number of unfinished attempts per browser. With [`MAX_PAGE_BYTES`], this keeps the
+/// cookies below the 8 kB that common proxies allow for a header.
 const MAX_ATTEMPTS: usize = 12;
 const MAX_PAGE_BYTES: usize = 384;
 pub(super) const ATTEMPT_LIFETIME: Duration = Duration::from_secs(600);
 
 pub(super) struct SignInAttempt {
     seed: String,
-    /// The console page to return to: the part of its URL after `#/`. It never becomes anything but a
-    /// fragment, so it cannot lead to another site.
+    /// The console page to return to: the part of its URL after `#/`. It never becomes anything but
+    /// a fragment, so it cannot lead to another site.
     page: String,
 }
 
@@ -73,8 +75,8 @@ impl SignInAttempt {
         })
     }
 
-    /// Returns the `Set-Cookie` values that store this attempt, and that delete the browser's oldest attempts
-    /// if it has too many.
+    /// Returns the `Set-Cookie` values that store this attempt, and that delete the browser's
+    /// oldest attempts if it has too many.
     pub(super) fn start_cookie_values(&self, headers: &HeaderMap) -> Vec<String> {
         let earlier = Self::from_cookies(headers);
         let evicted = earlier
@@ -129,7 +131,8 @@ impl SignInAttempt {
         URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(&self.pkce_verifier()))
     }
 
-    /// Derives a value, such as the nonce, by hashing this sign-in attempt's random seed with `purpose`.
+    /// Derives a value, such as the nonce, by hashing this sign-in attempt's random seed with
+    /// `purpose`.
     fn derive_value(&self, purpose: &str) -> String {
         URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(&format!(
             "{purpose} {}",

@@ -8,20 +8,21 @@ use warren_store::{Scope, UserRecord, UserRole, UserToken};
 
 /// Maximum length of a user name, in characters.
 const MAX_NAME_CHARS: usize = 100;
-/// The suffix of the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0, section
-/// 5.1).
+/// The suffix of the claims `email_verified` and `phone_number_verified` (OpenID Connect Core 1.0,
+/// section 5.1).
 const VERIFIED_SUFFIX: &str = "_verified";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SsoIdentity {
     pub(super) id: UserId,
-    /// `ISSUER_HOST:NAME`. The colon keeps it from colliding with the name of a user who has an API token.
+    /// `ISSUER_HOST:NAME`. The colon keeps it from colliding with the name of a user who has an API
+    /// token.
     pub(super) name: String,
 }
 
 impl SsoIdentity {
-    /// Derives the ID from the issuer and `sub`, which are stable even if the user's name changes. Returns
-    /// `None` if `sub` is missing.
+    /// Derives the ID from the issuer and `sub`, which are stable even if the user's name changes.
+    /// Returns `None` if `sub` is missing.
     pub(super) fn from_claims(claims: &Claims, config: &OidcConfig) -> Option<Self> {
         let subject = string_claim(claims, "sub")?;
         let email = string_claim(claims, "email").filter(|_| !is_unverified(claims, "email"));
@@ -80,8 +81,8 @@ pub(super) fn find_role_rule<'a>(claims: &Claims, rules: &'a [RoleRule]) -> Opti
     })
 }
 
-/// Adds the claims of a userinfo response to those of the ID token. A claim that either of them marks as
-/// unverified stays unverified.
+/// Adds the claims of a userinfo response to those of the ID token. A claim that either of them
+/// marks as unverified stays unverified.
 pub(super) fn merge_userinfo(claims: &mut Claims, userinfo: Claims) {
     for (name, value) in userinfo {
         if !claims.contains_key(&name)
@@ -92,8 +93,8 @@ pub(super) fn merge_userinfo(claims: &mut Claims, userinfo: Claims) {
     }
 }
 
-/// Whether the provider marks a claim as unverified, meaning that the user may have chosen it. Some providers
-/// send the flag as a string.
+/// Whether the provider marks a claim as unverified, meaning that the user may have chosen it. Some
+/// providers send the flag as a string.
 fn is_unverified(claims: &Claims, name: &str) -> bool {
     claims
         .get(&format!("{name}{VERIFIED_SUFFIX}"))

@@ -49,7 +49,8 @@ pub(super) enum SignInError {
 }
 
 impl SignInError {
-    /// Converts the provider's `error` and `error_description` (RFC 6749, sections 4.1.2.1 and 5.2).
+    /// Converts the provider's `error` and `error_description` (RFC 6749, sections 4.1.2.1 and
+    /// 5.2).
     pub(super) fn from_oauth_error(error: &str, description: &str) -> Self {
         match error {
             "invalid_client" | "unauthorized_client" => Self::InvalidClient,

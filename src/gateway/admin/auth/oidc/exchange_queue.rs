@@ -1,10 +1,11 @@
-//! Schedules authorization code exchanges, so that invalid codes can neither overload the identity provider
-//! nor lock out valid sign-ins.
+//! Schedules authorization code exchanges, so that invalid codes can neither overload the identity
+//! provider nor lock out valid sign-ins.
 //!
-//! Only the provider can tell a valid code from an invalid one, so a rate limit would reject both alike.
-//! Exchanges wait instead. Each passes three FIFO semaphores: its connection's, its address's and the global
-//! one. A flood therefore queues behind itself, and delays another client by one turn per connection that it
-//! keeps busy. An exchange that has started is never interrupted.
+//! Only the provider can tell a valid code from an invalid one, so a rate limit would reject both
+//! alike. Exchanges wait instead. Each passes three FIFO semaphores: its connection's, its
+//! address's and the global one. A flood therefore queues behind itself, and delays another client
+//! by one turn per connection that it keeps busy. An exchange that has started is never
+//! interrupted.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -29,12 +30,12 @@ use super::{
 
 const MAX_EXCHANGES: usize = 32;
 const MAX_EXCHANGES_PER_ADDRESS: usize = 8;
-/// Minimum time for which an authorization code exchange holds its permits, even if it fails or is canceled.
-/// This turns the concurrency limits into rate limits: 80 exchanges per second for an address, and 320 in
-/// total.
+/// Minimum time for which an authorization code exchange holds its permits, even if it fails or is
+/// canceled. This turns the concurrency limits into rate limits: 80 exchanges per second for an
+/// address, and 320 in total.
 const MIN_HOLD_TIME: Duration = Duration::from_millis(100);
-/// Maximum number of authorization code exchanges that may wait. Beyond it, the source address with the most
-/// waiting exchanges loses its oldest one.
+/// Maximum number of authorization code exchanges that may wait. Beyond it, the source address with
+/// the most waiting exchanges loses its oldest one.
 const MAX_WAITING: usize = 4_096;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +44,8 @@ pub(super) type ExchangePermit = Arc<[OwnedSemaphorePermit; 3]>;
 
 #[derive(Debug)]
 pub(super) struct ExchangeQueue {
-    /// The `state` values of the sign-in attempts that have already exchanged an authorization code.
+    /// The `state` values of the sign-in attempts that have already exchanged an authorization
+    /// code.
     used_attempts: Mutex<RateLimit<String>>,
     waiting: Pool,
     connections: Mutex<WeakMap<SocketAddr, Semaphore>>,
@@ -62,11 +64,12 @@ impl ExchangeQueue {
         }
     }
 
-    /// Waits until the client at `remote_addr` may exchange an authorization code. Each sign-in attempt gets
-    /// only one exchange.
+    /// Waits until the client at `remote_addr` may exchange an authorization code. Each sign-in
+    /// attempt gets only one exchange.
     ///
-    /// Fails if the attempt was already used, the wait times out or the client is evicted from the queue. The
-    /// attempt counts as used only once this succeeds, so a client can retry after an interrupted wait.
+    /// Fails if the attempt was already used, the wait times out or the client is evicted from the
+    /// queue. The attempt counts as used only once this succeeds, so a client can retry after an
+    /// interrupted wait.
     pub(super) async fn acquire(
         &self,
         attempt: &SignInAttempt,
@@ -122,7 +125,8 @@ mod tests {
         ([192, 0, 2, host], port).into()
     }
 
-    /// Queues one exchange per client, each of which ends at once. Returns a count of those that have run.
+    /// Queues one exchange per client, each of which ends at once. Returns a count of those that
+    /// have run.
     async fn flood(
         queue: &Arc<ExchangeQueue>,
         clients: impl Iterator<Item = SocketAddr>,

@@ -241,7 +241,8 @@ impl OidcClient {
         }
     }
 
-    /// Adds claims from the userinfo endpoint, since some providers omit names and groups from the ID token.
+    /// Adds claims from the userinfo endpoint, since some providers omit names and groups from the
+    /// ID token.
     async fn add_userinfo_claims(
         &self,
         endpoints: &DiscoveryDocument,

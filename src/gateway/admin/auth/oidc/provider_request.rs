@@ -20,14 +20,14 @@ pub(super) enum ProviderRequestError {
     InvalidUrl(String),
     #[error(transparent)]
     Http(HttpError),
-    /// The outbound proxy failed. The message names the proxy, so it must not be shown to unauthenticated
-    /// clients.
+    /// The outbound proxy failed. The message names the proxy, so it must not be shown to
+    /// unauthenticated clients.
     #[error(transparent)]
     Proxy(HttpError),
     #[error("{}{}", .0, .0.ca_advice("oidc.ca"))]
     Tls(HttpError),
-    /// The CA file could not be loaded. The message omits its path, because the sign-in page shows it to
-    /// unauthenticated clients.
+    /// The CA file could not be loaded. The message omits its path, because the sign-in page shows
+    /// it to unauthenticated clients.
     #[error("failed to read the CA certificate file (`oidc.ca`)")]
     CaFile,
     #[error("{at} returned HTTP {status}")]

@@ -1,8 +1,8 @@
 //! Failover drills, which temporarily take a healthy agent out of service on every gateway.
 //!
-//! Each gateway that is connected to the agent checks for itself that other agents can take over, because
-//! each has its own tunnels. The remaining gateways only refuse the agent, which dials them next once it is
-//! disconnected.
+//! Each gateway that is connected to the agent checks for itself that other agents can take over,
+//! because each has its own tunnels. The remaining gateways only refuse the agent, which dials them
+//! next once it is disconnected.
 
 use std::time::Duration;
 
@@ -183,8 +183,8 @@ async fn ensure_failover_exists(
     }
 }
 
-/// The error for a drill on an agent that no gateway reported as connected. A peer gateway's rejection, if
-/// there is one, becomes the reason.
+/// The error for a drill on an agent that no gateway reported as connected. A peer gateway's
+/// rejection, if there is one, becomes the reason.
 fn not_connected_error(agent: &AgentRecord, failures: PeerFailures) -> Problem {
     let rejection = failures
         .into_iter()

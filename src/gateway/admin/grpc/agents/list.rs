@@ -99,8 +99,8 @@ pub(super) async fn list_agents(
     Ok(list)
 }
 
-/// Selects the groups to load for one page of agents: enough to fill the page and to show whether a next page
-/// exists. `counts` has the number of matching agents per group.
+/// Selects the groups to load for one page of agents: enough to fill the page and to show whether a
+/// next page exists. `counts` has the number of matching agents per group.
 fn select_page_groups(
     groups: Vec<GroupRecord>,
     counts: &BTreeMap<GroupId, u32>,

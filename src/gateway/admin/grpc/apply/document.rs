@@ -24,9 +24,11 @@ use crate::{
 };
 
 const DEFAULT_AUDIENCE: &str = "warren";
-/// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all rules.
+/// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all
+/// rules.
 const MAX_SERVICE_ACCOUNTS: usize = 16;
-/// Length of a declared token after its prefix. The store keeps only an unsalted hash, so it must be random.
+/// Length of a declared token after its prefix. The store keeps only an unsalted hash, so it must
+/// be random.
 const TOKEN_LENGTH: std::ops::RangeInclusive<usize> = 32..=200;
 
 /// Maximum number of customers, of groups and of callers in one document.
@@ -92,7 +94,8 @@ pub(super) struct DeclaredCaller {
 }
 
 impl SetupDocument {
-    /// Reads `tree`, and reports every error that does not depend on the gateway's state to `problems`.
+    /// Reads `tree`, and reports every error that does not depend on the gateway's state to
+    /// `problems`.
     pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
         for key in ["customers", "groups", "callers"] {
             let count = match &tree[key] {
@@ -443,7 +446,8 @@ fn is_valid_token(token: &str) -> bool {
         })
 }
 
-/// Returns the value that `reference` stands for. No error quotes either, because both may be secrets.
+/// Returns the value that `reference` stands for. No error quotes either, because both may be
+/// secrets.
 fn resolve(
     fields: &SectionReader<'_>,
     key: &str,
@@ -502,7 +506,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns what the reader says about `value` at `path`, where `*` is any name and `[]` a list's item.
+    /// Returns what the reader says about `value` at `path`, where `*` is any name and `[]` a
+    /// list's item.
     fn errors_at(path: &[&str], value: Value) -> String {
         let tree = path.iter().rev().fold(value, |inner, key| match *key {
             "[]" => json!([inner]),

@@ -1,5 +1,5 @@
-//! Reads the files and environment variables that a document refers to. Only the process that has read the
-//! document does this, so an API client cannot make a gateway read anything.
+//! Reads the files and environment variables that a document refers to. Only the process that has
+//! read the document does this, so an API client cannot make a gateway read anything.
 
 use std::{env, fs::File, io, path::Path};
 
@@ -11,7 +11,8 @@ use warren_net::text_file;
 /// Maximum size of a token or key file, in bytes.
 const MAX_VALUE_BYTES: u64 = 64 << 10;
 
-/// Returns `file:PATH` or `env:NAME` for each caller token and cluster key that `document` refers to.
+/// Returns `file:PATH` or `env:NAME` for each caller token and cluster key that `document` refers
+/// to.
 pub fn list_external_sources(document: &str) -> Vec<String> {
     let root = parse_yaml("document", document).unwrap_or_default();
     let entries = |key: &str| {
@@ -30,7 +31,8 @@ pub fn list_external_sources(document: &str) -> Vec<String> {
         .collect()
 }
 
-/// Reads each of `sources`. Relative paths start at `directory`, and surrounding whitespace is removed.
+/// Reads each of `sources`. Relative paths start at `directory`, and surrounding whitespace is
+/// removed.
 pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<ExternalValue> {
     let read = |source: &str| match source.split_once(':') {
         Some(("file", path)) => {

@@ -22,7 +22,8 @@ pub(super) type ConfigTree = Map<String, Value>;
 #[derive(Debug, Clone)]
 pub(super) struct ConfigPatch {
     pub(super) config: ConfigTree,
-    /// Whether everything else is removed, except the quick-start resources, which belong to their agents.
+    /// Whether everything else is removed, except the quick-start resources, which belong to their
+    /// agents.
     pub(super) prune: bool,
 }
 
@@ -45,8 +46,8 @@ impl ConfigPatch {
         current
     }
 
-    /// Returns the changes that have the effect of [`Self::apply_to`] on `base`, and give resources the addresses in
-    /// `listen`. The patch must be valid.
+    /// Returns the changes that have the effect of [`Self::apply_to`] on `base`, and give resources
+    /// the addresses in `listen`. The patch must be valid.
     pub(super) fn to_settings(
         &self,
         base: &SignedConfig,

@@ -39,7 +39,8 @@ pub(super) struct CurrentState {
     pub(super) customers: Vec<CustomerRecord>,
     pub(super) groups: Vec<GroupSetup>,
     pub(super) callers: Vec<CallerRecord>,
-    /// The hashes of the tokens of users, and of those declared tokens that a caller outside the scope has.
+    /// The hashes of the tokens of users, and of those declared tokens that a caller outside the
+    /// scope has.
     pub(super) other_tokens: BTreeSet<[u8; 32]>,
     pub(super) revocations: RevocationJournal,
     pub(super) resource_metadata: ResourceMetadata,
@@ -170,8 +171,9 @@ impl Operation {
         }
     }
 
-    /// Operations run in this order. A deleted caller frees its token first, and pods may enroll only once
-    /// their group is set up. Generated tokens come last, because an error response cannot return them.
+    /// Operations run in this order. A deleted caller frees its token first, and pods may enroll
+    /// only once their group is set up. Generated tokens come last, because an error response
+    /// cannot return them.
     const fn phase(&self) -> u8 {
         match self {
             Self::CreateCustomer(_) | Self::UpdateCustomer(..) => 0,
@@ -357,7 +359,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the owner of `name`, which defaults to the user's own customer. Returns `None` after an error.
+    /// Returns the owner of `name`, which defaults to the user's own customer. Returns `None` after
+    /// an error.
     fn resolve_customer(
         &self,
         draft: &mut Draft<'_>,
@@ -824,7 +827,8 @@ impl Planner<'_> {
         for caller in &self.current.callers {
             let is_declared =
                 declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
-            // A document cannot declare a caller that belongs to a single group or has dedicated ports.
+            // A document cannot declare a caller that belongs to a single group or has dedicated
+            // ports.
             let is_declarable =
                 !matches!(caller.scope, Scope::Group(_)) && caller.dedicated_port.is_none();
             if self.prune && !is_declared && is_declarable {
@@ -975,7 +979,8 @@ impl Planner<'_> {
         );
     }
 
-    /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own customer.
+    /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own
+    /// customer.
     fn resolve_grant(
         &self,
         draft: &Draft<'_>,

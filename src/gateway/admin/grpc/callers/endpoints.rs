@@ -69,8 +69,8 @@ pub(super) fn dedicated_host(api: &ScopedApi) -> String {
     configured.unwrap_or_else(|| public_host(api, SocketAddr::new(config.host, 0)))
 }
 
-/// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for each
-/// resource that it may use.
+/// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for
+/// each resource that it may use.
 pub(super) fn list_endpoints(
     api: &ScopedApi,
     caller: &CallerRecord,
@@ -87,7 +87,8 @@ pub(super) fn list_endpoints(
         let mut add = |name: &Name, resource: Option<&Resource>, address, auth: Auth| {
             let user = match resource.and_then(Resource::protocol) {
                 Some(Protocol::Login(protocol)) => protocol.user_for(group.id, name),
-                // Basic authentication requires a user name, although the token alone identifies the caller.
+                // Basic authentication requires a user name, although the token alone identifies
+                // the caller.
                 Some(Protocol::Http) => caller.name.to_string(),
                 None => String::new(),
             };
@@ -128,7 +129,8 @@ pub(super) fn list_endpoints(
     endpoints
 }
 
-/// Returns the host and port that all of a resource's callers share, if any, and how they are protected.
+/// Returns the host and port that all of a resource's callers share, if any, and how they are
+/// protected.
 fn shared_endpoint(
     api: &ScopedApi,
     group: &GroupRecord,
@@ -139,7 +141,8 @@ fn shared_endpoint(
     if let Some(host) =
         resource_host_name(api, group, name, resource).filter(|_| resource.protocol().is_some())
     {
-        // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
+        // A host name requires a token, unless the gateway trusts the resource's allowed source
+        // networks.
         let is_trusted = api.context.config.trust_source_networks
             && matches!(resource.callers, SourceAcl::Networks(_));
         return (
@@ -164,7 +167,8 @@ fn shared_endpoint(
     }
 }
 
-/// Adds the address and what a client needs to log in. `resource` is `None` if this gateway does not know it.
+/// Adds the address and what a client needs to log in. `resource` is `None` if this gateway does
+/// not know it.
 fn complete_endpoint(
     endpoint: Endpoint,
     resource: Option<&Resource>,

@@ -95,7 +95,8 @@ pub(super) async fn recover_group(
     })
 }
 
-/// Resolves the agent that the request names, if any. Of several namesakes, a connected one is meant.
+/// Resolves the agent that the request names, if any. Of several namesakes, a connected one is
+/// meant.
 fn find_preferred(
     text: &str,
     agents: &[AgentRecord],

@@ -3,7 +3,8 @@
 use warren_core::config::{AgentRef, Resource, ResourceKind};
 use warren_proxy::registry::RoutingTable;
 
-/// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve it.
+/// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve
+/// it.
 pub(super) fn agent_selection_warnings(
     view: &RoutingTable,
     resource: &Resource,
@@ -34,8 +35,8 @@ pub(super) fn agent_selection_warnings(
              target's host"
         ));
     }
-    // An agent that does not define the command set is unhealthy and gets no sessions. Agents compare folders
-    // themselves.
+    // An agent that does not define the command set is unhealthy and gets no sessions. Agents
+    // compare folders themselves.
     if matches!(resource.kind, ResourceKind::Commands(_)) && healthy > 1 {
         warnings.push(format!(
             "{healthy} agents each serve their own {}; unless they share the same data, select one of them",

@@ -60,7 +60,8 @@ pub(super) async fn terminate(
     Ok(response)
 }
 
-/// Returns the number of sessions that a change has left on old targets. `before` is the group's table before it.
+/// Returns the number of sessions that a change has left on old targets. `before` is the group's
+/// table before it.
 pub(in crate::grpc) async fn count_left_behind(
     api: &ScopedApi,
     group: &GroupRecord,
@@ -77,8 +78,8 @@ pub(in crate::grpc) async fn count_left_behind(
     count_outdated(api, group.id.to_string()).await
 }
 
-/// Counts the outdated sessions of a group, or of all groups if `group` is empty. The change that they have missed has
-/// succeeded, so an error is only logged.
+/// Counts the outdated sessions of a group, or of all groups if `group` is empty. The change that
+/// they have missed has succeeded, so an error is only logged.
 pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: String) -> u32 {
     let request = BatchTerminateSessionsRequest {
         group,

@@ -66,7 +66,8 @@ impl GatewayHandles {
         self.identify_session(session, self.gateway)
     }
 
-    /// Records that `gateway` has the session. If there are peers, appends `@GATEWAY` to an ID that is only a number.
+    /// Records that `gateway` has the session. If there are peers, appends `@GATEWAY` to an ID that
+    /// is only a number.
     pub(super) fn identify_session(&self, mut session: Session, gateway: GatewayId) -> Session {
         if !self.peers.is_standalone() && !session.id.contains('@') {
             session.id = format!("{}@{gateway}", session.id);
@@ -75,7 +76,8 @@ impl GatewayHandles {
         session
     }
 
-    /// Returns the names of a group's agents, from its replicated state and from the enrollment records.
+    /// Returns the names of a group's agents, from its replicated state and from the enrollment
+    /// records.
     fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, String> {
         let view = self
             .registry

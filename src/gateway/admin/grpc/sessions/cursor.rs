@@ -9,7 +9,8 @@ use warren_proxy::sessions::SessionListPosition;
 use super::id::SessionRef;
 use crate::{error::Problem, validate};
 
-/// The last listed session of each gateway. Encoded as `GATEWAY.NUMBER.CLOSED_MS` entries joined by `_`.
+/// The last listed session of each gateway. Encoded as `GATEWAY.NUMBER.CLOSED_MS` entries joined by
+/// `_`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SessionCursor(BTreeMap<GatewayId, SessionListPosition>);
 

@@ -11,8 +11,8 @@ use warren_api::{
 use super::counts::sum_counts;
 use crate::{error::Problem, peers::fanout::PeerFailures};
 
-/// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
-/// ones, and newer before older.
+/// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort
+/// before closed ones, and newer before older.
 pub(super) fn merge_peer_sessions(
     list: &mut ListSessionsResponse,
     remote: ListSessionsResponse,
@@ -39,7 +39,8 @@ pub(super) fn merge_peer_sessions(
     list.sessions = merged.take(limit).collect();
 }
 
-/// Picks one of two records of the same session: the one that lists connection attempts, or else the newer.
+/// Picks one of two records of the same session: the one that lists connection attempts, or else
+/// the newer.
 pub(super) fn pick_fuller_record(one: Option<Session>, other: Session) -> Session {
     let rank = |session: &Session| {
         (
@@ -53,7 +54,8 @@ pub(super) fn pick_fuller_record(one: Option<Session>, other: Session) -> Sessio
     }
 }
 
-/// The error for a session that no gateway reported. It is "not found" only if all gateways responded.
+/// The error for a session that no gateway reported. It is "not found" only if all gateways
+/// responded.
 pub(super) fn session_not_found_error(id: &str, failures: &PeerFailures) -> Problem {
     let unreachable: Vec<_> = failures
         .iter()

@@ -1,7 +1,7 @@
 //! Adds a peer gateway's traffic to this gateway's.
 //!
-//! Each session is counted on one gateway, so counts are added. Every gateway observes the same changes in a
-//! group, so markers are deduplicated.
+//! Each session is counted on one gateway, so counts are added. Every gateway observes the same
+//! changes in a group, so markers are deduplicated.
 
 use std::cmp::Reverse;
 
@@ -10,7 +10,8 @@ use warren_api::{
     v1::{GroupTraffic, Marker, RecentFailure, TrafficRates, TrafficSeries},
 };
 
-/// Equal markers of two gateways are the same change if they are at most this many milliseconds apart.
+/// Equal markers of two gateways are the same change if they are at most this many milliseconds
+/// apart.
 const SAME_CHANGE_WINDOW_MS: u64 = 10_000;
 
 pub(super) fn add_group_traffic(own: &mut GroupTraffic, peer: GroupTraffic) {
@@ -53,8 +54,8 @@ pub(super) fn add_rates(own: &mut Option<TrafficRates>, peer: Option<TrafficRate
     own.to_caller_bytes_per_second += peer.to_caller_bytes_per_second;
 }
 
-/// Returns by how many steps the peer's series starts later. It is not 0 if a step has just ended on only one
-/// of the gateways, or if their clocks differ.
+/// Returns by how many steps the peer's series starts later. It is not 0 if a step has just ended
+/// on only one of the gateways, or if their clocks differ.
 pub(super) fn step_offset(
     own: Option<Timestamp>,
     peer: Option<Timestamp>,
@@ -92,7 +93,8 @@ pub(super) fn add_values(own: &mut Vec<f64>, peer: &[f64], offset: isize) {
     if own.is_empty() {
         own.resize(peer.len(), 0.0);
     }
-    // A peer that is about to start the last step is assumed to keep its rate, so that the chart has no dip.
+    // A peer that is about to start the last step is assumed to keep its rate, so that the chart
+    // has no dip.
     let assumed = peer.last().filter(|_| offset == -1);
     for (index, value) in peer.iter().chain(assumed).enumerate() {
         if let Some(sum) = index

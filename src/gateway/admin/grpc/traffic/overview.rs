@@ -61,7 +61,8 @@ pub(super) async fn load_traffic_overview(
             .filter(|id| api.is_served_by_peer(*id));
         let mut remote: BTreeSet<_> = remote.map(|id| id.to_string()).collect();
         overview.groups = local_activities(api, &summaries, range);
-        // Peers may see different groups as unhealthy, so fetch all of their groups and paginate here.
+        // Peers may see different groups as unhealthy, so fetch all of their groups and paginate
+        // here.
         let unpaged = GetOverviewRequest {
             unhealthy: false,
             page_size: 0,
@@ -224,7 +225,8 @@ fn keep_newest<T>(entries: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item
     entries.into_iter().map(|(_, entry)| entry)
 }
 
-/// Sets the overview's counts of groups and agents from `all`, and then reduces `all` to the requested page.
+/// Sets the overview's counts of groups and agents from `all`, and then reduces `all` to the
+/// requested page.
 fn count_and_paginate<T>(
     overview: &mut Overview,
     all: &mut Vec<T>,
@@ -256,8 +258,8 @@ fn count_and_paginate<T>(
     Ok(())
 }
 
-/// Adds a peer gateway's overview. `remote` holds the IDs of the groups that have no tunnel to any gateway so
-/// far. If the peer has one, its state of the group is used.
+/// Adds a peer gateway's overview. `remote` holds the IDs of the groups that have no tunnel to any
+/// gateway so far. If the peer has one, its state of the group is used.
 fn add_peer_overview(own: &mut Overview, peer: Overview, remote: &mut BTreeSet<String>) {
     let offset = merge::step_offset(own.start_time, peer.start_time, own.step);
     merge::keep_earlier(&mut own.recorded_since_time, peer.recorded_since_time);

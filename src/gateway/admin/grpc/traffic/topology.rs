@@ -18,7 +18,8 @@ use crate::{
     peers::{fanout::unreachable_gateways, forward::FanoutContext},
 };
 
-/// Maximum number of peer links from one gateway. Their number grows with the square of the group's size.
+/// Maximum number of peer links from one gateway. Their number grows with the square of the group's
+/// size.
 const MAX_PEER_LINKS: usize = 4_096;
 
 pub(super) async fn load_topology(

@@ -17,7 +17,8 @@ const LAST_EVENT_ID: &str = "Last-Event-ID";
 pub(super) struct LifecycleCursor {
     /// The query parameters that select events.
     filters: Vec<(String, String)>,
-    /// The last event that the client has. `None` until the start is known, and while there are no events.
+    /// The last event that the client has. `None` until the start is known, and while there are no
+    /// events.
     after: Option<EventId>,
 }
 

@@ -1,7 +1,7 @@
 //! Limits the number of event streams and the CPU time that their polls use.
 //!
-//! Polls start one at a time, with a delay proportional to the cost of earlier polls. Tenants take turns, so
-//! one with many streams mostly delays its own.
+//! Polls start one at a time, with a delay proportional to the cost of earlier polls. Tenants take
+//! turns, so one with many streams mostly delays its own.
 
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
@@ -23,14 +23,14 @@ use crate::error::Problem;
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_TENANT: usize = 64;
 const MAX_STREAMS_PER_USER: usize = 16;
-/// Polling for event streams may use at most 1/`THROTTLE_FACTOR` of a runtime thread's time. Tests run
-/// without throttling.
+/// Polling for event streams may use at most 1/`THROTTLE_FACTOR` of a runtime thread's time. Tests
+/// run without throttling.
 const THROTTLE_FACTOR: u32 = if cfg!(test) { 1 } else { 20 };
-/// Maximum time for which one stream's poll blocks the polls of other streams, for example while it waits for
-/// an agent or a peer gateway.
+/// Maximum time for which one stream's poll blocks the polls of other streams, for example while it
+/// waits for an agent or a peer gateway.
 const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(50);
-/// Maximum time that one `Future::poll` call counts toward throttling, in case the process was suspended
-/// during the call.
+/// Maximum time that one `Future::poll` call counts toward throttling, in case the process was
+/// suspended during the call.
 const MAX_CHARGED_STEP: Duration = Duration::from_millis(100);
 
 /// Limits and polling turns apply per tenant. Users with access to all groups have none.
@@ -87,8 +87,8 @@ impl StreamLimiter {
 }
 
 impl StreamPermit {
-    /// Waits for this stream's turn and runs `poll`. The more CPU time `poll` uses, the longer all streams
-    /// wait for the next turn.
+    /// Waits for this stream's turn and runs `poll`. The more CPU time `poll` uses, the longer all
+    /// streams wait for the next turn.
     pub(super) async fn run_throttled<T>(&self, poll: impl Future<Output = T>) -> T {
         let turn = (
             self.tenant_queue.lock().await,

@@ -149,7 +149,8 @@ impl World {
         );
     }
 
-    /// Creates, changes or deletes a resource. Each value is unique, and no name is used again after its deletion.
+    /// Creates, changes or deletes a resource. Each value is unique, and no name is used again
+    /// after its deletion.
     fn choose_change(&mut self, base: &SignedConfig) -> Setting {
         let unique = self.oracle.next_value();
         let resource = Resource::new(format!("db:{unique}").parse().unwrap());

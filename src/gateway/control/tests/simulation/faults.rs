@@ -1,4 +1,5 @@
-//! Injects faults at random times. Each run uses a random subset of the kinds, and its faults overlap.
+//! Injects faults at random times. Each run uses a random subset of the kinds, and its faults
+//! overlap.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! A gateway process: the product's controller, and the I/O that `warren_control::runtime` does for it.
+//! A gateway process: the product's controller, and the I/O that `warren_control::runtime` does for
+//! it.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -1,5 +1,5 @@
-//! A deterministic simulation of the control plane: the product's `GroupController` and `Edit` on one to three
-//! gateways, with models of the store and of a site of one to five agents.
+//! A deterministic simulation of the control plane: the product's `GroupController` and `Edit` on
+//! one to three gateways, with models of the store and of a site of one to five agents.
 //!
 //! ```text
 //! clients ─▶ gateways (the real controller) ◀─▶ store (slow, down, restored)
@@ -7,8 +7,9 @@
 //!    ▼             └── site ◀───┘ (a model of Raft, with the real state machine)
 //! oracle
 //! ```
-//! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed gives the same trace every time, and
-//! `WARREN_SIM_TRACE=1` prints it. Real Raft runs under the same controller in `warren-group`'s simulation.
+//! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed gives the same
+//! trace every time, and `WARREN_SIM_TRACE=1` prints it. Real Raft runs under the same controller
+//! in `warren-group`'s simulation.
 #![allow(clippy::print_stdout, reason = "prints traces and failed seeds")]
 #![allow(
     clippy::unwrap_used,

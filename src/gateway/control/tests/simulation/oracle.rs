@@ -1,4 +1,5 @@
-//! The invariants. The oracle follows which value replaced which, so it does not depend on the product's merge.
+//! The invariants. The oracle follows which value replaced which, so it does not depend on the
+//! product's merge.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -129,7 +130,8 @@ impl Oracle {
         self.replicated.push(config.clone());
     }
 
-    /// An acknowledged edit is in a Raft log. It follows every edit that was acknowledged before it began.
+    /// An acknowledged edit is in a Raft log. It follows every edit that was acknowledged before it
+    /// began.
     pub(crate) fn finish_edit(&mut self, number: usize, outcome: Outcome) -> Result<(), String> {
         self.edits[number].outcome = Some(outcome);
         let Outcome::Acknowledged(version) = outcome else {
@@ -243,7 +245,8 @@ impl Oracle {
     }
 }
 
-/// A gateway's config never goes back, and no agent gets sessions under older access rules than it had itself.
+/// A gateway's config never goes back, and no agent gets sessions under older access rules than it
+/// had itself.
 pub(crate) fn check_decision(old: &RoutingInputs, gateway: &Gateway) -> Result<(), String> {
     let new = &gateway.decision;
     require(new.config.includes(&old.config), || {

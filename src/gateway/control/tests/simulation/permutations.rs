@@ -119,7 +119,8 @@ fn check_restore(mut world: World, agents: &[AgentFate], store: StoreFate) {
     assert_eq!(world.finish().violation, None, "{case}");
 }
 
-/// Returns a group that has formed. Each agent has one uplink, and they take turns among the gateways.
+/// Returns a group that has formed. Each agent has one uplink, and they take turns among the
+/// gateways.
 fn start(seed: u64, gateways: usize, size: usize) -> World {
     let mut world = World::with_shape(StdRng::seed_from_u64(seed), gateways, size);
     world.bootstrap();

@@ -1,5 +1,6 @@
-//! A model of the site. It has Raft's guarantees rather than its messages: a leader needs a majority whose logs are
-//! no newer than its own, and commits an entry by copying its log to a majority. The state machine is the product's.
+//! A model of the site. It has Raft's guarantees rather than its messages: a leader needs a
+//! majority whose logs are no newer than its own, and commits an entry by copying its log to a
+//! majority. The state machine is the product's.
 
 use std::{collections::BTreeSet, sync::Arc};
 

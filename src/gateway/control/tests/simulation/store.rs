@@ -1,4 +1,5 @@
-//! A model of the shared store: one row with compare-and-swap, behind a slow and unreliable connection.
+//! A model of the shared store: one row with compare-and-swap, behind a slow and unreliable
+//! connection.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +34,8 @@ pub(crate) struct Heartbeat {
 }
 
 impl World {
-    /// Runs `request` in the store, and then `on_response` in the gateway unless that has crashed. A request without
-    /// a response may have run.
+    /// Runs `request` in the store, and then `on_response` in the gateway unless that has crashed.
+    /// A request without a response may have run.
     pub(crate) fn call_store<T: 'static>(
         &mut self,
         from: GatewayRef,

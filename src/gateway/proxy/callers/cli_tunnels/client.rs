@@ -64,13 +64,14 @@ impl TunnelClient {
         self.principal().token_hash == *token_hash
     }
 
-    /// Returns whether a new tunnel belongs to this client. It needs the client's current token, so that no
-    /// other caller can resume the client's sessions.
+    /// Returns whether a new tunnel belongs to this client. It needs the client's current token, so
+    /// that no other caller can resume the client's sessions.
     pub(super) fn owns_tunnel(&self, process_id: u64, token_hash: &[u8; 32]) -> bool {
         self.process_id == process_id && self.has_token(token_hash) && !self.credential.has_ended()
     }
 
-    /// Returns the resource that `resolve` selects for the current token, and the credential for a session to it.
+    /// Returns the resource that `resolve` selects for the current token, and the credential for a
+    /// session to it.
     pub(super) fn authorize(
         &self,
         resolve: impl FnOnce(&Principal) -> Result<ResourceKey, CallerError>,
@@ -91,8 +92,8 @@ impl TunnelClient {
         Ok((key, credential))
     }
 
-    /// Switches to the token of `principal`. Sessions to resources that it does not allow stay with their old
-    /// token, and end with it.
+    /// Switches to the token of `principal`. Sessions to resources that it does not allow stay with
+    /// their old token, and end with it.
     pub(super) fn renew(
         &self,
         principal: Principal,

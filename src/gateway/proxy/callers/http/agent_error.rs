@@ -1,5 +1,5 @@
-//! Adds the resource and the session ID to the error responses that an agent creates itself: those of folders
-//! and commands, and those for a request that got no response from the application.
+//! Adds the resource and the session ID to the error responses that an agent creates itself: those
+//! of folders and commands, and those for a request that got no response from the application.
 
 use axum::http::{HeaderValue, StatusCode, header, response};
 use bytes::Bytes;
@@ -25,8 +25,8 @@ pub(super) fn reason(head: &response::Parts) -> &'static str {
     }
 }
 
-/// Rewrites the message in an error response, in the body's own format. Returns the new body and the cause, or
-/// `None` if the response is a command's own result.
+/// Rewrites the message in an error response, in the body's own format. Returns the new body and
+/// the cause, or `None` if the response is a command's own result.
 pub(super) fn add_context(
     head: &mut response::Parts,
     body: &[u8],

@@ -65,8 +65,9 @@ struct UpstreamResponse {
 }
 
 enum UpstreamBody {
-    /// A short body that was read completely before the caller gets any of it. If the agent fails during that
-    /// read, the request can be retried, or the caller gets an error instead of a truncated response.
+    /// A short body that was read completely before the caller gets any of it. If the agent fails
+    /// during that read, the request can be retried, or the caller gets an error instead of a
+    /// truncated response.
     Buffered(Bytes),
     /// A streamed body, with the task that drives its connection.
     Streaming(Incoming, AbortOnDropHandle<()>, StallDetector),
@@ -131,7 +132,8 @@ impl HttpConnection {
             None => request.map(Body::new).into_parts(),
         };
         let result = self.send_with_retries(head, body, &access, preface).await;
-        // The caller may or may not send a body that was never asked for, so no request can follow it.
+        // The caller may or may not send a body that was never asked for, so no request can follow
+        // it.
         let close = continued.filter(|continued| !continued.is_cancelled());
         let close = close.map(|_| (header::CONNECTION, HeaderValue::from_static("close")));
         let UpstreamResponse {
@@ -271,8 +273,8 @@ impl HttpConnection {
         }
     }
 
-    /// Sends the request on an idle session from the pool. Returns `None` if the session fails, or if the pool
-    /// has none to the agent in `routed`, which is then left there.
+    /// Sends the request on an idle session from the pool. Returns `None` if the session fails, or
+    /// if the pool has none to the agent in `routed`, which is then left there.
     async fn send_on_pooled(
         &self,
         head: &request::Parts,
@@ -297,7 +299,8 @@ impl HttpConnection {
         );
         let exchange = async {
             session.sender.ready().await?;
-            // An idle session may just have been closed, so only a response says something about the target.
+            // An idle session may just have been closed, so only a response says something about
+            // the target.
             let classify = |result: &hyper::Result<_>, after| {
                 result.as_ref().ok().map(|head| classify_head(head, after))
             };
@@ -324,8 +327,8 @@ impl HttpConnection {
         }
     }
 
-    /// Sends the request on a new session. Sets `has_response` once the response head has arrived, or the
-    /// agent reports that the response broke off.
+    /// Sends the request on a new session. Sets `has_response` once the response head has arrived,
+    /// or the agent reports that the response broke off.
     async fn send_on_new_session(
         &self,
         request: Request<Body>,
@@ -448,8 +451,8 @@ impl HttpConnection {
     }
 }
 
-/// Adds `context` to an error response that the agent has created. Routine errors, such as a conflict, are not
-/// logged.
+/// Adds `context` to an error response that the agent has created. Routine errors, such as a
+/// conflict, are not logged.
 async fn explain_agent_error(
     head: &mut response::Parts,
     reply: UpstreamBody,

@@ -1,4 +1,5 @@
-//! Applies the browser rules of `warren_protocols::http` to a connection, and issues session cookies.
+//! Applies the browser rules of `warren_protocols::http` to a connection, and issues session
+//! cookies.
 //!
 //! | Endpoint | Session cookie | Renamed application cookies | Pages |
 //! |---|---|---|---|
@@ -23,10 +24,11 @@ use warren_store::clock::now_s;
 use super::{HttpConnection, RequestPolicy};
 use crate::{client::error_response::rejection_response, metrics::count_rejected_request};
 
-/// Name of the session cookie. Browsers let no other host set a cookie whose name starts with `__Host-`.
+/// Name of the session cookie. Browsers let no other host set a cookie whose name starts with
+/// `__Host-`.
 const SESSION_COOKIE: &str = "__Host-warren-session";
-/// Lifetime of a session cookie, in seconds. Renewing the cookie requires the caller's token, so a stolen
-/// cookie cannot be kept alive.
+/// Lifetime of a session cookie, in seconds. Renewing the cookie requires the caller's token, so a
+/// stolen cookie cannot be kept alive.
 const SESSION_LIFETIME_S: u64 = 3_600;
 
 impl HttpConnection {
@@ -44,8 +46,8 @@ impl HttpConnection {
     }
 
     /// Refuses a request to this resource's port whose `Host` names another resource. The gateway's
-    /// certificate is valid for that host name on every port, so browsers would send the other resource's
-    /// cookies to this one.
+    /// certificate is valid for that host name on every port, so browsers would send the other
+    /// resource's cookies to this one.
     pub(super) fn reject_other_resource_host(&self, origin: &Origin) -> Option<Response<Body>> {
         let domain = self.services().resolver.domain.as_ref()?;
         let host = origin.host();
@@ -87,7 +89,8 @@ impl HttpConnection {
                 && !policy.is_folder
                 && !policy.has_commands,
         };
-        // The connection is already authenticated, so a token in the request proves nothing about its sender.
+        // The connection is already authenticated, so a token in the request proves nothing about
+        // its sender.
         let credential = if self.is_preauthenticated {
             CredentialKind::Missing
         } else {
@@ -122,9 +125,9 @@ impl HttpConnection {
         )
     }
 
-    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, or `None` if
-    /// its `current` session cookie is still fresh. The cookie keeps the caller signed in when the
-    /// application uses the `Authorization` header for its own purposes.
+    /// Returns a `Set-Cookie` value for a caller that sent its token with Basic authentication, or
+    /// `None` if its `current` session cookie is still fresh. The cookie keeps the caller signed in
+    /// when the application uses the `Authorization` header for its own purposes.
     pub(super) fn issue_session_cookie(
         &self,
         token_hash: [u8; 32],
@@ -152,8 +155,8 @@ impl HttpConnection {
             .ok()
     }
 
-    /// Returns the string that a session cookie is bound to: the resource, the origin and the client's
-    /// network. A stolen cookie is therefore useless from another network.
+    /// Returns the string that a session cookie is bound to: the resource, the origin and the
+    /// client's network. A stolen cookie is therefore useless from another network.
     fn cookie_audience(&self, origin: &Origin) -> String {
         let key = &self.resource_key;
         let source = client_source_address(self.remote_addr.ip());

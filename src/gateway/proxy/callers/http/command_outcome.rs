@@ -1,4 +1,5 @@
-//! Handles command responses: returns the session ID to the caller, and records the command's result.
+//! Handles command responses: returns the session ID to the caller, and records the command's
+//! result.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use warren_protocols::{
@@ -9,13 +10,14 @@ use warren_protocols::{
 /// Maximum length of a command result in a session record, in bytes.
 const MAX_RESULT_LEN: usize = 128;
 
-/// Asks for HTTP trailers in the response. The agent needs them to report the result of a command whose
-/// output is streamed.
+/// Asks for HTTP trailers in the response. The agent needs them to report the result of a command
+/// whose output is streamed.
 pub(super) fn request_trailers(request: &mut HeaderMap) {
     request.insert(header::TE, HeaderValue::from_static("trailers"));
 }
 
-/// Moves the command's result from the response to the request's `summary`, and adds the session ID header.
+/// Moves the command's result from the response to the request's `summary`, and adds the session ID
+/// header.
 pub(super) fn record_command_result(response: &mut HeaderMap, session: &str, summary: &mut String) {
     if let Some(result) = command_result(response) {
         *summary = format!("{summary}: {result}");

@@ -1,7 +1,7 @@
 //! A caller's stream, shared between the HTTP server and a monitor.
 //!
-//! hyper alone would not notice a disconnect while the caller's bytes are still unread. It would also close
-//! the stream before the caller has read the last response.
+//! hyper alone would not notice a disconnect while the caller's bytes are still unread. It would
+//! also close the stream before the caller has read the last response.
 
 use std::{
     io,
@@ -171,8 +171,8 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
 }
 
 impl<S: GracefulClose> Drop for DownstreamStream<S> {
-    /// Closes the stream gracefully only if all responses were complete. Otherwise closes it abruptly, so
-    /// that the caller cannot mistake a truncated response for a complete one.
+    /// Closes the stream gracefully only if all responses were complete. Otherwise closes it
+    /// abruptly, so that the caller cannot mistake a truncated response for a complete one.
     fn drop(&mut self) {
         let stream = self.shared.stream.lock().take();
         if let (Some(stream), true, Ok(runtime)) = (

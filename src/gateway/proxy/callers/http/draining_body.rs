@@ -1,7 +1,7 @@
 //! A request body that is drained when it is dropped.
 //!
-//! A response, such as a rejection, can be ready before the body was read. HTTP/2 would then reset the
-//! stream, and some clients report the reset instead of the response.
+//! A response, such as a rejection, can be ready before the body was read. HTTP/2 would then reset
+//! the stream, and some clients report the reset instead of the response.
 
 use std::{
     pin::Pin,

@@ -1,6 +1,7 @@
 //! A pool of idle HTTP sessions, by resource and caller.
 //!
-//! Callers never share a session, because the site's audit log attributes all of it to the caller that opened it.
+//! Callers never share a session, because the site's audit log attributes all of it to the caller
+//! that opened it.
 
 use std::{
     collections::HashMap,
@@ -89,8 +90,8 @@ impl HttpSessionPool {
         Some(idle.remove(position).1)
     }
 
-    /// Adds a session whose response has been read. A request body that is still being sent is finished
-    /// first, because the next request would have to wait for it.
+    /// Adds a session whose response has been read. A request body that is still being sent is
+    /// finished first, because the next request would have to wait for it.
     pub(super) fn put(&self, access: &Access, mut session: PooledSession) {
         let key = access.into();
         if session.sender.is_ready() {

@@ -1,7 +1,8 @@
-//! Serves HTTP resources to callers that have already authenticated, with a caller tunnel or `CONNECT`.
+//! Serves HTTP resources to callers that have already authenticated, with a caller tunnel or
+//! `CONNECT`.
 //!
-//! Such a caller may use TLS directly with the application. Its bytes are then forwarded without inspection,
-//! and the site's secrets are not used.
+//! Such a caller may use TLS directly with the application. Its bytes are then forwarded without
+//! inspection, and the site's secrets are not used.
 
 use std::{sync::Arc, time::Duration};
 
@@ -108,7 +109,8 @@ impl HttpFrontend {
     }
 }
 
-/// Returns `buffered` if it is not empty, and otherwise reads. Returns `None` on a disconnect or timeout.
+/// Returns `buffered` if it is not empty, and otherwise reads. Returns `None` on a disconnect or
+/// timeout.
 async fn read_first_bytes(stream: &mut (impl AsyncRead + Unpin), buffered: Bytes) -> Option<Bytes> {
     if !buffered.is_empty() {
         return Some(buffered);

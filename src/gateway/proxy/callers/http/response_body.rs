@@ -33,8 +33,8 @@ pub(super) struct StreamedBody {
     stall_detector: StallDetector,
     /// Keeps the caller's connection from counting as idle.
     _busy: Arc<()>,
-    /// Ends the session when the caller loses access. It is a task, because a caller that stops reading the response
-    /// can still send a request body.
+    /// Ends the session when the caller loses access. It is a task, because a caller that stops
+    /// reading the response can still send a request body.
     watcher: Option<AbortOnDropHandle<()>>,
     /// Whether the trailers hold a command's result, which is recorded instead of forwarded.
     pub(super) is_command: bool,
@@ -46,8 +46,8 @@ struct StreamedSession {
     denial: Option<Denial>,
 }
 
-/// Detects callers that stop reading a response. They could otherwise hold all the memory that sessions
-/// share.
+/// Detects callers that stop reading a response. They could otherwise hold all the memory that
+/// sessions share.
 #[derive(Debug, Clone, Default)]
 pub(super) struct StallDetector(Arc<ReadProgress>);
 
@@ -204,8 +204,9 @@ impl Body for StreamedBody {
 }
 
 impl Drop for StreamedBody {
-    /// Ends the session, as closed if the whole body was sent and as reset otherwise. This is needed because
-    /// hyper drops a body of known length after its last byte, without polling for the end.
+    /// Ends the session, as closed if the whole body was sent and as reset otherwise. This is
+    /// needed because hyper drops a body of known length after its last byte, without polling for
+    /// the end.
     fn drop(&mut self) {
         let outcome = if self.body.is_end_stream() {
             SessionOutcome::Closed

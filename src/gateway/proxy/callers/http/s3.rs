@@ -1,5 +1,5 @@
-//! Authenticates S3 requests to folders by their signatures, and converts the gateway's errors to S3's
-//! format.
+//! Authenticates S3 requests to folders by their signatures, and converts the gateway's errors to
+//! S3's format.
 
 use std::time::SystemTime;
 
@@ -17,16 +17,17 @@ use warren_protocols::{
 use super::{CallerError, HttpConnection, draining_body::DrainingBody};
 use crate::client::error_response::describe_in_head;
 
-/// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a second.
+/// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a
+/// second.
 const RETRY_AFTER_S: u32 = 5;
 const MAX_ERROR_BODY_LEN: usize = 64 << 10;
 
 impl HttpConnection {
     /// Refuses a signed S3 request whose `Host` names a port other than this resource's.
     ///
-    /// A signature identifies its resource only by `Host`. Without this check, a presigned URL would work on
-    /// any folder of the same name that the signer can access. Connections routed by SNI are exempt, because
-    /// the TLS server name already ties `Host` to the resource.
+    /// A signature identifies its resource only by `Host`. Without this check, a presigned URL
+    /// would work on any folder of the same name that the signer can access. Connections routed by
+    /// SNI are exempt, because the TLS server name already ties `Host` to the resource.
     pub(super) fn reject_signature_for_other_port(&self, host: &str) -> Option<Response<Body>> {
         let default_port = if self.is_tls { 443 } else { 80 };
         let port = host
@@ -39,8 +40,8 @@ impl HttpConnection {
         (!is_own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "port_mismatch", text))
     }
 
-    /// Verifies the request's signature and returns the hash of the token that its secret key was derived
-    /// from.
+    /// Verifies the request's signature and returns the hash of the token that its secret key was
+    /// derived from.
     pub(super) fn verify_signature(
         &self,
         request: &Request<DrainingBody>,
@@ -75,8 +76,8 @@ impl HttpConnection {
     }
 }
 
-/// Removes the signature and marks the request as S3 for the agent. Returns `false` if the URI would be too
-/// long.
+/// Removes the signature and marks the request as S3 for the agent. Returns `false` if the URI
+/// would be too long.
 pub(super) fn rewrite_request_for_agent<B>(request: &mut Request<B>, bucket: &Name) -> bool {
     let Some(uri) = s3::to_agent_uri(request.uri()) else {
         return false;
@@ -85,8 +86,8 @@ pub(super) fn rewrite_request_for_agent<B>(request: &mut Request<B>, bucket: &Na
     let headers = request.headers_mut();
     headers.remove(header::AUTHORIZATION);
     headers.remove("x-amz-security-token");
-    // `Connection` is not signed, and the headers that it names would be dropped later (RFC 9110, section
-    // 7.6.1), signed or not.
+    // `Connection` is not signed, and the headers that it names would be dropped later (RFC 9110,
+    // section 7.6.1), signed or not.
     headers.remove(header::CONNECTION);
     if let Ok(bucket) = HeaderValue::from_str(bucket.as_str()) {
         headers.insert(BUCKET_HEADER, bucket);
@@ -94,7 +95,8 @@ pub(super) fn rewrite_request_for_agent<B>(request: &mut Request<B>, bucket: &Na
     true
 }
 
-/// Converts an error that Warren generated into an S3 error response. Other responses are unchanged.
+/// Converts an error that Warren generated into an S3 error response. Other responses are
+/// unchanged.
 pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     let reason = head
@@ -105,7 +107,8 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
         return Response::from_parts(head, body);
     };
     let text = to_bytes(body, MAX_ERROR_BODY_LEN).await.unwrap_or_default();
-    // S3 sends `ExpiredToken` with 400, and clients cannot follow a redirect with the same signature.
+    // S3 sends `ExpiredToken` with 400, and clients cannot follow a redirect with the same
+    // signature.
     head.status = match head.status {
         _ if reason == "token_expired" => StatusCode::BAD_REQUEST,
         StatusCode::UNAUTHORIZED | StatusCode::TEMPORARY_REDIRECT => StatusCode::FORBIDDEN,
@@ -143,7 +146,8 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
     Response::from_parts(head, Body::from(text))
 }
 
-/// Adds an error's message to the headers that SDKs report when a response has no body, as after `HEAD`.
+/// Adds an error's message to the headers that SDKs report when a response has no body, as after
+/// `HEAD`.
 pub(super) fn describe_in_s3_headers(headers: &mut HeaderMap, message: &str, request_id: &str) {
     headers.insert(REQUEST_ID, error_header_value(request_id));
     // SDKs print the host ID next to the request ID.

@@ -1,21 +1,25 @@
-//! Extracts the caller's token from a request, and leaves the application's own credentials in place.
+//! Extracts the caller's token from a request, and leaves the application's own credentials in
+//! place.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use warren_identity::bearer_secret;
 use warren_protocols::http::parse_token;
 
-/// The header that carries the Warren token when the application uses `Authorization` for its own purposes.
+/// The header that carries the Warren token when the application uses `Authorization` for its own
+/// purposes.
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("warren-token");
 
 /// A token from a request's headers. It does not implement `Debug`, so that it is never logged.
 pub(super) struct PresentedToken {
     pub(super) token: String,
-    /// Whether the token came in Basic authentication, which browsers attach to requests from any page.
+    /// Whether the token came in Basic authentication, which browsers attach to requests from any
+    /// page.
     pub(super) is_basic_auth: bool,
 }
 
 impl PresentedToken {
-    /// Removes all tokens from the headers, so that the application never sees one, and returns the first.
+    /// Removes all tokens from the headers, so that the application never sees one, and returns the
+    /// first.
     pub(super) fn extract(headers: &mut HeaderMap) -> Option<Self> {
         let mut found = None;
         for name in [

@@ -3,8 +3,8 @@
 use axum::http::HeaderMap;
 use warren_protocols::http::Origin;
 
-/// Returns whether `Destination` names a server other than `host`, the request's own authority (RFC 4918,
-/// section 9.9.4). The scheme is not compared, because a proxy may have terminated TLS.
+/// Returns whether `Destination` names a server other than `host`, the request's own authority (RFC
+/// 4918, section 9.9.4). The scheme is not compared, because a proxy may have terminated TLS.
 pub(super) fn has_foreign_destination(headers: &HeaderMap, host: &str) -> bool {
     let Some(url) = headers.get("destination") else {
         return false;

@@ -107,7 +107,8 @@ impl AgentSession for LoginSession {
     ) -> AliasResolver {
         let resource_key = self.session.access().request.key.clone();
         let caller = self.session.access().caller_name();
-        // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated clients.
+        // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated
+        // clients.
         let key_of = move |alias: u32| {
             Bytes::from(format!(
                 "alias/{}/{}/{server}/{alias}/{caller}",

@@ -85,7 +85,8 @@ impl ConnectionContext {
         })
     }
 
-    /// Returns the resources that the client has named inside TLS, where nobody on the path can change them.
+    /// Returns the resources that the client has named inside TLS, where nobody on the path can
+    /// change them.
     fn named_resources(&self, hint: ResourceHint<'_>) -> Vec<ResourceKey> {
         let resolver = &self.server.services.resolver;
         let by_user =
@@ -102,15 +103,17 @@ impl ConnectionContext {
             .collect()
     }
 
-    /// Selects the resource for a login and checks that the caller may use it. That is the port's resource, or one of
-    /// the `named` ones, or the one that `database` names, or else the caller's only resource with this protocol.
+    /// Selects the resource for a login and checks that the caller may use it. That is the port's
+    /// resource, or one of the `named` ones, or the one that `database` names, or else the caller's
+    /// only resource with this protocol.
     fn authorize(
         &self,
         principal: Principal,
         named: &[ResourceKey],
         database: &str,
     ) -> Result<LoginCaller, CallerError> {
-        // Clients send a password to whichever server answers, and an API token is worth too much for that.
+        // Clients send a password to whichever server answers, and an API token is worth too much
+        // for that.
         if matches!(principal.permissions, CallerPermissions::Scoped(_)) {
             return Err(CallerError::ApiTokenAsPassword);
         }

@@ -1,8 +1,8 @@
 //! The latest greeting of each resource whose server speaks first.
 //!
-//! Drivers choose their behavior by the version and capabilities in the greeting. The gateway answers
-//! unauthenticated clients from this cache, so that they never cause a connection to the server. Agents fill
-//! it from memory, with the greeting of their last health check.
+//! Drivers choose their behavior by the version and capabilities in the greeting. The gateway
+//! answers unauthenticated clients from this cache, so that they never cause a connection to the
+//! server. Agents fill it from memory, with the greeting of their last health check.
 
 use std::{
     collections::BTreeMap,
@@ -85,7 +85,8 @@ impl GreetingCache {
         let mut current = state.subscribe();
         let is_fetching = matches!(*current.borrow_and_update(), GreetingState::Fetching);
         if must_fetch {
-            // In its own task, because other clients wait for the result even if this one is evicted.
+            // In its own task, because other clients wait for the result even if this one is
+            // evicted.
             let dispatcher = self.dispatcher.clone();
             let key = key.clone();
             self.tasks.spawn(async move {
@@ -118,8 +119,8 @@ impl GreetingTable {
         }
     }
 
-    /// Returns the state of the resource's cached greeting, and whether a fetch is due. If it is, the calling
-    /// code must fetch the greeting and update the state.
+    /// Returns the state of the resource's cached greeting, and whether a fetch is due. If it is,
+    /// the calling code must fetch the greeting and update the state.
     fn lookup(
         &self,
         key: &ResourceKey,

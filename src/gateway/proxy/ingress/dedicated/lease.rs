@@ -52,10 +52,11 @@ pub enum LeaseError {
 }
 
 impl Ingress {
-    /// Creates `caller`, or replaces `previous` with it, and gives it a port for each resource that it names.
-    /// It keeps the ports that it has, unless its token has changed.
+    /// Creates `caller`, or replaces `previous` with it, and gives it a port for each resource that
+    /// it names. It keeps the ports that it has, unless its token has changed.
     ///
-    /// Returns all of its ports, which by then accept connections here and at every peer gateway that responds.
+    /// Returns all of its ports, which by then accept connections here and at every peer gateway
+    /// that responds.
     ///
     /// # Errors
     ///
@@ -102,8 +103,8 @@ impl Ingress {
         Ok(held.map(|record| record.port).collect())
     }
 
-    /// Deletes a caller, closes its dedicated ports and ends their sessions. Peer gateways follow at their next
-    /// poll of the store.
+    /// Deletes a caller, closes its dedicated ports and ends their sessions. Peer gateways follow
+    /// at their next poll of the store.
     ///
     /// # Errors
     ///

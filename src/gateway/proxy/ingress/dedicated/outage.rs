@@ -1,8 +1,8 @@
 //! Ends the sessions of deleted callers while this gateway cannot read a shared store.
 //!
-//! A peer gateway that can read the store reports which leases still exist. If none can, then either the store
-//! is down and nothing is being deleted, or this gateway is isolated. It cannot tell which, so sessions
-//! continue for a limited time.
+//! A peer gateway that can read the store reports which leases still exist. If none can, then
+//! either the store is down and nothing is being deleted, or this gateway is isolated. It cannot
+//! tell which, so sessions continue for a limited time.
 
 use std::{
     sync::Arc,
@@ -100,7 +100,8 @@ impl LeaseTable for IngressInner {
 }
 
 impl LeasedPort {
-    /// Closes the port and ends its sessions. It opens again if the store turns out to have the lease.
+    /// Closes the port and ends its sessions. It opens again if the store turns out to have the
+    /// lease.
     fn interrupt(&mut self) {
         self.listening = None;
         self.may_have_sessions = false;

@@ -1,9 +1,9 @@
 //! Keeps the leases in a restored store from receiving another customer's connections.
 //!
-//! After the backup, a port may have been released and leased to another customer, whose client still uses it.
-//! A running gateway knows that from its own copy of the table. One that starts later sees only that no gateway
-//! has used the table for a while, as after a long shutdown. It then keeps the earlier leases closed for one
-//! quarantine period.
+//! After the backup, a port may have been released and leased to another customer, whose client
+//! still uses it. A running gateway knows that from its own copy of the table. One that starts
+//! later sees only that no gateway has used the table for a while, as after a long shutdown. It
+//! then keeps the earlier leases closed for one quarantine period.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +41,8 @@ impl LeaseSuspension {
 }
 
 impl IngressInner {
-    /// Decides which leases are suspended, once after the gateway starts. No stored lease is served before.
+    /// Decides which leases are suspended, once after the gateway starts. No stored lease is served
+    /// before.
     pub(super) async fn load_suspension(&self) -> Result<(), StoreError> {
         if self.dedicated.suspension.get().is_some() {
             return Ok(());
@@ -78,7 +79,8 @@ impl IngressInner {
         }
     }
 
-    /// Fails only if the store cannot be read, because ports are also served from a read-only store.
+    /// Fails only if the store cannot be read, because ports are also served from a read-only
+    /// store.
     async fn mark_activity(&self) -> Result<Option<PortActivity>, StoreError> {
         let ports = self.store.dedicated_ports();
         let activity = ports

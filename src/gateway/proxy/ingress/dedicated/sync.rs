@@ -16,14 +16,17 @@ use crate::{
     metrics,
 };
 
-/// Interval between reads of the store, and between checks for expired callers, while any port is leased.
+/// Interval between reads of the store, and between checks for expired callers, while any port is
+/// leased.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between releases of the ports that have closed because their callers expired.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reads of the whole table, which find changes that a database failover has undone.
+/// Interval between reads of the whole table, which find changes that a database failover has
+/// undone.
 const FULL_READ_INTERVAL: Duration = Duration::from_secs(60);
-/// The listeners close when the store has not been read for this long, so that clients try another gateway.
+/// The listeners close when the store has not been read for this long, so that clients try another
+/// gateway.
 const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an expired caller stays in the store, in seconds. There can be one for every execution.
 const EXPIRED_RETENTION_S: u64 = 60;
@@ -37,14 +40,14 @@ struct PortCursor {
 }
 
 impl Ingress {
-    /// Opens the dedicated ports that are in the store. If that fails, [`Self::run_dedicated_ports`] does it
-    /// later.
+    /// Opens the dedicated ports that are in the store. If that fails,
+    /// [`Self::run_dedicated_ports`] does it later.
     pub async fn load_dedicated_ports(&self) {
         self.inner.read_ports(PortCursor::default()).await;
     }
 
-    /// Opens and closes dedicated ports as their callers change. Never returns, because sessions must also end
-    /// while the gateway drains.
+    /// Opens and closes dedicated ports as their callers change. Never returns, because sessions
+    /// must also end while the gateway drains.
     pub async fn run_dedicated_ports(self) {
         let inner = &self.inner;
         inner
@@ -89,7 +92,8 @@ impl IngressInner {
         }
     }
 
-    /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has to be read.
+    /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has
+    /// to be read.
     async fn read_ports(self: &Arc<Self>, cursor: PortCursor) -> Option<PortCursor> {
         let started = Instant::now();
         let known = self
@@ -142,7 +146,8 @@ impl IngressInner {
         Some(latest.unwrap_or_default())
     }
 
-    /// Closes the ports of expired callers without waiting for the store, and all listeners during an outage.
+    /// Closes the ports of expired callers without waiting for the store, and all listeners during
+    /// an outage.
     async fn close_invalid_ports(&self) {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -209,8 +214,9 @@ impl IngressInner {
 impl DedicatedState {
     /// Applies the whole table. `known` is the latest version that was known before the read began.
     ///
-    /// An earlier lease that the table lacks was lost in a restore or failover of the database. Its client may
-    /// still connect, so the port is quarantined, and never goes back to the caller that had it before.
+    /// An earlier lease that the table lacks was lost in a restore or failover of the database. Its
+    /// client may still connect, so the port is quarantined, and never goes back to the caller that
+    /// had it before.
     pub(super) fn replace_all(&mut self, records: &[PortRecord], known: u64) {
         records.iter().for_each(|record| self.apply(record));
         let held = records.iter().filter_map(|record| match &record.holder {

@@ -1,4 +1,5 @@
-//! Tests for session forwarding, with real tunnels over in-memory pipes. The cluster tests cover TLS.
+//! Tests for session forwarding, with real tunnels over in-memory pipes. The cluster tests cover
+//! TLS.
 
 use std::{
     net::SocketAddr,

@@ -11,7 +11,8 @@ use warren_core::{
 use super::{ObservedAgents, RemoteAgent, RoutingTable};
 use crate::registry::TargetReport;
 
-/// Returns the failing targets of each resource, as the `serving` agents that it selects report them.
+/// Returns the failing targets of each resource, as the `serving` agents that it selects report
+/// them.
 pub(super) fn collect_failing_targets(
     view: &RoutingTable,
     seen: Option<&ObservedAgents>,
@@ -68,8 +69,8 @@ pub(super) fn collect_failing_targets(
     by_resource
 }
 
-/// Names the targets that are down, and from which agents. Returns `None` if none is. A standby is not down: it is
-/// the normal state of all targets but one.
+/// Names the targets that are down, and from which agents. Returns `None` if none is. A standby is
+/// not down: it is the normal state of all targets but one.
 pub(super) fn describe_down_targets(failing: &[FailingTarget]) -> Option<String> {
     let mut agents_by_target: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for down in failing

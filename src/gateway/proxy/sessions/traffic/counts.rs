@@ -5,7 +5,8 @@ use std::ops::AddAssign;
 /// The traffic in one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TrafficCounts {
-    /// The number of open sessions, integrated over the step. Unlike a peak, it can be added across agents.
+    /// The number of open sessions, integrated over the step. Unlike a peak, it can be added across
+    /// agents.
     pub session_seconds: u32,
     /// New sessions, including those that failed to open.
     pub opened: u32,

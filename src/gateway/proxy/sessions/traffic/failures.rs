@@ -10,7 +10,8 @@ const MAX_MESSAGE_BYTES: usize = 300;
 /// How long an entry is kept after its last failure, in milliseconds.
 const RETENTION_MS: u64 = 15 * 60_000;
 
-/// Where a failure occurred. A full table evicts in this order, because anyone can cause a rejection.
+/// Where a failure occurred. A full table evicts in this order, because anyone can cause a
+/// rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FailureSource {
     /// The gateway rejected a caller before it tried any agent.
@@ -21,7 +22,8 @@ pub enum FailureSource {
     Session,
 }
 
-/// One or more failures with the same source, resource and reason. The other details are those of the last.
+/// One or more failures with the same source, resource and reason. The other details are those of
+/// the last.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecentFailure {
     pub source: FailureSource,

@@ -16,7 +16,8 @@ impl Resolution {
     }
 }
 
-/// The counters of consecutive steps, which are numbered from the Unix epoch. An empty ring allocates nothing.
+/// The counters of consecutive steps, which are numbered from the Unix epoch. An empty ring
+/// allocates nothing.
 #[derive(Debug, Default)]
 pub(super) struct Ring<T> {
     /// The number of the first step in `steps`.
@@ -25,7 +26,8 @@ pub(super) struct Ring<T> {
 }
 
 impl<T: Copy + Default + AddAssign> Ring<T> {
-    /// Adds `counts` to the step that contains `time_s`, which must not be earlier than in any previous call.
+    /// Adds `counts` to the step that contains `time_s`, which must not be earlier than in any
+    /// previous call.
     pub(super) fn add(&mut self, resolution: Resolution, time_s: u64, counts: T) {
         let step = time_s / resolution.step_s;
         if !self.expire(resolution, time_s) {

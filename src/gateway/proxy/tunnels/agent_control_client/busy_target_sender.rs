@@ -1,5 +1,6 @@
-//! Tells an agent which targets the group's other agents are using, so that its health checks leave them
-//! alone. This goes through the gateway because it must work without quorum and without a peer connection.
+//! Tells an agent which targets the group's other agents are using, so that its health checks leave
+//! them alone. This goes through the gateway because it must work without quorum and without a peer
+//! connection.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +19,8 @@ use crate::registry::{AgentTunnel, GroupObservation, Registry};
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two updates.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// Further delay for each agent and each busy target, which bounds the work that a large group can cause.
+/// Further delay for each agent and each busy target, which bounds the work that a large group can
+/// cause.
 const INTERVAL_PER_ENTRY: Duration = Duration::from_millis(2);
 
 /// Sends the list after each change. Never returns.
@@ -56,9 +58,9 @@ pub(super) async fn send_busy_targets(
     }
 }
 
-/// Returns the busy targets that connected agents other than `receiver` report. An agent speaks only for the
-/// resources that select it, and only while it has a session. If there may be other gateways, this one cannot
-/// check the latter.
+/// Returns the busy targets that connected agents other than `receiver` report. An agent speaks
+/// only for the resources that select it, and only while it has a session. If there may be other
+/// gateways, this one cannot check the latter.
 fn busy_elsewhere(
     group: &GroupObservation,
     receiver: AgentId,

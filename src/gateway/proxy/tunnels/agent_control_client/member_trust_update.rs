@@ -11,18 +11,18 @@ use crate::registry::RoutingTable;
 
 /// Maximum number of revoked agents per update. Members remember those from earlier updates.
 pub(super) const MAX_REVOKED: usize = 1_024;
-/// Delay before members are told of a revocation, in seconds. A group with quorum removes the revoked member
-/// well within this time, and a group of two needs that member's vote to do so.
+/// Delay before members are told of a revocation, in seconds. A group with quorum removes the
+/// revoked member well within this time, and a group of two needs that member's vote to do so.
 const REVOCATION_DELAY_S: u64 = 3;
-/// How long a swept ephemeral agent stays on the revocation list after its certificate expires, in seconds.
-/// This allows for clocks at a site that run behind.
+/// How long a swept ephemeral agent stays on the revocation list after its certificate expires, in
+/// seconds. This allows for clocks at a site that run behind.
 const MAX_CLOCK_SKEW_S: u64 = 86_400;
 
-/// Builds the trust update for a group from its `agents`. Also returns the time until the next delayed
-/// revocation must be announced, if there is one.
+/// Builds the trust update for a group from its `agents`. Also returns the time until the next
+/// delayed revocation must be announced, if there is one.
 ///
-/// The epoch and voters come from `settled`, the last state that a majority agreed on. The gateway therefore
-/// never relays a minority's claims to members that reconnect.
+/// The epoch and voters come from `settled`, the last state that a majority agreed on. The gateway
+/// therefore never relays a minority's claims to members that reconnect.
 pub(super) fn build_trust_update(
     agents: &[AgentRecord],
     view: Option<&RoutingTable>,
@@ -50,8 +50,8 @@ pub(super) fn build_trust_update(
             revoked.push(agent);
         }
     }
-    // List current members first, then the latest revocations. Anyone with a registration token could fill
-    // the list by enrolling agents that then get revoked.
+    // List current members first, then the latest revocations. Anyone with a registration token
+    // could fill the list by enrolling agents that then get revoked.
     let is_member =
         |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
     revoked.sort_by_key(|agent| {
@@ -78,8 +78,8 @@ pub(super) fn build_trust_update(
     (update, recheck_after.map(Duration::from_secs))
 }
 
-/// Returns whether a revocation matters even after the certificate has expired, because a gateway whose store
-/// has forgotten the revocation would renew it.
+/// Returns whether a revocation matters even after the certificate has expired, because a gateway
+/// whose store has forgotten the revocation would renew it.
 pub(super) fn is_permanently_listed(agent: &AgentRecord) -> bool {
     !agent.is_swept() && (agent.approval != Approval::Pending || agent.history.is_adopted)
 }

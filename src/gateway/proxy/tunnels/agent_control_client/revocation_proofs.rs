@@ -41,7 +41,8 @@ pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord], earlier: &[Byte
     proofs.collect()
 }
 
-/// Revokes the agents that the proofs from an agent of `group` name. Stops at the first invalid proof.
+/// Revokes the agents that the proofs from an agent of `group` name. Stops at the first invalid
+/// proof.
 pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, proofs: &[Bytes]) {
     for proof in proofs.iter().take(MAX_REVOKED) {
         if claimed_agent(proof).is_some_and(|agent| registry.is_revoked(agent)) {
@@ -78,7 +79,8 @@ async fn save_revocation(
     group: GroupId,
     id: AgentId,
 ) -> Result<Option<AgentRecord>> {
-    // The store may have forgotten the agent too. Without a record, it would be adopted when it connects.
+    // The store may have forgotten the agent too. Without a record, it would be adopted when it
+    // connects.
     if let Ok(name) = "unknown".parse::<Name>() {
         let agent = ForgottenAgent {
             id,

@@ -1,7 +1,7 @@
 //! Calls `Control/Watch`, and splits the response into snapshots without decoding them.
 //!
-//! The generated client would buffer and decode each snapshot before any budget could apply. The framing is that of
-//! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
+//! The generated client would buffer and decode each snapshot before any budget could apply. The
+//! framing is that of <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 
 use std::io;
 
@@ -26,7 +26,8 @@ use crate::registry::{Registry, ReservedBytes};
 
 /// A flag for compression, and the length.
 const HEADER_LEN: usize = 5;
-/// This much of each snapshot is free, so that an exhausted quota does not stop a customer's ordinary groups.
+/// This much of each snapshot is free, so that an exhausted quota does not stop a customer's
+/// ordinary groups.
 const FREE_BYTES: usize = 32 << 10;
 /// Maximum number of queued snapshots that are skipped at once.
 const MAX_SKIPPED: usize = 64;
@@ -79,7 +80,8 @@ impl SnapshotReader {
         ))
     }
 
-    /// Waits for a snapshot, and skips those that a queued one has replaced. Returns `None` once the stream has ended.
+    /// Waits for a snapshot, and skips those that a queued one has replaced. Returns `None` once
+    /// the stream has ended.
     pub(super) async fn read_latest(&mut self) -> Result<Option<RawSnapshot>, ControlError> {
         let Some(mut latest) = self.0.try_next().await? else {
             return Ok(None);

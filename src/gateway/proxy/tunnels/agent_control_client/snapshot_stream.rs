@@ -1,7 +1,9 @@
-//! Applies an agent's stream of group snapshots, and limits the CPU time that the gateway spends on it.
+//! Applies an agent's stream of group snapshots, and limits the CPU time that the gateway spends on
+//! it.
 //!
-//! An agent could send large snapshots nonstop. Each agent may use a tenth of one thread, plus a short burst
-//! after an idle period. `ReportBudget` applies a similar limit to the whole group, and another to its tenant.
+//! An agent could send large snapshots nonstop. Each agent may use a tenth of one thread, plus a
+//! short burst after an idle period. `ReportBudget` applies a similar limit to the whole group, and
+//! another to its tenant.
 
 use std::time::{Duration, Instant};
 
@@ -26,13 +28,14 @@ use crate::{
 
 /// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
-/// CPU time that processing one agent's snapshots may use in a burst, after an idle period. Urgent updates,
-/// such as a leader change, come in bursts.
+/// CPU time that processing one agent's snapshots may use in a burst, after an idle period. Urgent
+/// updates, such as a leader change, come in bursts.
 const CPU_BURST: Duration = Duration::from_millis(200);
 /// Snapshots above this size, in bytes, are processed with `block_in_place`.
 const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
 
-/// The clock difference above which an agent is reported. It includes the time that a snapshot is in transit.
+/// The clock difference above which an agent is reported. It includes the time that a snapshot is
+/// in transit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// Applies the agent's snapshots to the registry, until the stream ends or a snapshot is invalid.
@@ -100,8 +103,8 @@ fn apply(
     Ok(version)
 }
 
-/// Describes how far an agent's clock is off, if by more than [`MAX_CLOCK_SKEW`]. Both times are in Unix
-/// milliseconds, and `agent_ms` is 0 if the agent did not report it.
+/// Describes how far an agent's clock is off, if by more than [`MAX_CLOCK_SKEW`]. Both times are in
+/// Unix milliseconds, and `agent_ms` is 0 if the agent did not report it.
 fn describe_clock_skew(agent_ms: u64, gateway_ms: u64) -> Option<String> {
     let skew = Duration::from_secs(agent_ms.abs_diff(gateway_ms) / 1_000);
     let direction = if agent_ms > gateway_ms {
@@ -140,8 +143,9 @@ fn agent_version(snapshot: &Snapshot) -> Option<String> {
         .map(|own| own.version.clone())
 }
 
-/// Saves the agent's version when it changes, at most once a minute across all of the agent's tunnels.
-/// Runs apart from [`apply_snapshots`], so that a slow store does not delay status updates.
+/// Saves the agent's version when it changes, at most once a minute across all of the agent's
+/// tunnels. Runs apart from [`apply_snapshots`], so that a slow store does not delay status
+/// updates.
 pub(super) async fn persist_agent_version(
     store: &Store,
     group: &GroupEntry,

@@ -1,14 +1,15 @@
 //! Decides when an ephemeral agent that is offline is gone for good.
 //!
-//! Time counts only while another agent of the group is connected. That agent shows that the gateway and the
-//! site's network work, so an outage of either never removes anyone.
+//! Time counts only while another agent of the group is connected. That agent shows that the
+//! gateway and the site's network work, so an outage of either never removes anyone.
 
 use std::{fmt, time::Duration};
 
 use warren_core::{group::timing::Timing, id::AgentId, message_formatting::display_duration};
 use warren_store::AgentRecord;
 
-/// How long a replacement waits for an agent that announced its shutdown, or whose peers saw it exit.
+/// How long a replacement waits for an agent that announced its shutdown, or whose peers saw it
+/// exit.
 const WAIT_AFTER_EXIT: Duration = Duration::from_secs(3);
 /// For this long after losing its tunnels, a running agent redials at least every four seconds.
 const FAST_REDIAL_PERIOD: Duration = Duration::from_secs(30);
@@ -38,8 +39,9 @@ pub(super) struct OnlineAgent<'a> {
 }
 
 impl OnlineAgent<'_> {
-    /// Returns whether this agent's presence and reports count toward the removal of `offline`. If every agent's did, a
-    /// stolen token would be enough to take over the group during a redeployment or an outage of the site.
+    /// Returns whether this agent's presence and reports count toward the removal of `offline`. If
+    /// every agent's did, a stolen token would be enough to take over the group during a
+    /// redeployment or an outage of the site.
     pub(super) fn is_trusted_about(&self, offline: &AgentRecord) -> bool {
         self.is_member || self.agent.ephemeral && self.agent.has_site_key_of(offline)
     }

@@ -1,22 +1,24 @@
-//! Decides whether a process that presents an agent's identity is its holder, a restored copy or a clone.
+//! Decides whether a process that presents an agent's identity is its holder, a restored copy or a
+//! clone.
 //!
 //! ```text
 //! P1 ─▶ P2 ─▶ P3      Each process knows its ancestors, and each certificate is newer than the last.
 //!  └──▶ P4            P4 does not know P3, so the directory was restored, and P3's line is abandoned.
 //! ```
-//! Going back in time is not an attack. A clone is proven only if two processes answer at the same time, or
-//! if an abandoned line returns. A thief with an old copy is thus reported as a restore at first, and as a
-//! clone as soon as the original connects.
+//! Going back in time is not an attack. A clone is proven only if two processes answer at the same
+//! time, or if an abandoned line returns. A thief with an old copy is thus reported as a restore at
+//! first, and as a clone as soon as the original connects.
 //!
-//! The clone flag gives one line precedence, but never locks out the only process that is left. That process
-//! may be the original restored from a backup, which nothing distinguishes from a copy.
+//! The clone flag gives one line precedence, but never locks out the only process that is left.
+//! That process may be the original restored from a backup, which nothing distinguishes from a
+//! copy.
 
 use warren_core::group::instance::AgentInstance;
 use warren_identity::ca::serial_sequence;
 use warren_store::AgentRecord;
 
-/// How long a process may still present its previous certificate, in seconds. Requests can be delayed by a
-/// slow gateway or proxy, and gateways' clocks may differ.
+/// How long a process may still present its previous certificate, in seconds. Requests can be
+/// delayed by a slow gateway or proxy, and gateways' clocks may differ.
 const PREVIOUS_CERTIFICATE_GRACE_S: u64 = 300;
 /// How long after a restart a request from an earlier process counts as delayed, in seconds.
 const PREVIOUS_PROCESS_GRACE_S: u64 = 30;
@@ -26,8 +28,8 @@ const PREVIOUS_PROCESS_GRACE_S: u64 = 30;
 pub enum IdentityAccess {
     /// It holds the identity, and displaces any other process.
     Holder,
-    /// It is another copy of a cloned agent. It serves and renews while the holder is absent, but cannot
-    /// revoke the identity.
+    /// It is another copy of a cloned agent. It serves and renews while the holder is absent, but
+    /// cannot revoke the identity.
     Secondary,
     /// Another process with this identity is connected.
     Refused,
@@ -42,7 +44,8 @@ pub(super) struct PresentedIdentity {
     pub(super) serial: Option<String>,
     /// The boot ID of another process with this identity that has just answered.
     pub(super) incumbent: Option<u64>,
-    /// The recorded holder has a tunnel to some gateway. Only looked up for an agent that is flagged as cloned.
+    /// The recorded holder has a tunnel to some gateway. Only looked up for an agent that is
+    /// flagged as cloned.
     pub(super) is_holder_online: bool,
     /// The process has just answered on an existing tunnel. Its ancestors are unknown.
     pub(super) is_established: bool,
@@ -227,7 +230,8 @@ mod tests {
 
     const HOUR_S: u64 = 3_600;
 
-    /// A request from the process `line[0]`, whose ancestors follow, with the certificate number `sequence`.
+    /// A request from the process `line[0]`, whose ancestors follow, with the certificate number
+    /// `sequence`.
     fn request(line: &[u64], sequence: u64) -> PresentedIdentity {
         let instance = Some(AgentInstance {
             boot_id: line[0],
@@ -262,7 +266,8 @@ mod tests {
         }
     }
 
-    /// Plays requests that are `interval_s` apart, starting with a new agent's process 1 and certificate 1.
+    /// Plays requests that are `interval_s` apart, starting with a new agent's process 1 and
+    /// certificate 1.
     #[track_caller]
     fn play(
         interval_s: u64,

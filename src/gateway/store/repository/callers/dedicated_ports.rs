@@ -1,9 +1,9 @@
 //! The ports that belong to individual callers.
 //!
-//! Gateways choose ports from their own copy of this table, and the store has the last word: a port is
-//! claimed by compare-and-swap, in the transaction that saves its caller. Gateways follow the table by
-//! version. These changes do not move the change counter, which would make every gateway reload its caches
-//! for each execution.
+//! Gateways choose ports from their own copy of this table, and the store has the last word: a port
+//! is claimed by compare-and-swap, in the transaction that saves its caller. Gateways follow the
+//! table by version. These changes do not move the change counter, which would make every gateway
+//! reload its caches for each execution.
 
 use warren_core::id::{CallerId, GroupId, Name};
 
@@ -17,8 +17,8 @@ use crate::{
 
 /// Replaces the group of a port whose resource no longer exists.
 const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
-/// A released port is not used again for this many ticks of the database's clock, so for more than a second.
-/// By then, no gateway serves it for its previous caller.
+/// A released port is not used again for this many ticks of the database's clock, so for more than
+/// a second. By then, no gateway serves it for its previous caller.
 pub const MIN_REUSE_DELAY_S: u64 = 2;
 /// The setting that holds the [`PortActivity`], as three numbers.
 const ACTIVITY_KEY: &str = "dedicated_port_activity";
@@ -34,9 +34,9 @@ pub struct DedicatedPortRepository<'a> {
 impl DedicatedPortRepository<'_> {
     /// Creates `caller`, or replaces `previous` with it, and claims `ports` for it.
     ///
-    /// The caller loses the ports of resources that it may no longer use, or all of them if its token has
-    /// changed. A port that last led to another resource can be claimed `quarantine_s` after its release, or
-    /// after [`QUARANTINE_S`] if it was a resource's listen address.
+    /// The caller loses the ports of resources that it may no longer use, or all of them if its
+    /// token has changed. A port that last led to another resource can be claimed `quarantine_s`
+    /// after its release, or after [`QUARANTINE_S`] if it was a resource's listen address.
     ///
     /// # Errors
     ///
@@ -61,7 +61,8 @@ impl DedicatedPortRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a database error.
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a
+    /// database error.
     pub async fn delete_caller(self, id: CallerId) -> Result<Vec<PortRecord>> {
         let mut tx = self.db.begin("delete a caller").await?;
         let caller = fetch(&mut tx, id)
@@ -74,7 +75,8 @@ impl DedicatedPortRepository<'_> {
         Ok(released)
     }
 
-    /// Releases the ports of expired callers, and deletes the callers that expired `retention_s` ago.
+    /// Releases the ports of expired callers, and deletes the callers that expired `retention_s`
+    /// ago.
     pub async fn release_expired(self, retention_s: u64) -> Result<()> {
         let op = "release expired dedicated ports";
         let mut tx = self.db.begin(op).await?;
@@ -113,8 +115,8 @@ impl DedicatedPortRepository<'_> {
             .await
     }
 
-    /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of `max_gap_s` since
-    /// the last [`Self::save_activity`] counts as a gap.
+    /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of
+    /// `max_gap_s` since the last [`Self::save_activity`] counts as a gap.
     pub async fn read_activity(self, max_gap_s: u64) -> Result<Option<PortActivity>> {
         let query = format!(
             "SELECT {} AS now_s, version, (SELECT value FROM settings WHERE key = $1) AS saved \
@@ -198,7 +200,8 @@ impl DedicatedPortRepository<'_> {
     }
 }
 
-/// Releases the ports whose caller has expired or is gone, or whose group is gone. Returns how many.
+/// Releases the ports whose caller has expired or is gone, or whose group is gone. Returns how
+/// many.
 pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
     let condition = format!(
         "caller IS NOT NULL AND NOT EXISTS (SELECT 1 FROM callers u, groups g WHERE u.id = ports.caller \
@@ -220,7 +223,8 @@ pub(crate) async fn release_resource(
         .bind(resource)
         .fetch_rows(&mut *tx)
         .await?;
-    // A resource gets its own ports back during their quarantine. A later one of the same name must not.
+    // A resource gets its own ports back during their quarantine. A later one of the same name must
+    // not.
     let disown = format!(
         "UPDATE ports SET group_id = $3, version = {} WHERE group_id = $1 AND resource = $2 AND type IS NULL",
         next_version(tx)
@@ -297,7 +301,8 @@ async fn save_in_transaction(
     Ok(PortSaveOutcome::Saved(changed))
 }
 
-/// Returns the ports that the caller keeps or has lost, or `None` if the stored caller is not `previous`.
+/// Returns the ports that the caller keeps or has lost, or `None` if the stored caller is not
+/// `previous`.
 pub(super) async fn replace_caller(
     tx: &mut Transaction,
     previous: &CallerRecord,
@@ -363,8 +368,8 @@ fn release(tx: &Transaction, condition: &str) -> Statement {
     sql("release dedicated ports", text)
 }
 
-/// Returns an SQL expression for the next version. Versions keep up with the clock, so that a database that
-/// was restored from a backup does not repeat those that gateways have already seen.
+/// Returns an SQL expression for the next version. Versions keep up with the clock, so that a
+/// database that was restored from a backup does not repeat those that gateways have already seen.
 fn next_version(tx: &Transaction) -> String {
     let floor = format!("{} * {VERSIONS_PER_SECOND}", tx.unix_time_sql());
     format!(

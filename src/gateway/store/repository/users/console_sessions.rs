@@ -1,5 +1,5 @@
-//! Console sessions: short-lived tokens that a browser holds for a user who signed in with SSO or with an API
-//! token.
+//! Console sessions: short-lived tokens that a browser holds for a user who signed in with SSO or
+//! with an API token.
 
 use warren_core::id::UserId;
 
@@ -23,8 +23,9 @@ pub struct ConsoleSessionRepository<'a> {
 }
 
 impl ConsoleSessionRepository<'_> {
-    /// Starts the session `user.token` of an SSO user, and creates the user if necessary. The user's other
-    /// sessions end only if its role or scope has changed. Also deletes SSO users whose sessions have expired.
+    /// Starts the session `user.token` of an SSO user, and creates the user if necessary. The
+    /// user's other sessions end only if its role or scope has changed. Also deletes SSO users
+    /// whose sessions have expired.
     ///
     /// # Errors
     ///
@@ -73,8 +74,9 @@ impl ConsoleSessionRepository<'_> {
         tx.commit().await
     }
 
-    /// Starts a session that is valid only as long as the user's API token with the hash `parent_hash` is.
-    /// Returns false if the user has no such API token, so a session cannot be used to start another.
+    /// Starts a session that is valid only as long as the user's API token with the hash
+    /// `parent_hash` is. Returns false if the user has no such API token, so a session cannot be
+    /// used to start another.
     pub async fn start_with_token(
         self,
         user: UserId,
@@ -100,8 +102,8 @@ impl ConsoleSessionRepository<'_> {
         Ok(true)
     }
 
-    /// Returns the user of the session with this hash, with the session as its only token. The session may
-    /// have expired.
+    /// Returns the user of the session with this hash, with the session as its only token. The
+    /// session may have expired.
     pub async fn get(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
         let query = select("find a console session", "WHERE s.token_hash = $1").bind(token_hash);
         Ok(query
@@ -140,7 +142,8 @@ impl ConsoleSessionRepository<'_> {
     }
 }
 
-/// Returns the revocations of the sessions that began with one of the `parents`, or of all the user's sessions.
+/// Returns the revocations of the sessions that began with one of the `parents`, or of all the
+/// user's sessions.
 pub(super) async fn list_revocations(
     tx: &mut Transaction,
     user: UserId,

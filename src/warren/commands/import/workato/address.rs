@@ -136,8 +136,8 @@ pub(super) fn from_keys(
     parse_server(host, host.text()?, port, default_port)
 }
 
-/// Parses `HOST[\INSTANCE][:PORT]`. `port` applies if `text` has none, and `default_port` applies after that,
-/// except to a named instance.
+/// Parses `HOST[\INSTANCE][:PORT]`. `port` applies if `text` has none, and `default_port` applies
+/// after that, except to a named instance.
 ///
 /// # Errors
 ///
@@ -178,7 +178,8 @@ pub(super) fn parse_port(node: &SourceNode, text: &str) -> Result<u16, ImportErr
     port.ok_or_else(|| node.malformed("expected a port from 1 to 65535"))
 }
 
-/// Parses `thin:[USER/PASSWORD]@ADDRESS`, where the address is `HOST:PORT:SID`, Easy Connect or a descriptor.
+/// Parses `thin:[USER/PASSWORD]@ADDRESS`, where the address is `HOST:PORT:SID`, Easy Connect or a
+/// descriptor.
 fn parse_oracle(node: &SourceNode, text: &str) -> Result<ServerUrl, ImportError> {
     // Quotes enclose a password with special characters.
     let unquoted: String = text.split('"').step_by(2).collect();

@@ -1,4 +1,5 @@
-//! Profiles that become TCP resources. Warren does not log in to these servers, so their clients must.
+//! Profiles that become TCP resources. Warren does not log in to these servers, so their clients
+//! must.
 
 use serde_json::json;
 use warren_core::net::destination::Target;

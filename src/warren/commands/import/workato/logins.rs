@@ -14,7 +14,8 @@ use crate::commands::import::{
     source::{HIDDEN_KEY, ImportError, SourceNode},
 };
 
-/// Parts of the names of JDBC parameters that would, in the client, apply only as far as the gateway.
+/// Parts of the names of JDBC parameters that would, in the client, apply only as far as the
+/// gateway.
 const TLS_PARAMETER_WORDS: [&str; 7] = [
     "ssl",
     "tls",
@@ -194,8 +195,8 @@ pub(super) fn database(
     )
 }
 
-/// Returns the value of the first of `keys` that is set. Workato passes a profile's other keys to the driver,
-/// like the parameters of the URL.
+/// Returns the value of the first of `keys` that is set. Workato passes a profile's other keys to
+/// the driver, like the parameters of the URL.
 fn read_option(
     profile: &SourceNode,
     url: &mut ServerUrl,
@@ -212,8 +213,8 @@ fn read_option(
     Ok(value)
 }
 
-/// Reads the TLS settings of the JDBC driver whose URL scheme is `driver`. An unknown value is an error, because
-/// any guess could weaken the connection.
+/// Reads the TLS settings of the JDBC driver whose URL scheme is `driver`. An unknown value is an
+/// error, because any guess could weaken the connection.
 fn read_database_tls(
     translator: &mut Translator,
     profile: &SourceNode,
@@ -265,7 +266,8 @@ fn read_database_tls(
             _ => return Err(unknown(key)),
         }
     }
-    // `sslmode` overrides the older options, and `encrypt=strict` overrides `trustServerCertificate`.
+    // `sslmode` overrides the older options, and `encrypt=strict` overrides
+    // `trustServerCertificate`.
     let trusts_all = trusts_all && mode.is_none() && !is_strict;
     let level = mode.unwrap_or(match (verifies || is_strict, is_required) {
         _ if trusts_all => Unverified,
@@ -473,7 +475,8 @@ fn read_ssl(
 }
 
 fn read_ca_file(translator: &mut Translator, node: &SourceNode, text: &str) -> ProfileTls {
-    // The path is printed in a command, and Windows shells interpret these even within double quotes.
+    // The path is printed in a command, and Windows shells interpret these even within double
+    // quotes.
     let is_special = |c: char| c.is_control() || "$`%!\"'\u{201c}\u{201d}\u{201e}".contains(c);
     if text.is_empty()
         || text.starts_with('-')
@@ -514,8 +517,8 @@ fn add_login(
     if is_http {
         settings = json!({"auth": {"ntlm": settings}});
     }
-    // For PostgreSQL, the resource's `require` also demands channel binding, which the profile does not. The
-    // secret's policy requires TLS in any mode.
+    // For PostgreSQL, the resource's `require` also demands channel binding, which the profile does
+    // not. The secret's policy requires TLS in any mode.
     let require = if r#type == "postgres" {
         "prefer"
     } else {
@@ -591,7 +594,8 @@ fn add_login(
     Ok(())
 }
 
-/// Returns the `exec:` source of a password in a secrets manager, or `None` if the user must enter it.
+/// Returns the `exec:` source of a password in a secrets manager, or `None` if the user must enter
+/// it.
 fn read_secret_source(
     translator: &mut Translator,
     password: &SourceNode,

@@ -367,7 +367,8 @@ impl ScriptArgument<'_> {
 }
 
 impl ScriptParameter<'_> {
-    /// Returns the regular expression for the parameter's values. If `is_in_code`, a shell may parse them.
+    /// Returns the regular expression for the parameter's values. If `is_in_code`, a shell may
+    /// parse them.
     fn pattern(&self, is_in_code: bool, os: AgentOs) -> String {
         let pattern = if !self.choices.is_empty() {
             self.choices

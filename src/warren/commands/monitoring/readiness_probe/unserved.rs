@@ -1,4 +1,5 @@
-//! Finds the groups and resources that cannot be served, in the metrics of gateways or of a group's agents.
+//! Finds the groups and resources that cannot be served, in the metrics of gateways or of a group's
+//! agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,8 @@ use crate::telemetry::metrics_catalog::CONDITION;
 
 /// Returns one line for each subject that no process can serve. `pages` has each process's metrics.
 ///
-/// A gateway judges only by the agents that are connected to it, so all gateways must agree. An agent reports
-/// only the resources that select it, so one healthy report is enough.
+/// A gateway judges only by the agents that are connected to it, so all gateways must agree. An
+/// agent reports only the resources that select it, so one healthy report is enough.
 pub(super) fn find(pages: &[String]) -> Vec<String> {
     let mut failing = BTreeMap::<String, (&str, BTreeSet<usize>)>::new();
     let mut healthy = BTreeSet::new();

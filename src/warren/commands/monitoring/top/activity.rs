@@ -13,7 +13,8 @@ pub(super) struct Activity {
     failed_sessions_per_second: f64,
     /// Throughput in both directions.
     bytes_per_second: f64,
-    /// Mean time from accepting a caller to reaching the target. `None` if no new session reached it.
+    /// Mean time from accepting a caller to reaching the target. `None` if no new session reached
+    /// it.
     #[serde(skip_serializing_if = "Option::is_none")]
     mean_connect_us: Option<u64>,
 }

@@ -25,8 +25,9 @@ use crate::{
 const PASSWORD_SCHEMES: [&[u8]; 3] = [b"basic", b"ntlm", b"negotiate"];
 
 impl HttpSessionProxy {
-    /// Sends the request with the value of the site's credential that is most likely to work. A 401 means that
-    /// the request was not applied (RFC 9110, section 15.5.2), so any method may be repeated.
+    /// Sends the request with the value of the site's credential that is most likely to work. A 401
+    /// means that the request was not applied (RFC 9110, section 15.5.2), so any method may be
+    /// repeated.
     pub(super) async fn send_with_rotation(
         &self,
         head: request::Parts,

@@ -1,5 +1,5 @@
-//! A drained or disabled member gets no new session from a gateway that has seen the change, even if the
-//! members that reported it are gone and the others missed it.
+//! A drained or disabled member gets no new session from a gateway that has seen the change, even
+//! if the members that reported it are gone and the others missed it.
 
 use warren_core::{balance::RoutingPlan, group::state::MemberAdminState};
 

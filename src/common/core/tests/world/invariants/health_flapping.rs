@@ -4,8 +4,8 @@
 mod tests {
     use crate::{faults::Fault, queue::Ms, setup::RunConfig, simulation::Simulation};
 
-    /// Counts one resource's health changes over ten minutes, and over the last five of them. The path is
-    /// down for `down` of every `down + up` milliseconds.
+    /// Counts one resource's health changes over ten minutes, and over the last five of them. The
+    /// path is down for `down` of every `down + up` milliseconds.
     fn count_health_changes(seed: u64, down: Ms, up: Ms) -> (u32, u32) {
         let mut setup = RunConfig {
             end: 600_000,

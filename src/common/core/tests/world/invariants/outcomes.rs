@@ -8,7 +8,8 @@ use crate::{
     tunnel,
 };
 
-/// A fault may show this much later: silence is detected after 8 s, and an answer times out after 6.5 s.
+/// A fault may show this much later: silence is detected after 8 s, and an answer times out after
+/// 6.5 s.
 const MAX_DETECTION_DELAY: u64 = 16_000;
 
 /// A member in touch with its group applies a change within this time.
@@ -50,7 +51,8 @@ pub(crate) fn check_failure_has_cause(
         OpenFailure::Rejected(tunnel::OpenResult::Refused) => {
             was(FaultScope::Target(resource)) || was(FaultScope::Path(agent, resource))
         }
-        // A member behind its group refuses opens: just after each change, and during faults in the group.
+        // A member behind its group refuses opens: just after each change, and during faults in the
+        // group.
         OpenFailure::Rejected(tunnel::OpenResult::Internal) => {
             was(FaultScope::Member(agent))
                 || site

@@ -1,9 +1,10 @@
-//! Losing quorum stops config changes but never traffic. Losing the gateway stops traffic but never the
-//! group.
+//! Losing quorum stops config changes but never traffic. Losing the gateway stops traffic but never
+//! the group.
 
 use crate::{active_faults::FaultScope, session::SessionOutcome, simulation::Simulation};
 
-/// A tunnel is back this long after the fault that broke it: the longest wait for a dial, plus the dial.
+/// A tunnel is back this long after the fault that broke it: the longest wait for a dial, plus the
+/// dial.
 pub(crate) const MAX_RECONNECT_TIME: u64 = 40_000;
 
 /// A session fails for lack of a member only if no member has been usable for a long time.

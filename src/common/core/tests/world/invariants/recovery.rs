@@ -1,4 +1,5 @@
-//! After the last fault, everything recovers within the stated time; then every caller is served at once.
+//! After the last fault, everything recovers within the stated time; then every caller is served at
+//! once.
 
 use warren_core::{
     balance::TunnelAvailability,
@@ -90,7 +91,8 @@ fn check_gateway_recovered(world: &Simulation, gateway: &SimGateway) -> Result<(
     Ok(())
 }
 
-/// After recovery, every session succeeds on its first attempt, unless operators have drained all members.
+/// After recovery, every session succeeds on its first attempt, unless operators have drained all
+/// members.
 pub(crate) fn check_session_after_recovery(world: &Simulation, session: u64) -> Result<(), String> {
     let number = session;
     let session = &world.sessions[&session];

@@ -1,5 +1,5 @@
-//! Members that have applied the same entries have the same state. A repeated request is applied once. A
-//! revision never falls.
+//! Members that have applied the same entries have the same state. A repeated request is applied
+//! once. A revision never falls.
 
 use warren_core::group::state::{GroupState, ProposalResult};
 

@@ -1,5 +1,5 @@
-//! The balancer's rules over time: slow or failing members get few sessions, members that return start
-//! slowly, and sticky callers keep their member.
+//! The balancer's rules over time: slow or failing members get few sessions, members that return
+//! start slowly, and sticky callers keep their member.
 
 #[cfg(test)]
 mod tests {
@@ -68,7 +68,8 @@ mod tests {
         assert!(share < 0.05, "by its way: {share:.3}");
     }
 
-    /// In one run, a share varies by about 0.04 around its mean; in the mean of all these runs, by 0.01.
+    /// In one run, a share varies by about 0.04 around its mean; in the mean of all these runs, by
+    /// 0.01.
     #[test]
     fn restarted_member_ramps_up() {
         const RUNS: u32 = 16;

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use super::Us;
 
-/// The gateway's CPU time for a new tunnel, from the connection to its first snapshot. `e2e thundering_herd` measures
-/// it: the gateway's CPU time divided by the number of tunnels.
+/// The gateway's CPU time for a new tunnel, from the connection to its first snapshot.
+/// `e2e thundering_herd` measures it: the gateway's CPU time divided by the number of tunnels.
 pub(super) const HANDSHAKE_COST: Us = 1_100;
-/// The most handshakes at once (half of `limits.unauthenticated_connections`); beyond it, the oldest is dropped.
+/// The most handshakes at once (half of `limits.unauthenticated_connections`); beyond it, the
+/// oldest is dropped.
 const MAX_PENDING_HANDSHAKES: usize = 4_096;
 
 /// An agent's attempt to connect a tunnel.
@@ -70,8 +71,8 @@ impl SimListener {
         AcceptOutcome::Queued { evicted_dial }
     }
 
-    /// Completes a handshake, and returns the next one with its completion time. A handshake costs CPU time
-    /// even if its agent has already given up.
+    /// Completes a handshake, and returns the next one with its completion time. A handshake costs
+    /// CPU time even if its agent has already given up.
     pub(super) fn finish_handshake(&mut self, now: Us, until: Us) -> Option<(Us, Dial)> {
         self.wasted += u64::from(now >= until);
         let next = self.waiting.pop_front();

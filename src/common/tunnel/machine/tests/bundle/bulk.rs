@@ -209,7 +209,8 @@ fn violations_end_only_the_bulk_connection() {
     }
 }
 
-/// One side's use of a session. It calls the bundle only when an event allows it, so a lost wakeup stalls it.
+/// One side's use of a session. It calls the bundle only when an event allows it, so a lost wakeup
+/// stalls it.
 #[derive(Debug, Default)]
 struct Endpoint {
     written: u64,
@@ -267,7 +268,8 @@ impl Endpoint {
     }
 }
 
-/// Breaks, stalls or closes one connection. A tunnel is replaced first, so that its sessions can resume.
+/// Breaks, stalls or closes one connection. A tunnel is replaced first, so that its sessions can
+/// resume.
 fn inject_fault(net: &mut SimNetwork, tunnel: &mut usize, may_break_tunnel: bool) {
     let mut link = net.rng.random_range(0..net.links.len());
     if may_break_tunnel && net.rng.random_bool(0.3) {

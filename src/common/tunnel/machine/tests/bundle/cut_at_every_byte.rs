@@ -15,8 +15,8 @@ use crate::{
 const MS: Duration = Duration::from_millis(1);
 const S: Duration = Duration::from_secs(1);
 
-/// The caller sends a request with the open and finishes, the target responds and finishes, and both release
-/// the session.
+/// The caller sends a request with the open and finishes, the target responds and finishes, and
+/// both release the session.
 #[derive(Default)]
 struct RequestResponse {
     received: [Vec<u8>; 2],
@@ -102,8 +102,8 @@ fn wire_lengths() -> [u64; 2] {
     [0, 1].map(|writer| net.links[link].pipes[writer].arrived())
 }
 
-/// Runs an exchange whose first tunnel breaks after `limits` bytes in each direction. Returns `None` if the
-/// agent never received the open.
+/// Runs an exchange whose first tunnel breaks after `limits` bytes in each direction. Returns
+/// `None` if the agent never received the open.
 fn run_with_cut(limits: [u64; 2], detected_after: [Duration; 2]) -> Option<()> {
     let mut net = default_network();
     let link = net.connect(0);

@@ -231,7 +231,8 @@ impl SimNetwork {
         moved
     }
 
-    /// Stops the driver of an ended tunnel once its last frame is sent or the close timeout has passed.
+    /// Stops the driver of an ended tunnel once its last frame is sent or the close timeout has
+    /// passed.
     fn stop_driver_if_closed(&mut self, side: usize, link: usize) -> bool {
         let Some(key) = self.key(side, link) else {
             return false;

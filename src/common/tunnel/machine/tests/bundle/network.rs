@@ -79,8 +79,8 @@ pub(super) struct LinkEnd {
 
 pub(super) enum LinkStage {
     Handshaking(Box<Tunnel>),
-    /// The hello has arrived. Holds the frames received since, and the time at which the tunnel joins its
-    /// bundle.
+    /// The hello has arrived. Holds the frames received since, and the time at which the tunnel
+    /// joins its bundle.
     Negotiated(Box<Tunnel>, Vec<Frame>, Instant),
     Joined(TunnelKey),
     Stopped,
@@ -113,8 +113,8 @@ impl SimNetwork {
         Self::new([gateway, agent], 0)
     }
 
-    /// Connects the agent and returns the link. Each side joins its bundle `joins_after` receiving the
-    /// other's hello.
+    /// Connects the agent and returns the link. Each side joins its bundle `joins_after` receiving
+    /// the other's hello.
     pub(super) fn dial(
         &mut self,
         slot: u16,
@@ -213,8 +213,8 @@ impl SimNetwork {
         result
     }
 
-    /// Stops all delivery. Each side is notified after its delay, or must detect the failure itself if that
-    /// is `None`.
+    /// Stops all delivery. Each side is notified after its delay, or must detect the failure itself
+    /// if that is `None`.
     pub(super) fn break_link(&mut self, link: usize, detected_after: [Option<Duration>; 2]) {
         self.links[link].broken = true;
         for side in SIDES {

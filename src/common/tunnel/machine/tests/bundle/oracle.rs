@@ -10,7 +10,8 @@ use super::{
 };
 use crate::frame::{OpenResult, ResetReason};
 
-/// A tunnel counts as healthy once it has worked for this long, which covers latency and both sides joining.
+/// A tunnel counts as healthy once it has worked for this long, which covers latency and both sides
+/// joining.
 pub(super) const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 /// How much longer the agent waits than the gateway.
 const AGENT_GRACE: Duration = Duration::from_secs(5);
@@ -23,8 +24,8 @@ pub(super) enum LossCause {
     PeerLost,
     /// One side closed the session's tunnel for a reason that also ends its sessions.
     Closed,
-    /// The open was pending, no data was written and there was no other tunnel, so another agent can be
-    /// tried.
+    /// The open was pending, no data was written and there was no other tunnel, so another agent
+    /// can be tried.
     OpenWithoutData,
     /// The tunnel failed before the open reached the agent's application.
     OpenNotReceived,
@@ -164,7 +165,8 @@ impl BundleSimulation {
         side == GATEWAY && !record.opened && record.views[GATEWAY].written == 0
     }
 
-    /// Whether no tunnel was healthy for that side's resume timeout, less the time to detect the failure.
+    /// Whether no tunnel was healthy for that side's resume timeout, less the time to detect the
+    /// failure.
     fn outage_exceeded_resume_timeout(&self, side: usize) -> bool {
         let config = &self.net.hosts[side].config;
         let wait = config.resume_timeout

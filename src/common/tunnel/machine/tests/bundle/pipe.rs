@@ -1,4 +1,5 @@
-//! One direction of a simulated TCP connection. Bytes arrive in order until the pipe stalls or breaks.
+//! One direction of a simulated TCP connection. Bytes arrive in order until the pipe stalls or
+//! breaks.
 
 use std::{
     collections::VecDeque,

@@ -151,7 +151,8 @@ fn lost_fin_of_released_session_is_retransmitted() {
 
 #[test]
 fn lost_final_credit_does_not_reset_session() {
-    // The side that misses the credit still has the session. The other only remembers that it completed.
+    // The side that misses the credit still has the session. The other only remembers that it
+    // completed.
     for misses in SIDES {
         for releases in [true, false] {
             let mut net = default_network();
@@ -339,8 +340,8 @@ fn sole_suspect_tunnel_keeps_its_sessions() {
 
 #[test]
 fn sessions_are_not_parked_while_a_tunnel_remains() {
-    // Two tunnels stall together. One is abandoned for the other, which carries all sessions once it
-    // recovers.
+    // Two tunnels stall together. One is abandoned for the other, which carries all sessions once
+    // it recovers.
     let mut net = default_network();
     let links = [net.connect(0), net.connect(1)];
     net.open_and_accept(links[0], 1);
@@ -606,8 +607,8 @@ fn closed_tunnel_is_retained_until_driver_stops() {
 
 #[test]
 fn late_resume_on_abandoned_tunnel_is_ignored() {
-    // The session moves from the first tunnel to the second, whose frames are delayed, and then to the third.
-    // The delayed frames arrive after each possible byte of the third tunnel.
+    // The session moves from the first tunnel to the second, whose frames are delayed, and then to
+    // the third. The delayed frames arrive after each possible byte of the third tunnel.
     for delivered_bytes in 0..400 {
         let mut net = default_network();
         let [first, second, third] = [0, 1, 2].map(|slot| net.connect(slot));

@@ -87,8 +87,8 @@ impl SessionRecord {
 
 const PERIOD: usize = 65_521;
 
-/// Test data that depends on the session, direction and offset, so that any gap, duplicate or mix-up is
-/// detected.
+/// Test data that depends on the session, direction and offset, so that any gap, duplicate or
+/// mix-up is detected.
 pub(super) fn pattern(id: u64, writer: usize, offset: u64, len: usize) -> Bytes {
     static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
         let mut rng = StdRng::seed_from_u64(1);

@@ -1,4 +1,5 @@
-//! One simulation run: random application traffic, a reconnecting agent and injected network faults.
+//! One simulation run: random application traffic, a reconnecting agent and injected network
+//! faults.
 
 use std::{
     collections::BTreeMap,
@@ -354,7 +355,8 @@ impl BundleSimulation {
             .any(|record| record.views.iter().any(|view| view.held))
     }
 
-    /// Asserts that every session either completed or was aborted, and that neither process leaked anything.
+    /// Asserts that every session either completed or was aborted, and that neither process leaked
+    /// anything.
     fn assert_final_invariants(&mut self) {
         let seed = self.seed;
         for record in self.sessions.values() {
