@@ -78,6 +78,14 @@ fn mysql_is_contacted_only_for_valid_tokens_and_cancellation_works_across_gatewa
         "{errors:?}"
     );
 
+    // This gateway has seen no login, so its greeting is from an agent's health check.
+    let options = [
+        "--host=127.0.0.2",
+        "--skip-ssl-verify-server-cert",
+        "--compress",
+    ];
+    fixture.query(&fixture.token, &options, "SELECT 1").unwrap();
+
     log_in_concurrently(&fixture, 100);
     drop(idle);
     cancel_at_second_gateway(&fixture);

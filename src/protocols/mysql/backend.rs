@@ -40,6 +40,9 @@ pub(crate) struct MysqlBackend;
 struct GreetedConnection {
     socket: TcpStream,
     greeting: Greeting,
+    /// The greeting as the gateway gets it, both in a session and from the agent's cache. A client
+    /// answers the cached one, so the two must offer the same capabilities.
+    gateway_greeting: Bytes,
 }
 
 #[async_trait]
@@ -98,10 +101,8 @@ impl PendingLogin for GreetedConnection {
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
         let mut connection = *self;
-        let target = agent.resource().target.to_string();
-        let greeting = packet::encode(0, &connection.greeting.for_gateway(&target).to_payload());
         let request = async {
-            session.write_all(&greeting).await.ok()?;
+            session.write_all(&connection.gateway_greeting).await.ok()?;
             let (_, caller) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
             let (_, response) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
             Some((
@@ -141,11 +142,8 @@ impl PendingLogin for GreetedConnection {
                     let greeted = timeout(AUTHENTICATION_TIMEOUT, Self::new(socket, agent)).await;
                     connection =
                         greeted.map_err(|_| LoginError::Timeout(AUTHENTICATION_TIMEOUT))??;
-                    let greeting = connection.greeting.for_gateway(&target);
                     // If this fails, so does the copy that follows.
-                    let _ = session
-                        .write_all(&packet::encode(0, &greeting.to_payload()))
-                        .await;
+                    let _ = session.write_all(&connection.gateway_greeting).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -164,8 +162,14 @@ impl GreetedConnection {
                 }
                 error => error,
             })?;
-        agent.record_greeting(packet::encode(0, &greeting.to_payload()));
-        Ok(Self { socket, greeting })
+        let target = agent.resource().target.to_string();
+        let gateway_greeting = packet::encode(0, &greeting.for_gateway(&target).to_payload());
+        agent.record_greeting(gateway_greeting.clone());
+        Ok(Self {
+            socket,
+            greeting,
+            gateway_greeting,
+        })
     }
 
     async fn authenticate(
