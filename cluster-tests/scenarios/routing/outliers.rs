@@ -106,12 +106,17 @@ fn agent_whose_sessions_fail_is_ejected_named_and_readmitted() {
             }
         });
         let address = site.create_resource_with(name, server, flags);
-        let failures = count_failures(address, 150);
-        assert!(
-            (1..=30).contains(&failures),
-            "{name}: {failures} of 150 failed"
-        );
-        let agent = site.member(&site.agents[0].id);
+        // The default policy sends few sessions to an agent that happens to be slow.
+        let mut failures = 0;
+        let (agent, _) = eventually("the agent is ejected", TIMEOUT, || {
+            failures += count_failures(address, 150);
+            let agent = site.member(&site.agents[0].id);
+            let is_ejected = agent["message"]
+                .as_str()?
+                .contains(&format!("for `{name}`"));
+            is_ejected.then_some(agent)
+        });
+        assert!((1..=30).contains(&failures), "{name}: {failures} failed");
         let message = agent["message"].as_str().unwrap();
         assert_eq!(agent["status"], "degraded", "{agent}");
         let (_, about_resource) = message.split_once(&format!("for `{name}`")).expect(message);
