@@ -122,7 +122,7 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let loss = 1.0 - with_console / baseline;
     println!("calls: p99 {slowest:.0} ms at most; the gateway counts {open} open sessions");
     println!(
-        "opens: {baseline:.0} a second alone, {with_console:.0} beside people; they lose {:.1} %",
+        "opens: {baseline:.0} a second alone, {with_console:.0} with the console; they lose {:.1} %",
         loss * 100.0
     );
     users::measure_page_loads(
@@ -167,7 +167,7 @@ fn compare_open_rates(
             .take(CONSOLE_TABS)
             .map(|call| ConsoleTab::open(site, call))
             .collect();
-        with_console += rate("beside people", &mut || {
+        with_console += rate("with the console", &mut || {
             users::measure_calls(site, calls, CALLS_PER_ROUND, args.pace)
         });
         assert!(

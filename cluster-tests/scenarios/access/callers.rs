@@ -178,7 +178,7 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
         caller::wait_for_close(&mut session, TIMEOUT).unwrap();
         // The session may be reset just before its tunnel closes.
         eventually(
-            &format!("{name}: the client is told to restart the command"),
+            &format!("{name}: the error says to restart the command"),
             TIMEOUT,
             || {
                 let (status, reason) = http::get(address, "/").ok()?;

@@ -94,8 +94,8 @@ fn agent_with_certificate_from_other_ca_is_rejected() {
     let other_site = Site::builder().start();
     let foreign_agent = original_site.agents.remove(0);
     drop(foreign_agent);
-    // Point an agent that enrolled with one gateway at another gateway, whose CA it is told to
-    // trust.
+    // Point an agent that enrolled with one gateway at another gateway, whose CA it is configured
+    // to trust.
     fs::create_dir(other_site.path("foreign")).unwrap();
     fs::rename(
         original_site.path("agent-1").join("data"),

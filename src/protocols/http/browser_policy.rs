@@ -97,8 +97,8 @@ impl OriginRewriter {
         if is_browser && policy.shares_host_with_customers {
             return Err(BrowserRefusal::HostNameRequired);
         }
-        // Whoever controls another port can serve a page there and then forward the port here. The
-        // page would be same-origin.
+        // An attacker who controls another port can serve a page there and then forward the port
+        // here. The page would be same-origin.
         let is_ambient = credential == CredentialKind::Ambient;
         let is_own_port =
             policy.ports.is_empty() || policy.ports.iter().any(|port| self.public.has_port(*port));

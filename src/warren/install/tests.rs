@@ -448,7 +448,7 @@ fn packaged_files_are_not_overwritten() {
         "{plan:?}"
     );
     host.files.get_mut(&paths().unit_file()).unwrap().content =
-        b"[Service]\n# people's own\n".to_vec();
+        b"[Service]\n# A local change\n".to_vec();
     let plan = self::plan(&format!("{FLAGS} --token eyJ"), &host).unwrap();
     assert!(!lines(&plan).contains(&steps[0].to_owned()), "{plan:?}");
 

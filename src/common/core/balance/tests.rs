@@ -990,7 +990,7 @@ proptest! {
         }
         for candidate in &candidates {
             let out = candidate.admin_state != MemberAdminState::Enabled || candidate.tunnels == TunnelAvailability::None || !candidate.is_member;
-            prop_assert!(!(out && plan.choices.contains(&candidate.agent)), "people's word holds in panic too");
+            prop_assert!(!(out && plan.choices.contains(&candidate.agent)), "panic mode does not override these");
         }
     }
 }

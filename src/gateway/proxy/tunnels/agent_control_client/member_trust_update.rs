@@ -11,7 +11,7 @@ use crate::registry::RoutingTable;
 
 /// Maximum number of revoked agents per update. Members remember those from earlier updates.
 pub(super) const MAX_REVOKED: usize = 1_024;
-/// Delay before members are told of a revocation, in seconds. A group with quorum removes the
+/// Delay before members are notified of a revocation, in seconds. A group with quorum removes the
 /// revoked member well within this time, and a group of two needs that member's vote to do so.
 const REVOCATION_DELAY_S: u64 = 3;
 /// How long a swept ephemeral agent stays on the revocation list after its certificate expires, in

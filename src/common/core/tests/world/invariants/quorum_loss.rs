@@ -65,7 +65,7 @@ fn check_no_agent_could_connect(world: &Simulation, gateway: usize) -> Result<()
     };
     match world.agents.iter().find(|agent| able(agent)) {
         Some(agent) if is_healthy(FaultScope::Process(node)) => Err(format!(
-            "g{gateway} knows nobody, and a{} is well",
+            "g{gateway} knows no agent, but a{} is healthy",
             agent.number
         )),
         _ => Ok(()),

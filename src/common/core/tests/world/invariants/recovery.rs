@@ -109,7 +109,7 @@ pub(crate) fn check_session_after_recovery(world: &Simulation, session: u64) -> 
         Some(SessionOutcome::Open) if session.tried.len() == 1 => Ok(()),
         Some(SessionOutcome::NoMember) if !anybody => Ok(()),
         outcome => Err(format!(
-            "session {number} after all is well: {outcome:?}, tried {:?}",
+            "session {number} after recovery: {outcome:?}, tried {:?}",
             session.tried
         )),
     }
