@@ -2,13 +2,11 @@
 //! report includes this.
 
 use std::{
-    fs, process,
+    process,
     time::{Duration, Instant},
 };
 
-use warren_testkit::assert_holds;
-
-use crate::usage;
+use warren_testkit::{usage, wait::sleep};
 
 /// Background load, in CPUs, up to which a measurement counts as undisturbed.
 pub(crate) const MAX_BACKGROUND_CPUS: f64 = 0.1;
@@ -41,7 +39,7 @@ impl BackgroundCpuMeter {
 pub(crate) fn wait_until_idle(deadline: Instant) {
     while Instant::now() < deadline {
         let meter = BackgroundCpuMeter::start();
-        assert_holds("sampling background load", SAMPLE_PERIOD, || true);
+        sleep(SAMPLE_PERIOD);
         if meter.average_cpus() <= MAX_BACKGROUND_CPUS {
             return;
         }
@@ -50,34 +48,5 @@ pub(crate) fn wait_until_idle(deadline: Instant) {
 
 /// Returns the machine's CPU time since boot, minus that of the benchmark and its descendants.
 fn background_cpu_seconds() -> f64 {
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let all = busy_ticks(stat.lines().next().unwrap_or_default()) as f64 / usage::TICKS_PER_SECOND;
-    all - usage::process_tree_usage(&[process::id()]).cpu_seconds
-}
-
-/// Sums user, nice, system, irq, softirq and steal from a `/proc/stat` line. Guest time is already
-/// included in user.
-fn busy_ticks(line: &str) -> u64 {
-    let ticks: Vec<u64> = line
-        .split_whitespace()
-        .skip(1)
-        .map_while(|field| field.parse().ok())
-        .collect();
-    [0, 1, 2, 5, 6, 7]
-        .iter()
-        .filter_map(|at| ticks.get(*at))
-        .sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn busy_ticks_exclude_idle_and_guest_time() {
-        assert_eq!(
-            busy_ticks("cpu  1 20 300 99999 88888 4000 50000 600000 7 7"),
-            654_321
-        );
-    }
+    usage::machine_cpu_seconds() - usage::cpu_seconds(&[process::id()])
 }

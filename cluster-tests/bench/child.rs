@@ -7,16 +7,15 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child as Process, ChildStdin, ChildStdout, Command, Stdio},
+    process::{ChildStdout, Command, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use warren_testkit::assert_holds;
+use warren_testkit::{ChildGuard, wait::sleep};
 
-use crate::{SESSIONS_OPEN_LINE, usage};
+use crate::SESSIONS_OPEN_LINE;
 
 /// Number of bytes from the end of a log to include in an error message.
 const LOG_TAIL_BYTES: usize = 400;
@@ -27,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct ChildProcess {
     name: String,
-    process: Process,
+    process: ChildGuard,
     log: PathBuf,
 }
 
@@ -40,9 +39,7 @@ impl ChildProcess {
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output);
-        let process = command
-            .spawn()
-            .with_context(|| format!("starting {name}"))?;
+        let process = ChildGuard::spawn(command).with_context(|| format!("starting {name}"))?;
         Ok(Self {
             name: name.to_owned(),
             process,
@@ -67,46 +64,29 @@ impl ChildProcess {
     }
 }
 
-impl Drop for ChildProcess {
-    fn drop(&mut self) {
-        kill_process_tree(&mut self.process);
-    }
-}
-
 /// A `bench target` or `bench relay` process. It exits when its stdin closes, so it never outlives
 /// the benchmark.
 #[derive(Debug)]
 pub(crate) struct HelperProcess {
-    process: Process,
+    _process: ChildGuard,
     pub(crate) address: SocketAddr,
 }
 
 impl HelperProcess {
     pub(crate) fn start(args: &[String]) -> Result<Self> {
-        let mut process = bench_command(args)?
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
+        let mut process = ChildGuard::spawn(bench_command()?.args(args))
             .with_context(|| format!("starting bench {args:?}"))?;
         let mut line = String::new();
         let stdout = process.stdout.take().context("the helper has no stdout")?;
-        let read = BufReader::new(stdout).read_line(&mut line);
-        match read
-            .map_err(anyhow::Error::from)
-            .and_then(|_| Ok(line.trim().parse()?))
-        {
-            Ok(address) => Ok(Self { process, address }),
-            Err(error) => {
-                kill_process_tree(&mut process);
-                Err(error.context(format!("bench {args:?} did not print its address")))
-            }
-        }
-    }
-}
-
-impl Drop for HelperProcess {
-    fn drop(&mut self) {
-        kill_process_tree(&mut self.process);
+        BufReader::new(stdout).read_line(&mut line)?;
+        let address = line
+            .trim()
+            .parse()
+            .with_context(|| format!("bench {args:?} did not print its address"))?;
+        Ok(Self {
+            _process: process,
+            address,
+        })
     }
 }
 
@@ -118,8 +98,8 @@ pub(crate) fn run_load(args: &[String], timeout: Duration) -> Result<Value> {
 /// A running `bench load` process.
 #[derive(Debug)]
 pub(crate) struct LoadProcess {
-    process: Process,
-    stdin: Option<ChildStdin>,
+    process: ChildGuard,
+
     stdout: BufReader<ChildStdout>,
     stderr_file: tempfile::NamedTempFile,
     deadline: Instant,
@@ -128,17 +108,15 @@ pub(crate) struct LoadProcess {
 impl LoadProcess {
     pub(crate) fn start(args: &[String], timeout: Duration) -> Result<Self> {
         let stderr_file = tempfile::NamedTempFile::new()?;
-        let mut process = bench_command(&["load".to_owned()])?
-            .args(args)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(stderr_file.reopen()?)
-            .spawn()?;
-        let stdin = process.stdin.take();
+        let mut process = ChildGuard::spawn(
+            bench_command()?
+                .arg("load")
+                .args(args)
+                .stderr(stderr_file.reopen()?),
+        )?;
         let stdout = BufReader::new(process.stdout.take().context("the load has no stdout")?);
         Ok(Self {
             process,
-            stdin,
             stdout,
             stderr_file,
             deadline: Instant::now() + timeout,
@@ -161,7 +139,8 @@ impl LoadProcess {
 
     /// Tells the idle load to verify its sessions and exit.
     pub(crate) fn release(&mut self) -> Result<()> {
-        self.stdin
+        self.process
+            .stdin
             .take()
             .context("the load was already released")?
             .write_all(b"\n")?;
@@ -172,7 +151,7 @@ impl LoadProcess {
         // The output fits in the pipe buffer, so it is safe to wait for the exit before reading.
         while self.process.try_wait()?.is_none() {
             ensure!(Instant::now() < self.deadline, "the load timed out");
-            assert_holds("the load runs", POLL_INTERVAL, || true);
+            sleep(POLL_INTERVAL);
         }
         let mut output = String::new();
         self.stdout.read_to_string(&mut output)?;
@@ -180,30 +159,11 @@ impl LoadProcess {
     }
 }
 
-impl Drop for LoadProcess {
-    fn drop(&mut self) {
-        kill_process_tree(&mut self.process);
-    }
-}
-
-fn bench_command(args: &[String]) -> Result<Command> {
+fn bench_command() -> Result<Command> {
     let mut command =
         Command::new(env::current_exe().context("failed to locate the bench executable")?);
-    command.args(args);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
     Ok(command)
-}
-
-/// Kills the process and its descendants, then reaps it.
-fn kill_process_tree(process: &mut Process) {
-    if let Ok(None) = process.try_wait() {
-        for pid in usage::with_descendants(&[process.id()]) {
-            if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-                // The process may have exited already.
-                let _ = kill_process(pid, Signal::KILL);
-            }
-        }
-    }
-    let _ = process.wait();
 }
 
 /// The end of a log, for an error message.

@@ -7,7 +7,6 @@ use std::{net::SocketAddr, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{io::AsyncReadExt, runtime};
 
 mod background_load;
@@ -20,10 +19,8 @@ mod relay;
 mod report;
 mod rounds;
 mod servers;
-mod stats;
 mod target;
 mod tools;
-mod usage;
 mod wan;
 mod wire;
 
@@ -123,7 +120,8 @@ fn main() -> ExitCode {
 }
 
 fn bench(args: BenchArgs) -> Result<()> {
-    raise_fd_limit();
+    // Not all peers raise the limit themselves.
+    warren_testkit::raise_open_file_limit();
     let scale = if args.quick {
         LoadScale::quick()
     } else {
@@ -225,20 +223,4 @@ fn select_by_name<T>(
         requested.is_empty() || requested.iter().any(|requested| requested == name(item))
     };
     Ok(all.into_iter().filter(is_selected).collect())
-}
-
-/// Raises the soft file descriptor limit to the hard limit. Peers inherit it, and not all of them
-/// raise it themselves.
-fn raise_fd_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: limit.maximum,
-            ..limit
-        },
-    );
-    if let Err(error) = raised {
-        eprintln!("failed to raise the file descriptor limit: {error}");
-    }
 }

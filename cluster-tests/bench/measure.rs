@@ -9,14 +9,13 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Map, Value, json};
-use warren_testkit::assert_holds;
+use warren_testkit::{usage, wait::sleep};
 
 use crate::{
     child::{LoadProcess, run_load},
     peers::{BenchEnv, RunningPeer},
     plan::ONE_WAY_DELAY,
     servers::CHUNK_SIZE,
-    usage,
 };
 
 /// Timeout for a whole load. Longer than the timeout of any single step in it.
@@ -270,15 +269,12 @@ pub(crate) fn latency_with_slow_reader(testbed: &Testbed<'_>) -> Result<Sample> 
 
 pub(crate) fn idle_session_memory(testbed: &Testbed<'_>) -> Result<Sample> {
     let sessions = testbed.scale.idle_sessions;
-    let resident = || {
-        [&testbed.peer.server, &testbed.peer.client]
-            .map(|pids| usage::process_tree_usage(pids).resident_kib)
-    };
+    let resident = || [&testbed.peer.server, &testbed.peer.client].map(|pids| resident_kib(pids));
     let before = resident();
     let args = testbed.load_args("idle", &[&sessions]);
     let mut load = LoadProcess::start(&args, IDLE_LOAD_TIMEOUT)?;
     load.wait_until_open()?;
-    assert_holds("sessions idle", testbed.scale.idle_settle, || true);
+    sleep(testbed.scale.idle_settle);
     let held = resident();
     load.release()?;
     let detail = load.wait_for_result()?;
@@ -345,9 +341,16 @@ impl Testbed<'_> {
 
     /// Total CPU time used by both ends of the tunnel.
     fn cpu_seconds(&self) -> f64 {
-        usage::process_tree_usage(&[self.peer.server.as_slice(), &self.peer.client].concat())
-            .cpu_seconds
+        usage::cpu_seconds(&[self.peer.server.as_slice(), &self.peer.client].concat())
     }
+}
+
+/// Returns the resident memory of the processes and their descendants.
+fn resident_kib(roots: &[u32]) -> f64 {
+    let pids = usage::with_descendants(roots).into_iter();
+    pids.map(|pid| usage::status_bytes(pid, "VmRSS:"))
+        .sum::<u64>() as f64
+        / 1024.0
 }
 
 fn p99_ms(load: &Value) -> Result<f64> {

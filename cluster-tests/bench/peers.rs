@@ -3,14 +3,14 @@
 use std::{
     cell::RefCell,
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
-use warren_testkit::{Site, assert_holds};
+use warren_testkit::{Site, wait::sleep};
 
 use crate::{
     child::{ChildProcess, HelperProcess},
@@ -204,7 +204,7 @@ impl RunningPeer {
                 !timed_out,
                 "no session works after {STARTUP_TIMEOUT:?}: {error}"
             );
-            assert_holds("waiting for startup", POLL_INTERVAL, || true);
+            sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -218,11 +218,6 @@ fn probe_echo(listen_addr: SocketAddr) -> std::io::Result<()> {
     socket.read_exact(&mut [0; 3])
 }
 
-/// An address on loopback that is free now.
-pub(crate) fn free_address() -> Result<SocketAddr> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
-}
-
 /// Waits until the server listens, because its client may try only once.
 pub(crate) fn wait_for_listener(server: &mut ChildProcess, address: SocketAddr) -> Result<()> {
     let start = Instant::now();
@@ -232,7 +227,7 @@ pub(crate) fn wait_for_listener(server: &mut ChildProcess, address: SocketAddr) 
             start.elapsed() < STARTUP_TIMEOUT,
             "nothing listens at {address}: {error}"
         );
-        assert_holds("waiting for startup", POLL_INTERVAL, || true);
+        sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, fmt::Write, fs, thread};
 
 use rustix::system::uname;
 use serde_json::{Value, json};
+use warren_testkit::load::median;
 
 use crate::{
     peers::WARREN,
     plan::{Goal, Metric, MetricGroup},
     rounds::{BenchResults, BenchRun, Contender},
-    stats::median,
 };
 
 /// The data for the final report.

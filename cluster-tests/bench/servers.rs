@@ -7,11 +7,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use warren_testkit::Postgres;
+use warren_testkit::{Postgres, ports};
 
 use crate::{
     child::ChildProcess,
-    peers::{BenchEnv, Certificate, free_address, wait_for_listener},
+    peers::{BenchEnv, Certificate, wait_for_listener},
     tools::ToolFinder,
 };
 
@@ -118,7 +118,7 @@ impl TargetServer {
 
     fn start_nginx(tools: &ToolFinder, env: &BenchEnv) -> Result<Self> {
         let Certificate { key, certificate } = env.create_certificate()?;
-        let address = free_address()?;
+        let address = ports::reserve();
         let dir = env.path().display();
         env.write_file("portion", &"x".repeat(CHUNK_SIZE))?;
         let config = format!(

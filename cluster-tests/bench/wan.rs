@@ -7,23 +7,19 @@
 //! ```
 //! Each setup has its own namespaces and link, so several can run at the same time.
 
-use std::{
-    panic::catch_unwind,
-    path::PathBuf,
-    sync::atomic::{AtomicUsize, Ordering::SeqCst},
-    thread,
-    time::Duration,
-};
+use std::{panic::catch_unwind, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use warren_testkit::{
     faults::netns::{Bbr, LinkProfile},
+    load::median,
     requirements::{self, Requirement},
+    thread_group::run_parallel,
 };
 
-use crate::{load::Direction, stats::median};
+use crate::load::Direction;
 
 mod setup;
 mod traffic;
@@ -83,7 +79,10 @@ pub(crate) fn run(args: &WanArgs) -> Result<()> {
         bail!("cannot emulate a link: {missing}");
     }
     let setups = args.setups();
-    let results = measure_all(&setups, args);
+    // The harness panics on errors, as in a test. A setup that failed has no figures.
+    let results = run_parallel(args.jobs as usize, setups.len(), |index| {
+        catch_unwind(|| measure_setup(&setups[index], args)).unwrap_or_default()
+    });
     let mut rows = Vec::new();
     let mut direct = &[][..];
     for (setup, figures) in setups.iter().zip(&results) {
@@ -145,34 +144,6 @@ impl WanArgs {
             .flat_map(|&link| warren.iter().map(move |&warren| WanSetup { link, warren }))
             .collect()
     }
-}
-
-/// Returns the figures of each setup, which are empty if it failed.
-fn measure_all(setups: &[WanSetup], args: &WanArgs) -> Vec<Vec<Figure>> {
-    let next = AtomicUsize::new(0);
-    let work = || {
-        let mut done = Vec::new();
-        loop {
-            let index = next.fetch_add(1, SeqCst);
-            let Some(setup) = setups.get(index) else {
-                return done;
-            };
-            // The harness panics on errors, as in a test.
-            done.push((
-                index,
-                catch_unwind(|| measure_setup(setup, args)).unwrap_or_default(),
-            ));
-        }
-    };
-    let mut done: Vec<_> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..args.jobs).map(|_| scope.spawn(work)).collect();
-        workers
-            .into_iter()
-            .flat_map(|worker| worker.join().expect("panics are caught"))
-            .collect()
-    });
-    done.sort_by_key(|(index, _)| *index);
-    done.into_iter().map(|(_, figures)| figures).collect()
 }
 
 fn measure_setup(setup: &WanSetup, args: &WanArgs) -> Vec<Figure> {

@@ -4,16 +4,11 @@
 //! Requires Debian's nginx, stunnel4 and wrk, and an otherwise idle machine. Set `WARREN_BEFORE` to
 //! the path of an earlier build to include it in the comparison.
 
-use std::{
-    env, fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{env, net::SocketAddr, path::Path, process::Command};
 
-use warren_testkit::{LaunchEnv, Site};
+use warren_testkit::{ChildGuard, LaunchEnv, Site, ports, usage};
 
-use crate::process::{ServerProcess, combined_output, free_address, path_str, run_checked};
+use crate::process::{run_checked, start_nginx, start_server, start_web_server, write_file};
 
 const ROUNDS: usize = 3;
 const SECONDS: u64 = 3;
@@ -58,19 +53,8 @@ struct WrkResult {
 
 pub(crate) fn run_benchmark() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(
-        dir.path(),
-        std::os::unix::fs::PermissionsExt::from_mode(0o755),
-    )
-    .expect("readable");
-    fs::write(dir.path().join("index.html"), "x".repeat(612)).expect("a page");
-    fs::write(dir.path().join("large"), vec![b'x'; 10_000_000]).expect("a file");
-    let application = free_address();
-    let page = format!(
-        "server {{ listen {application}; root {}; keepalive_requests 1000000; }}",
-        path_str(dir.path())
-    );
-    let _application = start_nginx(dir.path(), "application", application, &page);
+    write_file(dir.path(), "large", &"x".repeat(10_000_000));
+    let (application, _application) = start_web_server(dir.path());
     let ([pooled, unpooled], _peer) = start_reverse_proxy(dir.path(), application);
     let (warren_address, _site) = start_warren(&LaunchEnv::default(), application);
     let before = env::var_os("WARREN_BEFORE")
@@ -111,8 +95,7 @@ pub(crate) fn run_benchmark() {
 
 fn start_warren(program: &LaunchEnv, application: SocketAddr) -> (SocketAddr, Site) {
     let mut site = Site::builder().gateway_in(program.clone()).start();
-    site.add_agent_in(program, "agent-1", &[]);
-    site.wait_for_members(1);
+    site.grow_to(1, program, &[]);
     (
         site.create_resource_with("web", application, &["--http", "on"]),
         site,
@@ -132,23 +115,17 @@ fn format_result(
 /// Starts nginx as a TLS reverse proxy that reaches the application through two stunnels. The first
 /// address uses an upstream connection pool. The second opens a connection per request, which is
 /// nginx's default.
-fn start_reverse_proxy(
-    dir: &Path,
-    application: SocketAddr,
-) -> ([SocketAddr; 2], [ServerProcess; 3]) {
-    let [listen, unpooled, near, far] = [(); 4].map(|()| free_address());
+fn start_reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2], [ChildGuard; 3]) {
+    let [listen, unpooled, near, far] = [(); 4].map(|()| ports::reserve());
     let certified =
         rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
-    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
-    fs::write(&certificate, certified.cert.pem()).expect("the temporary file is writable");
-    fs::write(&key, certified.signing_key.serialize_pem()).expect("the temporary file is writable");
-    let certificate = path_str(&certificate);
-    let key = path_str(&key);
+    let certificate = write_file(dir, "cert.pem", &certified.cert.pem());
+    let key = write_file(dir, "key.pem", &certified.signing_key.serialize_pem());
     let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
                   ciphersuites = TLS_AES_128_GCM_SHA256\n[web]\n";
     let stunnel = |name: &str, listen: SocketAddr, more: &str| {
         let file = write_file(dir, name, &format!("{common}accept = {listen}\n{more}"));
-        ServerProcess::start(Command::new("stunnel").arg(file), listen)
+        start_server(Command::new("stunnel").arg(file), listen)
     };
     let server_side = stunnel(
         "far.conf",
@@ -180,24 +157,6 @@ fn start_reverse_proxy(
     )
 }
 
-/// Starts nginx as a single process. This matches the one thread that a gateway or agent uses on
-/// two CPUs, and leaves no worker behind when the process is killed.
-fn start_nginx(dir: &Path, name: &str, address: SocketAddr, server: &str) -> ServerProcess {
-    let config = format!(
-        "daemon off; master_process off; pid {0}/{name}.pid; error_log {0}/{name}.log;\n\
-         events {{ worker_connections 4096; }}\nhttp {{ access_log off; {server} }}\n",
-        path_str(dir)
-    );
-    let file = write_file(dir, &format!("{name}.conf"), &config);
-    ServerProcess::start(Command::new("nginx").arg("-c").arg(file), address)
-}
-
-fn write_file(dir: &Path, name: &str, text: &str) -> PathBuf {
-    let file = dir.join(name);
-    fs::write(&file, text).expect("the temporary file is writable");
-    file
-}
-
 fn run_wrk(
     address: SocketAddr,
     HttpWorkload {
@@ -209,20 +168,17 @@ fn run_wrk(
 ) -> WrkResult {
     let url = format!("https://{address}/{file}");
     let seconds = format!("-d{SECONDS}s");
-    let before = cpu_busy_us();
-    let output = combined_output(&run_checked(
-        "wrk",
-        &[
-            "-t1",
-            &format!("-c{callers}"),
-            &seconds,
-            "--latency",
-            "-H",
-            header,
-            &url,
-        ],
-    ));
-    let busy = cpu_busy_us() - before;
+    let before = usage::machine_cpu_seconds();
+    let output = run_checked(Command::new("wrk").args([
+        "-t1",
+        &format!("-c{callers}"),
+        &seconds,
+        "--latency",
+        "-H",
+        header,
+        &url,
+    ]));
+    let busy = (usage::machine_cpu_seconds() - before) * 1e6;
     assert!(!output.contains("Non-2xx"), "{output}");
     let after = |word: &str| {
         let rest = output
@@ -251,18 +207,4 @@ fn run_wrk(
 fn median(mut all: Vec<WrkResult>) -> WrkResult {
     all.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
     all[all.len() / 2]
-}
-
-/// Returns the total busy time of all CPUs since boot, in microseconds.
-fn cpu_busy_us() -> f64 {
-    let stat = fs::read_to_string("/proc/stat").expect("Linux");
-    let ticks = stat
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .split_whitespace()
-        .skip(1);
-    let ticks: Vec<f64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
-    // Subtract idle and iowait.
-    (ticks.iter().take(8).sum::<f64>() - ticks[3] - ticks[4]) * 1e4
 }

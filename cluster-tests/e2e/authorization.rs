@@ -4,14 +4,14 @@ use std::{
     collections::BTreeSet,
     io::{Read, Write},
     net::SocketAddr,
-    thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Process, Site, caller, eventually,
+    ExtraGateway, LaunchEnv, Postgres, Site, caller, eventually,
     load::{SeededRng, seed_from_env},
     target,
+    thread_group::run_parallel,
 };
 
 const RESOURCES: usize = 50;
@@ -42,10 +42,7 @@ pub(crate) fn run_test() {
         .iter()
         .flat_map(|other| ["--gateway", &other.url])
         .collect();
-    for number in 1..=AGENTS {
-        site.add_agent(&format!("agent-{number}"), &more);
-    }
-    site.wait_for_members(AGENTS);
+    site.grow_to(AGENTS, &LaunchEnv::default(), &more);
     let echo = target::echo();
     for number in 0..RESOURCES {
         site.create_resource(&format!("r{number}"), echo);
@@ -65,22 +62,12 @@ pub(crate) fn run_test() {
         .chain(others.iter().map(|other| other.url.clone()))
         .collect();
     let started = Instant::now();
-    let allowed_count: usize = thread::scope(|scope| {
-        let trying: Vec<_> = callers
-            .iter()
-            .map(|caller| {
-                scope.spawn(|| {
-                    urls.iter()
-                        .map(|url| check_all_resources(&site, url, caller))
-                        .sum::<usize>()
-                })
-            })
-            .collect();
-        trying
-            .into_iter()
-            .map(|one| one.join().expect("a caller"))
-            .sum()
+    let allowed_counts = run_parallel(CALLERS, CALLERS, |number| {
+        urls.iter()
+            .map(|url| check_all_resources(&site, url, &callers[number]))
+            .sum::<usize>()
     });
+    let allowed_count: usize = allowed_counts.iter().sum();
     println!(
         "{} sessions tried by {CALLERS} callers at {GATEWAYS} gateways in {:.1?}: {allowed_count} that should be were there, no other was",
         CALLERS * RESOURCES * urls.len(),
@@ -97,44 +84,22 @@ fn create_random_caller(site: &Site, number: usize, random: &mut SeededRng) -> T
         .iter()
         .map(|resource| format!("site/r{resource}"))
         .collect();
-    let name = format!("caller-{number}");
-    let allow = rights.iter().flat_map(|right| ["--allow", right]);
-    let create: Vec<&str> = ["callers", "create", &name]
-        .into_iter()
-        .chain(allow)
-        .collect();
-    let token = site.run_json(&create)["token"]
-        .as_str()
-        .expect("a token")
-        .to_owned();
+    let rights: Vec<_> = rights.iter().map(String::as_str).collect();
+    let token = site.create_caller(&format!("caller-{number}"), &rights);
     TestCaller { token, allowed }
 }
 
 /// Tries every resource through one gateway and asserts that the caller's permissions decide the
 /// result. Returns the number of allowed resources.
 fn check_all_resources(site: &Site, url: &str, caller: &TestCaller) -> usize {
-    let ca = site.ca_path();
-    let args = [
-        "connect",
-        "--api",
-        url,
-        "--ca",
-        &ca,
-        "--token",
-        &caller.token,
-        "--proxy",
-        "127.0.0.1:0",
-    ];
     let port = url.rsplit(':').next().unwrap_or_default();
-    let dir = site.path(&format!(
-        "connect-{port}-{}",
-        &caller.token[caller.token.len() - 8..]
-    ));
-    let mut connected = Process::start(
-        "connect",
-        &dir,
-        &args.map(str::to_owned),
+    let dir = format!("connect-{port}-{}", &caller.token[caller.token.len() - 8..]);
+    let mut connected = site.start_connect(
         &LaunchEnv::default(),
+        &dir,
+        url,
+        &caller.token,
+        &["--proxy", "127.0.0.1:0"],
     );
     let proxy: SocketAddr = connected.address("proxy");
     // A newly started gateway may need a second to learn about the latest resources.

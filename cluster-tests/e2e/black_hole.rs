@@ -12,6 +12,7 @@ use warren_testkit::{
     load::{
         self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes,
     },
+    wait::sleep,
 };
 
 use crate::resume::print_summary;
@@ -34,7 +35,7 @@ fn run_in_namespace() {
     repeat_fault("nft reject with tcp reset on every tunnel", |gateway| {
         let ports = netns::client_ports(gateway);
         ports.iter().for_each(|port| firewall.reject_port(*port));
-        assert_holds("the firewall refuses", Duration::from_millis(500), || true);
+        sleep(Duration::from_millis(500));
         firewall.clear();
     });
 }
@@ -91,7 +92,7 @@ fn black_hole_one_tunnel(firewall: &Firewall) {
         let run = LoadedSite::start(2);
         let one = netns::client_ports(run.site.listen_addr())[number];
         firewall.drop_port(one);
-        assert_holds("packets are dropped", Duration::from_secs(12), || true);
+        sleep(Duration::from_secs(12));
         run.wait_for_progress();
         firewall.clear();
         run.finish();
@@ -132,7 +133,7 @@ fn repeat_fault(description: &str, inject_fault: impl Fn(SocketAddr)) {
     while !bulks.is_finished() && start.elapsed() < Duration::from_secs(120) {
         inject_fault(run.site.listen_addr());
         times += 1;
-        assert_holds("the tunnels recover", Duration::from_secs(2), || true);
+        sleep(Duration::from_secs(2));
     }
     let elapsed = start.elapsed();
     let lost = bulks.finish(&exchange);

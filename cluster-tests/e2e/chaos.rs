@@ -2,19 +2,14 @@
 
 use std::{process::ExitCode, time::Duration};
 
-use clap::Parser;
 use warren_cluster_tests::chaos::{self, LossyUplink, Options};
 use warren_testkit::{
     faults::netns::{Bbr, LinkProfile},
     load::seed_from_env,
 };
 
-#[derive(Debug, Parser)]
-#[command(
-    name = "e2e chaos",
-    about = "A random mix of faults under load, then healing"
-)]
-struct ChaosArgs {
+#[derive(Debug, clap::Args)]
+pub(crate) struct ChaosArgs {
     /// The same seed draws the same faults [default: SEED of the environment, or the time]
     #[arg(long)]
     seed: Option<u64>,
@@ -39,8 +34,7 @@ struct ChaosArgs {
     no_bbr: bool,
 }
 
-pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = ChaosArgs::parse_from(["e2e chaos".to_owned()].into_iter().chain(args));
+pub(crate) fn run_command(args: &ChaosArgs) -> ExitCode {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default();

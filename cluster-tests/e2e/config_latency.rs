@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{GROUP, Site, caller, eventually, target};
+use warren_testkit::{GROUP, Site, caller, eventually, load::Latencies, target};
 
 const ROUNDS: usize = 20;
 
@@ -72,12 +72,6 @@ pub(crate) fn run_benchmark() {
     );
 }
 
-fn print_latencies(label: &str, mut times: Vec<Duration>) {
-    times.sort();
-    let median = times[times.len() / 2];
-    let worst = times[times.len() - 1];
-    println!(
-        "{label}: median {median:.1?}, worst {worst:.1?} of {}",
-        times.len()
-    );
+fn print_latencies(label: &str, times: Vec<Duration>) {
+    println!("{label}: {} of {ROUNDS}", Latencies::from_iter(times));
 }

@@ -10,8 +10,9 @@ use std::{
 };
 
 use warren_testkit::{
-    LaunchEnv, Process, Relay, Site, caller,
+    LaunchEnv, Relay, Site, caller,
     faults::netns::{self, Lan},
+    load::median,
     target,
 };
 
@@ -29,88 +30,58 @@ pub(crate) fn run_benchmark() {
         let cloud = lan.add_host();
         cloud.limit_bandwidth(MEGABITS);
         let mut site = Site::builder().gateway_in(cloud.launch_env()).start();
-        site.add_agent_in(&cloud.launch_env(), "agent-1", &[]);
-        site.wait_for_members(1);
+        site.grow_to(1, &cloud.launch_env(), &[]);
         let ports = [
             site.create_resource("echo", target::echo()),
             site.create_resource("counter", target::byte_counter()),
         ];
-        let token =
-            site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"].clone();
-        let token = token.as_str().expect("a token");
+        let token = site.create_caller("etl", &["site/*"]);
+        let resources = ["site/echo", "site/counter"];
 
-        let mut near = ConnectProcess::start(&site, "near", &site.url(), token);
+        let mut near = site.start_connect(
+            &LaunchEnv::default(),
+            "near",
+            &site.url(),
+            &token,
+            &resources,
+        );
+        let counter = near.endpoint(1);
         print_comparison(
             &format!("MB/s up, {MEGABITS} Mbit/s"),
             || measure_upload(ports[1]),
-            || measure_upload(near.endpoints[1]),
+            || measure_upload(counter),
         );
-        near.process.kill();
+        near.kill();
 
         let to_port = Relay::start(ports[0]);
         let to_gateway = Relay::start(site.listen_addr());
         [&to_port, &to_gateway]
             .into_iter()
             .for_each(|relay| relay.set_delay(DELAY));
-        let far = ConnectProcess::start(&site, "far", &to_gateway.url(), token);
+        let mut far = site.start_connect(
+            &LaunchEnv::default(),
+            "far",
+            &to_gateway.url(),
+            &token,
+            &resources,
+        );
+        let echo = far.endpoint(0);
         for callers in [1, 8] {
             let label = format!("opens/s with {callers} callers, {:?} away", DELAY * 2);
             print_comparison(
                 &label,
                 || measure_open_rate(to_port.address(), callers),
-                || measure_open_rate(far.endpoints[0], callers),
+                || measure_open_rate(echo, callers),
             );
         }
     });
 }
 
-/// `warren connect` to the resources `echo` and `counter`.
-struct ConnectProcess {
-    process: Process,
-    endpoints: [SocketAddr; 2],
-}
-
-impl ConnectProcess {
-    fn start(site: &Site, name: &str, url: &str, token: &str) -> Self {
-        let ca = site.ca_path();
-        let args = [
-            "connect",
-            "--api",
-            url,
-            "--ca",
-            &ca,
-            "--token",
-            token,
-            "site/echo",
-            "site/counter",
-        ];
-        let mut process = Process::start(
-            "connect",
-            &site.path(name),
-            &args.map(str::to_owned),
-            &LaunchEnv::default(),
-        );
-        let ready = process.wait_ready();
-        let endpoint = |number: usize| {
-            let listen = ready["endpoints"][number]["listen"].as_str();
-            listen
-                .and_then(|listen| listen.parse().ok())
-                .expect("an address")
-        };
-        Self {
-            endpoints: [endpoint(0), endpoint(1)],
-            process,
-        }
-    }
-}
-
 /// Prints the medians of rounds that take turns.
 fn print_comparison(label: &str, mut port: impl FnMut() -> f64, mut connect: impl FnMut() -> f64) {
-    let mut rounds: Vec<_> = (0..ROUNDS).map(|_| (port(), connect())).collect();
-    rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let port = rounds[ROUNDS / 2].0;
-    rounds.sort_by(|a, b| a.1.total_cmp(&b.1));
-    let connect = rounds[ROUNDS / 2].1;
+    let (ports, connects): (Vec<_>, Vec<_>) = (0..ROUNDS).map(|_| (port(), connect())).unzip();
+    let port = median(&ports).unwrap_or_default();
+    let connect = median(&connects).unwrap_or_default();
     println!(
         "{label}: port {port:.0}, connect {connect:.0}: {:.2} x",
         connect / port

@@ -11,15 +11,13 @@ use std::{
     thread,
 };
 
-use clap::Parser;
 use warren_cluster_tests::faults::{
     self, Coverage, FAULT_CASES, FaultResults, FaultRun, RunOutcome,
 };
+use warren_testkit::thread_group::lock;
 
-/// Runs rows of the catalogue of faults many times, and tells the worst value of each figure.
-#[derive(Debug, Parser)]
-#[command(name = "e2e faults")]
-struct FaultsArgs {
+#[derive(Debug, clap::Args)]
+pub(crate) struct FaultsArgs {
     /// Numbers of rows; all that are made here when none is given
     rows: Vec<u8>,
     /// Runs of each row
@@ -39,8 +37,7 @@ struct FaultsArgs {
     json: Option<PathBuf>,
 }
 
-pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = FaultsArgs::parse_from(["e2e faults".to_owned()].into_iter().chain(args));
+pub(crate) fn run_command(args: &FaultsArgs) -> ExitCode {
     let rows = match args.selected_rows() {
         Ok(rows) => rows,
         Err(error) => {
@@ -167,9 +164,7 @@ impl FaultsArgs {
                     return;
                 }
                 let run = faults::run(row, self.seed + number, self.stretch);
-                done.lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(run);
+                lock(&done).push(run);
             }
         };
         thread::scope(|scope| (0..self.jobs.max(1)).for_each(|_| drop(scope.spawn(work))));

@@ -8,13 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Parser;
-use warren_testkit::{Site, assert_holds};
+use warren_testkit::{Site, wait::sleep};
 
-use crate::thundering_herd::format_mib;
+use crate::{herd, thundering_herd::format_mib};
 
 pub(crate) mod holder;
-mod load;
+pub(crate) mod load;
 mod setup;
 mod users;
 
@@ -32,12 +31,8 @@ const CALLS_PER_ROUND: usize = 6;
 const MAX_CALL_P99_MS: f64 = 300.0;
 const MAX_OPEN_RATE_LOSS: f64 = 0.03;
 
-#[derive(Debug, Parser)]
-#[command(
-    name = "e2e fleet",
-    about = "The API and the console with many groups, agents and sessions"
-)]
-struct FleetArgs {
+#[derive(Debug, clap::Args)]
+pub(crate) struct FleetArgs {
     #[arg(long, default_value_t = 1000)]
     groups: usize,
     /// Agents with tunnels, spread evenly over the groups
@@ -70,17 +65,16 @@ struct FleetArgs {
     calls: Vec<String>,
 }
 
-pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = FleetArgs::parse_from(["e2e fleet".to_owned()].into_iter().chain(args));
-    let (site, _herds) = setup::start_fleet(&args);
+pub(crate) fn run_command(args: &FleetArgs) -> ExitCode {
+    let (site, _herds) = setup::start_fleet(args);
     let load = SessionGenerator::new(args.brief);
     let port = |number| {
         let group = format!("site-{}", number % args.called);
         let name = format!("echo-{number}");
-        setup::create_resource(&site, &group, &name, &load.start_echo_server().to_string())
+        herd::create_resource(&site, &group, &name, &load.start_echo_server().to_string())
     };
     let ports: Vec<_> = (0..ECHO_RESOURCES).map(port).collect();
-    let (_holders, held) = hold_sessions(&site, &args);
+    let (_holders, held) = hold_sessions(&site, args);
     let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
     let group = text(&site.run_json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
     let session = text(&site.run_json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
@@ -104,7 +98,7 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         &viewer,
         "sessions?include_closed=true&omit_attempts=true".to_owned(),
     ));
-    let (baseline, with_console) = compare_open_rates(&site, &args, &mut calls, |name, work| {
+    let (baseline, with_console) = compare_open_rates(&site, args, &mut calls, |name, work| {
         load.measure_open_rate(name, &ports, args.opens, work)
     });
     let mut large_lists = users::LARGE_LIST_PATHS.map(|call| ApiCall::new(&admin, call.to_owned()));
@@ -114,8 +108,8 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         }
     });
     let slowest = calls
-        .iter_mut()
-        .chain(&mut large_lists)
+        .iter()
+        .chain(&large_lists)
         .map(ApiCall::print_latency)
         .fold(0.0, f64::max);
     let open = users::count_open_sessions(&site);
@@ -154,7 +148,7 @@ fn compare_open_rates(
     calls: &mut [ApiCall],
     rate: impl Fn(&str, &mut dyn FnMut()) -> f64,
 ) -> (f64, f64) {
-    let mut wait = || assert_holds("callers open sessions", BASELINE_DURATION, || true);
+    let mut wait = || sleep(BASELINE_DURATION);
     rate("to warm up", &mut wait);
     let rounds = args.times.div_ceil(CALLS_PER_ROUND);
     let mut baseline = 0.0;

@@ -19,13 +19,15 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Relay, Site, assert_holds, caller,
+    ExtraGateway, LaunchEnv, Postgres, Relay, Site, caller,
     faults::netns::{self, Firewall},
     http, target,
     thread_group::ThreadGroup,
+    wait::sleep,
 };
 
 use crate::process;
+
 use prometheus::{Prometheus, Series};
 
 mod dashboards;
@@ -128,13 +130,10 @@ impl MonitoredSite {
         let builder = Site::builder().gateway_args(&as_strs(&gateway_args));
         let mut site = builder.gateway_config("").start();
         let relay = Relay::start(site.listen_addr());
-        let file = site.path("agent.yaml");
-        fs::write(
-            &file,
+        let config = &site.write_file(
+            "agent.yaml",
             "egress: {deny: [127.0.0.99/32]}\npeer_relay: false\n",
-        )
-        .expect("the site's directory can be written");
-        let config = process::path_str(&file);
+        );
         for number in 1..=3 {
             site.add_agent_through(
                 &relay,
@@ -388,7 +387,7 @@ impl BackgroundCallers {
 }
 
 fn pause() {
-    assert_holds("the caller pauses", Duration::from_millis(100), || true);
+    sleep(Duration::from_millis(100));
 }
 
 fn workspace_root() -> PathBuf {

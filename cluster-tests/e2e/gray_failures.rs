@@ -11,10 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Parser, ValueEnum};
+use clap::ValueEnum;
 use warren_testkit::{
     faults::netns::{self, Host, Lan},
+    load::Latencies,
     requirements::{Requirement, require},
+    thread_group::run_parallel,
     wait::sleep_until,
 };
 
@@ -33,12 +35,8 @@ use deployment::{Balancer, Deployment};
 const WARM_UP: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Parser)]
-#[command(
-    name = "e2e gray_failures",
-    about = "Warren and HAProxy while one of three agents is faulty"
-)]
-struct GrayFailureArgs {
+#[derive(Debug, clap::Args)]
+pub(crate) struct GrayFailureArgs {
     /// The rows to run [default: all]
     rows: Vec<Fault>,
     /// How long each fault lasts
@@ -85,9 +83,7 @@ struct Measurement {
     p99_s: f64,
 }
 
-pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args =
-        GrayFailureArgs::parse_from(["e2e gray_failures".to_owned()].into_iter().chain(args));
+pub(crate) fn run_command(args: &GrayFailureArgs) -> ExitCode {
     let programs = ["haproxy", "iptables", "nft", "tc"].map(Requirement::Program);
     require(&[&programs[..], &[Requirement::Namespaces]].concat());
     let rows = if args.rows.is_empty() {
@@ -103,18 +99,12 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     );
     // Rows start together, so that one row's setup does not disturb another's measurement.
     for batch in rows.chunks(args.jobs.into()) {
-        thread::scope(|scope| {
-            let mut running = Vec::new();
-            for &fault in batch {
-                running.push((
-                    fault,
-                    scope.spawn(move || measure_row(fault, args.duration)),
-                ));
-            }
-            for (fault, row) in running {
-                print_row(fault, row.join().expect("the row completes"));
-            }
+        let results = run_parallel(batch.len(), batch.len(), |index| {
+            measure_row(batch[index], args.duration)
         });
+        for (&fault, row) in batch.iter().zip(results) {
+            print_row(fault, row);
+        }
     }
     ExitCode::SUCCESS
 }
@@ -228,12 +218,11 @@ impl Measurement {
             100.0 * calls.iter().filter(|call| call.result == result).count() as f64
                 / calls.len() as f64
         };
-        let mut latencies: Vec<Duration> = calls.iter().map(|call| call.latency).collect();
-        latencies.sort();
+        let latencies: Latencies = calls.iter().map(|call| call.latency).collect();
         Self {
             faulty_percent: percent_with(Some(faulty)),
             error_percent: percent_with(None),
-            p99_s: latencies[latencies.len() * 99 / 100].as_secs_f64(),
+            p99_s: latencies.quantile(0.99).as_secs_f64(),
         }
     }
 }

@@ -3,16 +3,21 @@
 use std::{
     env, fs,
     io::{BufRead, BufReader},
+    net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::{Arc, Mutex, PoisonError},
+    process::{Command, Stdio},
+    sync::{Arc, Mutex},
     thread,
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use warren_testkit::{ChildGuard, Site, eventually, thread_group::lock};
 
 /// Maximum number of agents per process. Each agent needs about a dozen file descriptors.
 const MAX_AGENTS_PER_HERD: usize = 250;
+/// How long groups may take to agree on their voters when many groups start at once.
+const GROUP_READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The counts that a herd process last reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,48 +32,30 @@ pub(crate) struct HerdCounts {
 /// A child process that runs many agents. Killed on drop.
 #[derive(Debug)]
 pub(crate) struct Herd {
-    child: Child,
+    child: ChildGuard,
     counts: Arc<Mutex<HerdCounts>>,
 }
 
 impl Herd {
-    /// Starts `agents` agents in as many processes as needed, with their data directories under
-    /// `dir`.
-    pub(crate) fn start_all(
-        gateway: &str,
-        ca: &str,
-        tokens: &Path,
-        dir: &Path,
-        agents: usize,
-    ) -> Vec<Self> {
-        let herd = |first| {
-            Self::start(
-                gateway,
-                ca,
-                tokens,
-                dir,
-                first,
-                MAX_AGENTS_PER_HERD.min(agents - first),
-            )
-        };
-        (0..agents).step_by(MAX_AGENTS_PER_HERD).map(herd).collect()
+    /// Starts `agents` agents in as many processes as needed.
+    pub(crate) fn start_all(site: &Site, tokens: &str, agents: usize) -> Vec<Self> {
+        let start =
+            |first| Self::start(site, tokens, first, MAX_AGENTS_PER_HERD.min(agents - first));
+        (0..agents)
+            .step_by(MAX_AGENTS_PER_HERD)
+            .map(start)
+            .collect()
     }
 
-    pub(crate) fn start(
-        gateway: &str,
-        ca: &str,
-        tokens: &Path,
-        dir: &Path,
-        first: usize,
-        count: usize,
-    ) -> Self {
+    /// Starts `count` agents, numbered from `first`. `tokens` is a file with one token per line.
+    pub(crate) fn start(site: &Site, tokens: &str, first: usize, count: usize) -> Self {
+        let dir = site.path("herds");
+        fs::create_dir_all(&dir).expect("the site's directory can be written");
         let log =
             fs::File::create(dir.join(format!("herd-{first}.log"))).expect("a log can be written");
         let mut command = Command::new(herd_binary());
         command
-            .arg(gateway)
-            .arg(ca)
-            .arg(tokens)
+            .args([&site.url(), &site.ca_path(), tokens])
             .arg(dir)
             .arg(first.to_string())
             .arg(count.to_string());
@@ -76,14 +63,13 @@ impl Herd {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log);
-        let mut child = command.spawn().expect("a herd starts");
+        let mut child = ChildGuard::spawn(&mut command).expect("a herd starts");
         let counts = Arc::new(Mutex::new(HerdCounts::default()));
         let shared_counts = counts.clone();
         let lines = BufReader::new(child.stdout.take().expect("the stream is piped"));
         thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
-                *shared_counts.lock().unwrap_or_else(PoisonError::into_inner) =
-                    HerdCounts::parse(&line);
+                *lock(&shared_counts) = HerdCounts::parse(&line);
             }
         });
         Self { child, counts }
@@ -95,23 +81,14 @@ impl Herd {
 
     /// Suspends the process with SIGSTOP. Its tunnels stay open but stop responding.
     pub(crate) fn freeze(&self) {
-        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        kill_process(pid.expect("a child has a pid"), Signal::STOP)
-            .expect("a child can be signalled");
+        kill_process(Pid::from_child(&self.child), Signal::STOP).expect("a child can be signalled");
     }
 
     pub(crate) fn counts(&mut self) -> HerdCounts {
         if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
             panic!("a herd ended with {status}");
         }
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for Herd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        *lock(&self.counts)
     }
 }
 
@@ -133,6 +110,27 @@ impl HerdCounts {
             tunnels: count("tunnels"),
         }
     }
+}
+
+/// Creates a resource and returns the address on which it listens.
+pub(crate) fn create_resource(site: &Site, group: &str, name: &str, target: &str) -> SocketAddr {
+    let create = [
+        "resources",
+        "create",
+        name,
+        "--group",
+        group,
+        "--target",
+        target,
+    ];
+    // The newest groups may not be ready yet.
+    let created = || {
+        site.run(&create).try_json()?["listen"]
+            .as_str()?
+            .parse()
+            .ok()
+    };
+    eventually("the resource is created", GROUP_READY_TIMEOUT, created).0
 }
 
 /// Returns the path of the herd binary: `WARREN_HERD` if set, or else a fresh build with the

@@ -13,12 +13,10 @@ use std::{
 use warren_testkit::{
     ExtraGateway, Postgres, Relay, Site, caller, eventually,
     faults::relay::Direction,
-    rpc::{
-        RpcClient,
-        admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
-    },
+    load::Latencies,
+    rpc::RpcClient,
     target,
-    wait::sleep_until,
+    wait::{sleep, sleep_until},
 };
 
 const TRIALS: u32 = 20;
@@ -83,16 +81,13 @@ fn run_trials(case: &str, measure: impl Fn(u32) -> ClosingTimes) -> Duration {
     let trials = (0..TRIALS).map(measure).collect::<Vec<_>>();
     let mut longest = Duration::ZERO;
     for (column, name) in COLUMNS.into_iter().enumerate() {
-        let mut times: Vec<_> = trials.iter().map(|times| times[column]).collect();
-        times.sort();
-        let median = times[times.len() / 2];
-        let max = times[times.len() - 1];
+        let times: Latencies = trials.iter().map(|times| times[column]).collect();
         println!(
             "{case:<30}{name:<28}  {:>9}  {:>6}",
-            median.as_millis(),
-            max.as_millis()
+            times.quantile(0.5).as_millis(),
+            times.max().as_millis()
         );
-        longest = longest.max(max);
+        longest = longest.max(times.max());
     }
     longest
 }
@@ -100,18 +95,11 @@ fn run_trials(case: &str, measure: impl Fn(u32) -> ClosingTimes) -> Duration {
 fn measure_deletion(api: &RpcClient, trial: u32, before: impl FnOnce()) -> ClosingTimes {
     let sessions = lease(api, "deleted", 900);
     // A new lease restarts the gateways' polling, so spread the deletions over its interval.
-    sleep_until(Instant::now() + Duration::from_millis(500) * trial / TRIALS);
+    sleep(Duration::from_millis(500) * trial / TRIALS);
     before();
     let sent = Instant::now();
     thread::scope(|scope| {
-        scope.spawn(|| {
-            let delete = DeleteCallerRequest {
-                caller: "deleted".to_owned(),
-            };
-            let EmptyResponse {} = api
-                .call("Callers/Delete", delete, TIMEOUT)
-                .expect("the caller is deleted");
-        });
+        scope.spawn(|| api.delete_caller("deleted").expect("the caller is deleted"));
         watch_closing(sessions, sent)
     })
 }
@@ -129,16 +117,8 @@ fn measure_expiry(api: &RpcClient, trial: u32) -> ClosingTimes {
 
 /// Creates a caller, and opens a session at each gateway.
 fn lease(api: &RpcClient, name: &str, ttl_s: u64) -> [TcpStream; 2] {
-    let allow = vec!["site/echo".to_owned()];
-    let ttl = Duration::from_secs(ttl_s).try_into().ok();
-    let create = CreateCallerRequest {
-        name: name.to_owned(),
-        allow,
-        ttl,
-        dedicated_port: true,
-    };
-    let created: CreateCallerResponse = api
-        .call("Callers/Create", create, TIMEOUT)
+    let created = api
+        .create_caller(name, "site/echo", Some(ttl_s.cast_signed()), true)
         .expect("a caller");
     let port = u16::try_from(created.endpoints[0].port).expect("a port");
     [1, 2].map(|gateway| {
@@ -161,7 +141,7 @@ fn watch_closing(sessions: [TcpStream; 2], since: Instant) -> ClosingTimes {
                     .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
                 {
                     assert!(since.elapsed() < TIMEOUT, "{address} stays open");
-                    sleep_until(Instant::now() + PROBE_INTERVAL);
+                    sleep(PROBE_INTERVAL);
                 }
                 since.elapsed()
             });

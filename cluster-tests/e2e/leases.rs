@@ -11,21 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{
-    Site, caller, http,
-    rpc::{
-        RpcClient,
-        admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
-    },
-    target,
-};
+use warren_testkit::{Site, caller, http, rpc::RpcClient, target};
 
 const DEFAULT_LEASES: usize = 100_000;
 const ROUNDS: usize = 10;
 /// Plain callers only provide the baseline, so there is one for this many leases.
 const LEASES_PER_PLAIN_CALLER: usize = 5;
 const CLIENTS: usize = 16;
-const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_RATIO: f64 = 0.6;
 
 pub(crate) fn run_benchmark() {
@@ -92,19 +84,8 @@ fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Durat
 }
 
 fn run_execution(api: &RpcClient, name: String, dedicated_port: bool) {
-    let allow = vec!["site/echo".to_owned()];
-    let ttl = Some(prost_types::Duration {
-        seconds: 900,
-        nanos: 0,
-    });
-    let create = CreateCallerRequest {
-        name: name.clone(),
-        allow,
-        ttl,
-        dedicated_port,
-    };
-    let created: CreateCallerResponse = api
-        .call("Callers/Create", create, RPC_TIMEOUT)
+    let created = api
+        .create_caller(&name, "site/echo", Some(900), dedicated_port)
         .expect("a caller");
     if dedicated_port {
         let endpoint = &created.endpoints[0];
@@ -113,8 +94,5 @@ fn run_execution(api: &RpcClient, name: String, dedicated_port: bool) {
             .expect("an address");
         caller::open_echo(address).expect("the port serves the first connection");
     }
-    let delete = DeleteCallerRequest { caller: name };
-    let EmptyResponse {} = api
-        .call("Callers/Delete", delete, RPC_TIMEOUT)
-        .expect("the caller is deleted");
+    api.delete_caller(&name).expect("the caller is deleted");
 }

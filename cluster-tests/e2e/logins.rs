@@ -4,8 +4,7 @@
 //! Requires root, iproute2, nftables, iptables, and Debian's postgresql and mariadb-server.
 
 use std::{
-    fs,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     process::Command,
     time::{Duration, Instant},
 };
@@ -13,9 +12,10 @@ use std::{
 use warren_testkit::{
     MariaDb, Postgres, Site,
     faults::netns::{self, Lan},
+    load::Latencies,
 };
 
-use crate::process::{combined_output, path_str};
+use crate::process::{path_str, run_checked, write_file};
 
 mod session_cost;
 
@@ -50,24 +50,11 @@ pub(crate) fn run_benchmark() {
         create_accounts(&postgres, &mariadb);
 
         let mut site = Site::builder().start();
-        let secret = site.path("secret");
-        fs::write(&secret, PASSWORD).expect("the temporary file is writable");
-        let file = site.path("agent.yaml");
+        let secret = site.write_file("secret", PASSWORD);
         let servers = format!("{}:1024-65535", remote.address());
-        fs::write(
-            &file,
-            format!(
-                "secrets: {{shop: {{source: 'file:{}', for: '{servers}'}}}}\n",
-                secret.display()
-            ),
-        )
-        .expect("the temporary file is writable");
-        site.add_agent_in(
-            &remote.launch_env(),
-            "agent-1",
-            &["--config", path_str(&file)],
-        );
-        site.wait_for_members(1);
+        let config = format!("secrets: {{shop: {{source: 'file:{secret}', for: '{servers}'}}}}\n");
+        let config = site.write_file("agent.yaml", &config);
+        site.grow_to(1, &remote.launch_env(), &["--config", &config]);
         let certificate = mariadb.certificate();
         let server_ca = path_str(&certificate);
         let endpoints = |port: u16, kind: &str| {
@@ -75,14 +62,7 @@ pub(crate) fn run_benchmark() {
             let plain = site.create_resource(&format!("{kind}-plain"), target);
             let login =
                 site.create_resource_with(kind, target, &[&format!("--{kind}"), LOGIN_SPEC]);
-            let created = site.run_json(&[
-                "callers",
-                "create",
-                kind,
-                "--allow",
-                &format!("site/{kind}"),
-            ]);
-            let token = created["token"].as_str().expect("a token").to_owned();
+            let token = site.create_caller(kind, &[&format!("site/{kind}")]);
             let endpoint = |name, address, password: &str, ca: &str| {
                 let password = password.to_owned();
                 let ca = ca.to_owned();
@@ -148,11 +128,10 @@ fn compare_login_times(
             .zip(&mut times)
             .for_each(|(endpoint, times)| times.push(run(endpoint, clients)));
     }
-    let medians = times.iter_mut().map(|times| {
-        times.sort_unstable();
-        times[ROUNDS / 2].as_secs_f64() * 1e3
-    });
-    let medians: Vec<_> = medians.collect();
+    let medians: Vec<_> = times
+        .into_iter()
+        .map(|times| Latencies::from_iter(times).quantile_ms(0.5))
+        .collect();
     let results = endpoints
         .iter()
         .zip(&medians)
@@ -167,26 +146,23 @@ fn compare_login_times(
 /// Returns the mean time for one login and query with pgbench.
 fn time_pgbench_login(endpoint: &DatabaseEndpoint, clients: usize) -> Duration {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let script = dir.path().join("script.sql");
-    fs::write(&script, "SELECT 1;\n").expect("the temporary file is writable");
-    let mut bench = Command::new("pgbench");
-    bench
-        .env("PGPASSWORD", &endpoint.password)
-        .env("PGSSLMODE", "require")
-        .args(["-n", "-C", "-f", path_str(&script)]);
-    bench.args([
-        "-c",
-        &clients.to_string(),
-        "-j",
-        &clients.to_string(),
-        "-t",
-        &LOGINS_PER_ROUND.to_string(),
-    ]);
-    time_per_login(
-        bench
-            .args(host_args(endpoint, "-p"))
-            .args(["-U", endpoint.user, "shop"]),
-    )
+    let script = write_file(dir.path(), "script.sql", "SELECT 1;\n");
+    let clients = clients.to_string();
+    let logins = LOGINS_PER_ROUND.to_string();
+    let args = [
+        "-n", "-C", "-f", &script, "-c", &clients, "-j", &clients, "-t", &logins,
+    ];
+    time_per_login(&mut postgres_command("pgbench", endpoint, &args))
+}
+
+fn postgres_command(program: &str, endpoint: &DatabaseEndpoint, args: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    command.env("PGPASSWORD", &endpoint.password).args(args);
+    command.arg(format!(
+        "postgresql://{}@{}/shop?sslmode=require",
+        endpoint.user, endpoint.address
+    ));
+    command
 }
 
 fn time_mariadb_login(endpoint: &DatabaseEndpoint, clients: usize) -> Duration {
@@ -213,22 +189,12 @@ fn time_mariadb_login(endpoint: &DatabaseEndpoint, clients: usize) -> Duration {
         "--number-of-queries={}",
         LOGINS_PER_ROUND * clients
     ));
-    time_per_login(slap.args(host_args(endpoint, "-P")))
-}
-
-fn host_args(endpoint: &DatabaseEndpoint, port: &str) -> [String; 4] {
-    let address: IpAddr = endpoint.address.ip();
-    [
-        "-h".to_owned(),
-        address.to_string(),
-        port.to_owned(),
-        endpoint.address.port().to_string(),
-    ]
+    slap.arg(format!("--host={}", endpoint.address.ip()));
+    time_per_login(slap.arg(format!("--port={}", endpoint.address.port())))
 }
 
 fn time_per_login(command: &mut Command) -> Duration {
     let started = Instant::now();
-    let output = command.output().expect("the client is installed");
-    assert!(output.status.success(), "{}", combined_output(&output));
+    run_checked(command);
     started.elapsed() / u32::try_from(LOGINS_PER_ROUND).expect("few logins")
 }

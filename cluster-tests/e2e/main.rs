@@ -22,6 +22,8 @@
 
 use std::process::ExitCode;
 
+use clap::{Parser, Subcommand};
+
 mod noisy_neighbor;
 mod process;
 
@@ -66,46 +68,59 @@ const TESTS: [(&str, fn()); 16] = [
     ("connect_vs_port", connect_vs_port::run_benchmark),
 ];
 
+/// Load, fault and chaos tests with real servers and clients
+#[derive(Debug, Parser)]
+#[command(
+    name = "e2e",
+    args_conflicts_with_subcommands = true,
+    arg_required_else_help = true
+)]
+struct Cli {
+    /// Load tests that have no options
+    #[arg(value_parser = TESTS.map(|(name, _)| name))]
+    tests: Vec<String>,
+    #[command(subcommand)]
+    command: Option<E2eCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+enum E2eCommand {
+    /// Inject random faults under load, and check the invariants
+    Chaos(chaos::ChaosArgs),
+    /// Send mixed traffic that must not get a healthy agent ejected
+    EjectionSoak(gray_failures::soak::SoakArgs),
+    /// Run rows of the fault catalog repeatedly, and report the worst results
+    Faults(faults::FaultsArgs),
+    /// Measure the API and the console with many groups, agents and sessions
+    Fleet(fleet::FleetArgs),
+    #[command(name = fleet::holder::COMMAND, hide = true)]
+    FleetHolder,
+    /// Compare Warren with HAProxy while one of three agents is faulty
+    GrayFailures(gray_failures::GrayFailureArgs),
+    /// Restart the gateway, so that many agents reconnect at once
+    ThunderingHerd(thundering_herd::StormArgs),
+}
+
 fn main() -> ExitCode {
     warren_testkit::measure_in_real_time();
-    let mut args = std::env::args().skip(1).peekable();
-    if args.next_if_eq("chaos").is_some() {
-        return chaos::run_command(args);
-    }
-    if args.next_if_eq("faults").is_some() {
-        return faults::run_command(args);
-    }
-    if args.next_if_eq("gray_failures").is_some() {
-        return gray_failures::run_command(args);
-    }
-    if args.next_if_eq("ejection_soak").is_some() {
-        return gray_failures::soak::run_command(args);
-    }
-    if args.next_if_eq("fleet").is_some() {
-        return fleet::run_command(args);
-    }
-    if args.next_if_eq(fleet::holder::COMMAND).is_some() {
-        return fleet::holder::run_child();
-    }
-    if args.next_if_eq("thundering_herd").is_some() {
-        return thundering_herd::run_command(args);
-    }
-    let selected: Vec<String> = args.collect();
-    let known = |name: &String| TESTS.iter().any(|(test, _)| test == name);
-    if selected.is_empty() || !selected.iter().all(known) {
-        let names: Vec<_> = TESTS.iter().map(|(name, _)| *name).collect();
-        println!(
-            "usage: e2e {} | chaos --help | ejection_soak --help | faults --help | fleet --help | \
-             gray_failures --help | thundering_herd --help",
-            names.join(" | ")
-        );
-        return ExitCode::from(2);
-    }
-    for (name, run_test) in TESTS {
-        if selected.iter().any(|test| test == name) {
-            println!("== {name}");
-            run_test();
+    let cli = Cli::parse();
+    match cli.command {
+        Some(E2eCommand::Chaos(args)) => chaos::run_command(&args),
+        Some(E2eCommand::EjectionSoak(args)) => gray_failures::soak::run_command(&args),
+        Some(E2eCommand::Faults(args)) => faults::run_command(&args),
+        Some(E2eCommand::Fleet(args)) => fleet::run_command(&args),
+        Some(E2eCommand::FleetHolder) => fleet::holder::run_child(),
+        Some(E2eCommand::GrayFailures(args)) => gray_failures::run_command(&args),
+        Some(E2eCommand::ThunderingHerd(args)) => thundering_herd::run_command(&args),
+        None => {
+            for (name, run_test) in TESTS {
+                if cli.tests.iter().any(|test| test == name) {
+                    println!("== {name}");
+                    run_test();
+                }
+            }
+            ExitCode::SUCCESS
         }
     }
-    ExitCode::SUCCESS
 }

@@ -5,25 +5,26 @@
 //! new ones, and keeps API connections busy without ever backing off. Needs curl.
 
 use std::{
-    fs,
     net::SocketAddr,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use serde_json::json;
 use warren_testkit::{
-    Site, caller, eventually, http,
-    load::connect_load::{ConnectAttempt, ConnectLoad},
-    rpc::{
-        RpcClient,
-        admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
+    ChildGuard, Site, caller, eventually,
+    load::{
+        Latencies,
+        connect_load::{ConnectAttempt, ConnectLoad},
     },
+    rpc::RpcClient,
     target,
-    wait::sleep_until,
+    wait::sleep,
 };
+
+use crate::herd;
 
 const QUIET_TIME: Duration = Duration::from_secs(10);
 const ATTACK_TIME: Duration = Duration::from_secs(30);
@@ -34,6 +35,8 @@ const CHURN_INTERVAL: Duration = Duration::from_millis(4);
 const HELD_SESSIONS: usize = 600;
 const API_CONNECTIONS: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+const REJECTED_METRIC: &str = "warren_gateway_rejected_total";
 
 const VALIDATE: &str = "groups/plant/config/validate";
 const SESSIONS: &str = "sessions?include_closed=true&page_size=1000";
@@ -52,26 +55,23 @@ struct Customer {
     token: String,
 }
 
-/// A curl process, which is killed when dropped.
-struct RequestLoop(Child);
-
 pub(crate) fn run_benchmark() {
     let mut site = Site::builder().start();
     let victim = add_customer(&mut site, "victim");
-    let metrics = site.gateway.address("metrics");
+
     println!("p99 in ms, and its ratio to the quiet one. The goal is a ratio of at most 2.");
     println!("attack     quiet  whole attack  after the burst  refused  gateway MiB");
     for (name, paths) in ATTACKS {
         let attacker = add_customer(&mut site, name);
         let quiet = p99_ms(&open_sessions(victim.port, QUIET_TIME));
-        let refused_before = count_refusals(metrics);
+        let refused_before = site.gateway.metric(REJECTED_METRIC, "quota_");
         let (attempts, bytes) = during_attack(&site, &attacker, paths, || {
             (
                 open_sessions(victim.port, ATTACK_TIME),
                 site.gateway.anonymous_rss_bytes(),
             )
         });
-        let refused = count_refusals(metrics) - refused_before;
+        let refused = site.gateway.metric(REJECTED_METRIC, "quota_") - refused_before;
         let after_burst =
             attempts.partition_point(|attempt| attempt.started < attempts[0].started + BURST_TIME);
         let describe =
@@ -93,19 +93,7 @@ fn add_customer(site: &mut Site, name: &str) -> Customer {
     agent.process.wait_ready();
     site.agents.push(agent);
     let target = target::echo().to_string();
-    let resource = site.run_json(&[
-        "resources",
-        "create",
-        "db",
-        "--group",
-        &group,
-        "--target",
-        &target,
-    ]);
-    let port = resource["listen"]
-        .as_str()
-        .and_then(|text| text.parse().ok())
-        .expect("an address");
+    let port = herd::create_resource(site, &group, "db", &target);
     eventually("the resource works", TIMEOUT, || {
         caller::open_echo(port).ok()
     });
@@ -127,7 +115,7 @@ fn add_customer(site: &mut Site, name: &str) -> Customer {
 /// Returns the attempts in the order in which they started. Panics if one fails.
 fn open_sessions(port: SocketAddr, duration: Duration) -> Vec<ConnectAttempt> {
     let load = ConnectLoad::start(port, 4, 4 * VICTIM_INTERVAL);
-    sleep_until(Instant::now() + duration);
+    sleep(duration);
     let mut attempts = load.finish();
     assert_eq!(
         attempts
@@ -141,17 +129,7 @@ fn open_sessions(port: SocketAddr, duration: Duration) -> Vec<ConnectAttempt> {
 
 /// Returns the 99th percentile of the time from connecting to the first response.
 fn p99_ms(attempts: &[ConnectAttempt]) -> f64 {
-    let mut times: Vec<_> = attempts.iter().map(|attempt| attempt.elapsed).collect();
-    times.sort();
-    times[times.len() * 99 / 100].as_secs_f64() * 1e3
-}
-
-fn count_refusals(metrics: SocketAddr) -> f64 {
-    http::sum_samples(
-        &http::metrics(metrics),
-        "warren_gateway_rejected_total",
-        "quota_",
-    )
+    Latencies::from_iter(attempts.iter().map(|attempt| attempt.elapsed)).quantile_ms(0.99)
 }
 
 fn during_attack<T>(
@@ -165,7 +143,7 @@ fn during_attack<T>(
         .collect();
     let _loops: Vec<_> = paths
         .iter()
-        .map(|path| RequestLoop::start(site, attacker, path, API_CONNECTIONS / paths.len()))
+        .map(|path| start_request_loop(site, attacker, path, API_CONNECTIONS / paths.len()))
         .collect();
     let churn = ConnectLoad::start(attacker.port, 1, CHURN_INTERVAL);
     let api = RpcClient::to_gateway(
@@ -178,7 +156,11 @@ fn during_attack<T>(
     let result = thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for number in (0..u32::MAX).take_while(|_| !is_done.load(Relaxed)) {
-                create_and_delete_caller(&api, format!("caller-{number}"));
+                // A deletion counts toward quotas of its own, so the attacker sends it even if the
+                // creation was refused.
+                let name = format!("caller-{number}");
+                let _ = api.create_caller(&name, "plant/*", None, false);
+                let _ = api.delete_caller(&name);
             }
         });
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(measure));
@@ -189,64 +171,41 @@ fn during_attack<T>(
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Ignores refusals. A deletion counts toward quotas of its own, so the attacker sends it either
-/// way.
-fn create_and_delete_caller(api: &RpcClient, name: String) {
-    let create = CreateCallerRequest {
-        name: name.clone(),
-        allow: vec!["plant/*".to_owned()],
-        ttl: None,
-        dedicated_port: false,
-    };
-    drop(api.call::<_, CreateCallerResponse>("Callers/Create", create, TIMEOUT));
-    drop(api.call::<_, EmptyResponse>(
-        "Callers/Delete",
-        DeleteCallerRequest { caller: name },
-        TIMEOUT,
-    ));
-}
-
-impl RequestLoop {
-    fn start(site: &Site, attacker: &Customer, path: &str, connections: usize) -> Self {
-        let mut curl = Command::new("curl");
+/// Starts a curl process that repeats one request.
+fn start_request_loop(
+    site: &Site,
+    attacker: &Customer,
+    path: &str,
+    connections: usize,
+) -> ChildGuard {
+    let mut curl = Command::new("curl");
+    curl.args([
+        "-s",
+        "--http1.1",
+        "--noproxy",
+        "*",
+        "--cacert",
+        &site.ca_path(),
+        "--oauth2-bearer",
+        &attacker.token,
+    ]);
+    curl.args([
+        "--parallel",
+        "--parallel-immediate",
+        "--parallel-max",
+        &connections.to_string(),
+    ]);
+    // curl repeats the request for each number, but does not send the fragment.
+    curl.arg(format!("{}/v1/{path}#[1-10000000]", site.url()));
+    if path == VALIDATE {
+        let resources: Vec<_> = (1..=900)
+            .map(|port| format!("r{port}: {{target: '127.0.0.1:{port}'}}"))
+            .collect();
+        let body = json!({ "document": format!("resources: {{{}}}", resources.join(",")) });
         curl.args([
-            "-s",
-            "--http1.1",
-            "--noproxy",
-            "*",
-            "--cacert",
-            &site.ca_path(),
-            "--oauth2-bearer",
-            &attacker.token,
+            "--json",
+            &format!("@{}", site.write_file("validate.json", &body.to_string())),
         ]);
-        curl.args([
-            "--parallel",
-            "--parallel-immediate",
-            "--parallel-max",
-            &connections.to_string(),
-        ]);
-        // curl repeats the request for each number, but does not send the fragment.
-        curl.arg(format!("{}/v1/{path}#[1-10000000]", site.url()));
-        if path == VALIDATE {
-            let resources: Vec<_> = (1..=900)
-                .map(|port| format!("r{port}: {{target: '127.0.0.1:{port}'}}"))
-                .collect();
-            let body = json!({ "document": format!("resources: {{{}}}", resources.join(",")) });
-            let file = site.path("validate.json");
-            fs::write(&file, body.to_string()).expect("a temporary file");
-            curl.args(["--json", &format!("@{}", file.display())]);
-        }
-        Self(
-            curl.stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .expect("curl starts"),
-        )
     }
-}
-
-impl Drop for RequestLoop {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
-    }
+    ChildGuard::spawn(curl.stdout(Stdio::null()).stderr(Stdio::null())).expect("curl starts")
 }

@@ -3,134 +3,60 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::Path,
-    process::{Child, Command, Stdio},
+    net::SocketAddr,
+    process::Command,
     time::{Duration, Instant},
 };
 
-use warren_testkit::{GROUP, Site, assert_holds};
+use warren_testkit::{ChildGuard, GROUP, Postgres, Site, wait::sleep_until};
 
-use crate::process::{ServerProcess, combined_output, free_address, path_str, run_checked};
-
-const BIN: &str = "/usr/lib/postgresql/15/bin";
-const SECONDS: u64 = 60;
+use crate::process::run_checked;
 
 pub(crate) fn run_test() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(
-        dir.path(),
-        std::os::unix::fs::PermissionsExt::from_mode(0o755),
-    )
-    .expect("readable");
-    let data = dir.path().join("data");
-    fs::create_dir(&data).expect("a data directory");
-    run_checked("chown", &["postgres", path_str(&data)]);
-    run_checked(
-        "runuser",
-        &[
-            "-u",
-            "postgres",
-            "--",
-            &format!("{BIN}/initdb"),
-            "-A",
-            "trust",
-            "-D",
-            path_str(&data),
-        ],
-    );
-    let address = free_address();
-    let mut postgres = Command::new("setpriv");
-    postgres.args([
-        "--reuid=postgres",
-        "--regid=postgres",
-        "--clear-groups",
-        &format!("{BIN}/postgres"),
-    ]);
-    postgres.args([
-        "-D",
-        path_str(&data),
-        "-p",
-        &address.port().to_string(),
-        "-c",
-        "listen_addresses=127.0.0.1",
-    ]);
-    postgres
-        .args([
-            "-c",
-            "unix_socket_directories=",
-            "-c",
-            "max_connections=200",
-        ])
-        .stderr(Stdio::null());
-    let _postgres = ServerProcess::start(&mut postgres, address);
-    let port = address.port().to_string();
-    run_checked(
-        "pgbench",
-        &[
-            "-i",
-            "-s",
-            "10",
-            "-q",
-            "-h",
-            "127.0.0.1",
-            "-p",
-            &port,
-            "-U",
-            "postgres",
-            "postgres",
-        ],
-    );
-    println!(
-        "direct: {}",
-        summarize_pgbench(&combined_output(&run_checked(
-            "pgbench",
-            &pgbench_args(&port, &["-C", "-c", "8", "-T", "10"])
-        )))
-    );
+    let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "fsync=on"]);
+    let address = SocketAddr::from(([127, 0, 0, 1], postgres.port()));
+    run_checked(&mut pgbench(address, &["-i", "-s", "10", "-q"]));
+    let direct = run_checked(&mut pgbench(address, &["-n", "-C", "-c", "8", "-T", "10"]));
+    println!("direct: {}", summarize_pgbench(&direct));
 
     for (label, extra_args) in [
         ("a connection for each transaction", &["-C"][..]),
         ("eight long connections", &[]),
     ] {
         println!("-- {label}");
-        run_pgbench_with_kills(address, dir.path(), extra_args);
+        run_pgbench_with_kills(address, extra_args);
     }
 }
 
-fn pgbench_args<'a>(port: &'a str, extra_args: &[&'a str]) -> Vec<&'a str> {
-    let mut args = vec!["-h", "127.0.0.1", "-p", port, "-U", "postgres", "-n"];
-    args.extend(extra_args);
-    args.push("postgres");
-    args
+fn pgbench(address: SocketAddr, args: &[&str]) -> Command {
+    let mut pgbench = Command::new("pgbench");
+    pgbench
+        .args(args)
+        .arg(format!("postgresql://warren@{address}/postgres"));
+    pgbench
 }
 
 /// Runs pgbench for a minute. A member is killed at 20 s and restarted at 28 s, the leader is
 /// killed at 40 s.
-fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: &[&str]) {
+fn run_pgbench_with_kills(target: SocketAddr, extra_args: &[&str]) {
     let mut site = Site::with_agents(3);
     let address = site.create_resource("db", target);
-    let port = address.port().to_string();
-    let seconds = SECONDS.to_string();
-    let mut args = vec!["-c", "8", "-T", &seconds, "-P", "10"];
-    args.extend(extra_args);
-    let log = dir.join("pgbench.log");
+    let log = site.path("pgbench.log");
     let output = fs::File::create(&log).expect("a log");
-    let mut long: Child = Command::new("pgbench")
-        .args(pgbench_args(&port, &args))
-        .stdin(Stdio::null())
+    let mut command = pgbench(
+        address,
+        &[&["-n", "-c", "8", "-T", "60", "-P", "10"], extra_args].concat(),
+    );
+    command
         .stdout(output.try_clone().expect("a file handle"))
-        .stderr(output)
-        .spawn()
-        .expect("pgbench starts");
+        .stderr(output);
+    let mut long = ChildGuard::spawn(&mut command).expect("pgbench starts");
     let start = Instant::now();
-    let until = |second: u64| {
-        let rest = Duration::from_secs(second).saturating_sub(start.elapsed());
-        assert_holds("pgbench runs", rest, || true);
-    };
+    let until = |second| sleep_until(start + Duration::from_secs(second));
 
     until(20);
     let follower = (site.leader_index() + 1) % 3;
-    kill_agent_and_verify(&mut site, follower, &port);
+    kill_agent_and_verify(&mut site, follower, address);
     until(28);
     site.agents[follower].restart();
     site.agents[follower].process.wait_ready();
@@ -154,7 +80,7 @@ fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: 
         "{name} was ready again at {back:.1?}; sessions taken by each member from then to 40 s: {taken:?}"
     );
     let leader = site.leader_index();
-    kill_agent_and_verify(&mut site, leader, &port);
+    kill_agent_and_verify(&mut site, leader, address);
     let status = long.wait().expect("pgbench can be waited for");
     let log_text = fs::read_to_string(&log).unwrap_or_default();
     for line in log_text
@@ -178,14 +104,10 @@ fn run_pgbench_with_kills(target: std::net::SocketAddr, dir: &Path, extra_args: 
 }
 
 /// Kills an agent and prints its session count, then checks that a new pgbench run has no errors.
-fn kill_agent_and_verify(site: &mut Site, index: usize, port: &str) {
+fn kill_agent_and_verify(site: &mut Site, index: usize, address: SocketAddr) {
     let session_count = count_sessions(site, &site.agents[index].id, false);
     site.agents[index].process.kill();
-    let clean = run_checked(
-        "pgbench",
-        &pgbench_args(port, &["-C", "-c", "4", "-T", "4"]),
-    );
-    let output = combined_output(&clean);
+    let output = run_checked(&mut pgbench(address, &["-n", "-C", "-c", "4", "-T", "4"]));
     assert!(
         !output.contains("aborted"),
         "a pgbench started after the kill is clean: {output}"

@@ -3,54 +3,38 @@
 use std::{
     fs::{self, File},
     io::{self, Read},
-    os::unix::fs::PermissionsExt,
     process::Command,
     time::Instant,
 };
 
-use warren_testkit::Site;
+use warren_testkit::{Site, ports};
 
-use crate::process::{ServerProcess, combined_output, free_address, path_str, run_checked};
+use crate::process::{path_str, run_checked, start_server, write_file};
 
 const FILE_BYTES: u64 = 1 << 30;
 
 pub(crate) fn run_test() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let home = dir.path();
-    let address = free_address();
+    let address = ports::reserve();
     for key in ["host", "user"] {
         run_checked(
-            "ssh-keygen",
-            &[
-                "-q",
-                "-t",
-                "ed25519",
-                "-N",
-                "",
-                "-f",
-                path_str(&home.join(key)),
-            ],
+            Command::new("ssh-keygen")
+                .args(["-q", "-t", "ed25519", "-N", "", "-f", key])
+                .current_dir(home),
         );
     }
-    fs::copy(home.join("user.pub"), home.join("authorized")).expect("a key file");
-    fs::set_permissions(home.join("authorized"), PermissionsExt::from_mode(0o600))
-        .expect("private");
     fs::create_dir_all("/run/sshd").expect("sshd's own directory");
     let config = format!(
-        "ListenAddress {address}\nHostKey {0}/host\nAuthorizedKeysFile {0}/authorized\nStrictModes no\nUsePAM no\n\
+        "ListenAddress {address}\nHostKey {0}/host\nAuthorizedKeysFile {0}/user.pub\nStrictModes no\nUsePAM no\n\
          PermitRootLogin yes\nPidFile none\nSubsystem sftp internal-sftp\n",
         path_str(home)
     );
-    fs::write(home.join("sshd_config"), config).expect("a config");
+    let config = write_file(home, "sshd_config", &config);
     let mut sshd = Command::new("/usr/sbin/sshd");
-    sshd.args([
-        "-D",
-        "-f",
-        path_str(&home.join("sshd_config")),
-        "-E",
-        path_str(&home.join("sshd.log")),
-    ]);
-    let _sshd = ServerProcess::start(&mut sshd, address);
+    sshd.args(["-D", "-f", &config, "-E"])
+        .arg(home.join("sshd.log"));
+    let _sshd = start_server(&mut sshd, address);
 
     let site = Site::with_agents(3);
     let port = site.create_resource("files", address);
@@ -59,31 +43,29 @@ pub(crate) fn run_test() {
         .expect("random bytes")
         .take(FILE_BYTES);
     io::copy(&mut random, &mut File::create(&sent).expect("a file")).expect("a gibibyte");
-    let batch = home.join("batch");
+
     for (operation, line) in [
         ("put", format!("put {0}/sent {0}/kept", path_str(home))),
         ("get", format!("get {0}/kept {0}/got", path_str(home))),
     ] {
-        fs::write(&batch, format!("{line}\n")).expect("a batch file");
+        let batch = write_file(home, "batch", &format!("{line}\n"));
+        let mut sftp = Command::new("sftp");
+        sftp.current_dir(home).args([
+            "-q",
+            "-b",
+            &batch,
+            "-i",
+            "user",
+            "-P",
+            &port.port().to_string(),
+        ]);
+        sftp.args([
+            "-oStrictHostKeyChecking=no",
+            "-oUserKnownHostsFile=/dev/null",
+            &format!("root@{}", port.ip()),
+        ]);
         let start = Instant::now();
-        let key = format!("IdentityFile={}", path_str(&home.join("user")));
-        run_checked(
-            "sftp",
-            &[
-                "-q",
-                "-b",
-                path_str(&batch),
-                "-o",
-                &key,
-                "-o",
-                "StrictHostKeyChecking=no",
-                "-o",
-                "UserKnownHostsFile=/dev/null",
-                "-P",
-                &port.port().to_string(),
-                &format!("root@{}", port.ip()),
-            ],
-        );
+        run_checked(&mut sftp);
         let elapsed = start.elapsed();
         println!(
             "{operation}: 1 GiB in {elapsed:.1?}, {:.0} MB/s",
@@ -91,14 +73,10 @@ pub(crate) fn run_test() {
         );
     }
     let sums = run_checked(
-        "sha256sum",
-        &[
-            path_str(&sent),
-            path_str(&home.join("kept")),
-            path_str(&home.join("got")),
-        ],
+        Command::new("sha256sum")
+            .args(["sent", "kept", "got"])
+            .current_dir(home),
     );
-    let sums = combined_output(&sums);
     let mut digests = sums
         .lines()
         .filter_map(|line| line.split_whitespace().next());

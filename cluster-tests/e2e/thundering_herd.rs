@@ -5,38 +5,30 @@
 
 use std::{
     fmt::Write as _,
-    fs,
     net::SocketAddr,
     process::ExitCode,
     time::{Duration, Instant},
 };
 
-use clap::Parser;
 use warren_testkit::{
-    Site, assert_holds, eventually, http, load::connect_load::ConnectLoad, target,
+    Site, eventually, load::connect_load::ConnectLoad, target, usage, wait::sleep,
 };
 
-mod noisy_neighbor;
+use crate::herd::{self, Herd, HerdCounts};
 
-use crate::herd::{Herd, HerdCounts};
+mod noisy_neighbor;
 
 /// Number of resources that receive sessions, each in its own group.
 const ACTIVE_RESOURCES: usize = 10;
 const OPEN_INTERVAL: Duration = Duration::from_millis(100);
-/// How long groups may take to agree on their voters when many groups start at once.
-const GROUP_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long, because the gateway rate-limits enrollment.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(600);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Pause between rounds, long enough for tunnels to count as stable and reset their backoff.
 const STABILIZE_DELAY: Duration = Duration::from_secs(25);
 
-#[derive(Debug, Parser)]
-#[command(
-    name = "e2e thundering_herd",
-    about = "Many agents lose their gateway at once"
-)]
-struct StormArgs {
+#[derive(Debug, clap::Args)]
+pub(crate) struct StormArgs {
     /// Agents, each with two tunnels
     #[arg(long, default_value_t = 1000)]
     agents: usize,
@@ -55,9 +47,8 @@ struct StormArgs {
     away: Vec<u64>,
 }
 
-pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = StormArgs::parse_from(["e2e thundering_herd".to_owned()].into_iter().chain(args));
-    let mut fleet = AgentFleet::start(&args);
+pub(crate) fn run_command(args: &StormArgs) -> ExitCode {
+    let mut fleet = AgentFleet::start(args);
     if args.greedy {
         noisy_neighbor::measure_isolation(
             &fleet.site,
@@ -98,12 +89,9 @@ impl AgentFleet {
             let token = site.create_token_for(&group, &["--max-uses", &args.per_group.to_string()]);
             writeln!(tokens, "{token}").expect("writing to a string succeeds");
         }
-        let file = site.path("tokens");
-        let dir = site.path("herds");
-        fs::create_dir_all(&dir).expect("the site's directory can be written");
-        fs::write(&file, tokens).expect("the site's directory can be written");
+        let file = site.write_file("tokens", &tokens);
         let started = Instant::now();
-        let herds = Herd::start_all(&site.url(), &site.ca_path(), &file, &dir, args.agents);
+        let herds = Herd::start_all(&site, &file, args.agents);
         let agents = u64::try_from(args.agents).expect("a count");
         let expected = HerdCounts {
             agents,
@@ -129,45 +117,32 @@ impl AgentFleet {
         let echo = target::echo().to_string();
         for number in 0..ACTIVE_RESOURCES.min(groups) {
             let group = format!("site-{number}");
-            let create = [
-                "resources",
-                "create",
-                "echo",
-                "--group",
-                &group,
-                "--target",
-                &echo,
-            ];
-            // The newest groups may not be ready yet.
-            let (listen, _) = eventually("the resource is created", GROUP_READY_TIMEOUT, || {
-                fleet.site.run(&create).try_json()?["listen"]
-                    .as_str()?
-                    .parse()
-                    .ok()
-            });
-            fleet.targets.push(listen);
+            fleet
+                .targets
+                .push(herd::create_resource(&fleet.site, &group, "echo", &echo));
         }
         fleet
     }
 
     fn measure_gateway_restart(&mut self, downtime: Duration, round: usize) -> String {
-        let idle = cpu_seconds(self.site.gateway.pid());
-        assert_holds("the tunnels stabilize", STABILIZE_DELAY, || true);
-        let idle = (cpu_seconds(self.site.gateway.pid()) - idle) / STABILIZE_DELAY.as_secs_f64();
+        let idle = usage::cpu_seconds(&[self.site.gateway.pid()]);
+        sleep(STABILIZE_DELAY);
+        let idle =
+            (usage::cpu_seconds(&[self.site.gateway.pid()]) - idle) / STABILIZE_DELAY.as_secs_f64();
         let before = self.site.gateway.resident_bytes();
         let calls: Vec<ConnectLoad> = self
             .targets
             .iter()
             .map(|at| ConnectLoad::start(*at, 1, OPEN_INTERVAL))
             .collect();
-        assert_holds("callers are running", Duration::from_secs(1), || true);
+        sleep(Duration::from_secs(1));
         self.site.kill_gateway();
         eventually(
             "all agents are disconnected",
             Duration::from_secs(10),
             || (self.counts().connected == 0).then_some(()),
         );
-        assert_holds("the gateway is down", downtime, || true);
+        sleep(downtime);
         self.site.restart_gateway();
         let restarted_at = Instant::now();
 
@@ -179,8 +154,8 @@ impl AgentFleet {
             peak = peak.max(self.site.gateway.resident_bytes());
             (counts == self.expected).then_some(())
         });
-        let cpu = cpu_seconds(self.site.gateway.pid());
-        assert_holds("callers keep running", Duration::from_secs(2), || true);
+        let cpu = usage::cpu_seconds(&[self.site.gateway.pid()]);
+        sleep(Duration::from_secs(2));
         let opens: Vec<_> = calls
             .into_iter()
             .flat_map(ConnectLoad::finish)
@@ -191,7 +166,10 @@ impl AgentFleet {
             .clone()
             .map(|open| (open.started - restarted_at).as_secs_f64())
             .fold(0.0, f64::max);
-        let metrics = http::metrics(self.site.gateway.address("metrics"));
+        let rejected = self
+            .site
+            .gateway
+            .metric("warren_gateway_rejected_total", "");
         format!(
             "away {} s, round {round}: agents back 50 % {:.1?}, 99 % {:.1?}, all {:.1?}, all tunnels {:.1?}; most in 1 s {}; \
              opens from the start on {}, failed {}, the last {last:.1} s after it; turned away {:.0}; \
@@ -204,7 +182,7 @@ impl AgentFleet {
             curve.peak_per_second(),
             opens.len(),
             failed.count(),
-            http::sum_samples(&metrics, "warren_gateway_rejected_total", "").abs(),
+            rejected.abs(),
             format_mib(before),
             format_mib(peak)
         )
@@ -254,26 +232,6 @@ impl ReconnectCurve {
         };
         self.points.iter().map(within).max().unwrap_or(0)
     }
-}
-
-/// Returns a process's total user and system CPU time, in seconds.
-pub(crate) fn cpu_seconds(pid: u32) -> f64 {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // utime and stime are fields 14 and 15, in hundredths of a second. Skip the name, which may
-    // contain spaces.
-    let fields: Vec<&str> = stat
-        .rsplit(')')
-        .next()
-        .unwrap_or_default()
-        .split_whitespace()
-        .collect();
-    let ticks = |index: usize| {
-        fields
-            .get(index)
-            .and_then(|ticks| ticks.parse::<f64>().ok())
-            .unwrap_or(0.0)
-    };
-    (ticks(11) + ticks(12)) / 100.0
 }
 
 pub(crate) fn format_mib(bytes: u64) -> String {

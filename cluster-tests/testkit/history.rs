@@ -11,9 +11,11 @@
 //! ever visible, and no read is stale.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
+
+use crate::thread_group::lock;
 
 mod client;
 mod linearize;
@@ -141,18 +143,12 @@ impl HistoryRecorder {
             invoked,
             returned: self.start.elapsed(),
         };
-        self.calls
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(call);
+        lock(&self.calls).push(call);
         outcome
     }
 
     /// All calls that have finished so far.
     pub fn calls(&self) -> Vec<CallRecord> {
-        self.calls
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.calls).clone()
     }
 }

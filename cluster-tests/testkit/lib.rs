@@ -41,7 +41,7 @@ pub use extra_gateway::ExtraGateway;
 pub use faults::clock::FakeClock;
 pub use faults::relay::Relay;
 pub use launch_env::LaunchEnv;
-pub use process::Process;
+pub use process::{Process, child::ChildGuard, usage};
 pub use servers::kubernetes::FakeKubernetesApi;
 pub use servers::mariadb::{MariaDb, is_mysql, mysql_client, mysql_shell_command};
 pub use servers::openbao::OpenBao;
@@ -49,6 +49,6 @@ pub use servers::pgbouncer::PgBouncer;
 pub use servers::postgres::Postgres;
 pub use servers::sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
 #[cfg(feature = "cluster")]
-pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder};
+pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder, raise_open_file_limit};
 pub use timers::measure_in_real_time;
 pub use wait::{assert_holds, eventually, poll_until, uninterrupted};

@@ -13,12 +13,14 @@ mod conversation;
 mod interactive;
 mod pattern;
 mod slow_reader;
+mod stats;
 
 pub use bulk::{BulkLoad, BulkSession, BulkTarget, TransferSizes};
 pub use conversation::{Conversation, ConversationError};
 pub use interactive::{InteractiveLoad, InteractiveSummary, InteractiveTarget};
 pub use pattern::{BytePattern, SeededRng};
 pub use slow_reader::{FloodTarget, SlowReader};
+pub use stats::{Latencies, median};
 
 /// Read and write timeout on both sides. Longer than any outage that a session must survive.
 const IO_TIMEOUT: Duration = Duration::from_secs(75);

@@ -16,10 +16,13 @@ use serde_json::Value;
 use crate::{
     LaunchEnv,
     binary::{warren, warren_in},
-    eventually,
+    eventually, http,
     launch_env::PIN_GATEWAYS_VARIABLE,
     poll_until,
 };
+
+pub(crate) mod child;
+pub mod usage;
 
 /// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a
 /// second.
@@ -110,6 +113,21 @@ impl Process {
             .as_str()
             .and_then(|address| address.parse().ok());
         address.unwrap_or_else(|| panic!("no address `{name}` in {ready}"))
+    }
+
+    /// The address at which `warren connect` listens for its resource with this index.
+    pub fn endpoint(&mut self, index: usize) -> SocketAddr {
+        let ready = self.wait_ready();
+        let address = ready["endpoints"][index]["listen"]
+            .as_str()
+            .and_then(|address| address.parse().ok());
+        address.unwrap_or_else(|| panic!("no endpoint {index} in {ready}"))
+    }
+
+    /// Scrapes the process, and returns the sum of the samples of `name` whose labels contain
+    /// `labels`.
+    pub fn metric(&mut self, name: &str, labels: &str) -> f64 {
+        http::sum_samples(&http::metrics(self.address("metrics")), name, labels)
     }
 
     pub fn is_ready(&self) -> bool {
@@ -269,21 +287,12 @@ impl Process {
 
     /// Returns the resident set size in bytes, including mapped code.
     pub fn resident_bytes(&self) -> u64 {
-        self.proc_status_bytes("VmRSS:")
+        usage::status_bytes(self.pid(), "VmRSS:")
     }
 
     /// Returns the anonymous resident memory in bytes, which excludes mapped files.
     pub fn anonymous_rss_bytes(&self) -> u64 {
-        self.proc_status_bytes("RssAnon:")
-    }
-
-    fn proc_status_bytes(&self, key: &str) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix(key));
-        let kib = line
-            .and_then(|line| line.split_whitespace().next())
-            .and_then(|kib| kib.parse::<u64>().ok());
-        kib.unwrap_or(0) * 1024
+        usage::status_bytes(self.pid(), "RssAnon:")
     }
 
     pub fn signal(&self, signal: Signal) {

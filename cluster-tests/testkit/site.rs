@@ -88,17 +88,11 @@ impl SiteBuilder {
     pub fn start_behind_relay(self, tunnels: usize, agent_config: &str) -> (Site, Relay) {
         let mut site = self.start();
         let relay = Relay::start(site.listen_addr());
-        let file = site.path("agent.yaml");
-        fs::write(&file, agent_config).expect("the site's directory can be written");
+        let file = site.write_file("agent.yaml", agent_config);
         site.add_agent_through(
             &relay,
             "agent-1",
-            &[
-                "--tunnels",
-                &tunnels.to_string(),
-                "--config",
-                &path_string(&file),
-            ],
+            &["--tunnels", &tunnels.to_string(), "--config", &file],
         );
         site.wait_for_members(1);
         site.wait_for_tunnels(&relay, tunnels);
@@ -166,10 +160,7 @@ impl Site {
     /// Starts a gateway and a group of `count` agents, and waits until all are ready.
     pub fn with_agents(count: usize) -> Self {
         let mut site = Self::builder().start();
-        for number in 1..=count {
-            site.add_agent(&format!("agent-{number}"), &[]);
-        }
-        site.wait_for_members(count);
+        site.grow_to(count, &local_env(), &[]);
         site
     }
 
@@ -177,10 +168,7 @@ impl Site {
     pub fn with_real_timers(count: usize) -> Self {
         let launch_env = local_env().with_real_timers();
         let mut site = Self::builder().gateway_in(launch_env.clone()).start();
-        for number in 1..=count {
-            site.add_agent_in(&launch_env, &format!("agent-{number}"), &[]);
-        }
-        site.wait_for_members(count);
+        site.grow_to(count, &launch_env, &[]);
         site
     }
 
@@ -214,6 +202,14 @@ impl Site {
         extra_args: &[&str],
     ) -> &mut AgentProcess {
         self.add_agent_at(&self.url(), launch_env, name, extra_args)
+    }
+
+    /// Adds agents named `agent-N` until there are `count`, and waits until all are members.
+    pub fn grow_to(&mut self, count: usize, launch_env: &LaunchEnv, extra_args: &[&str]) {
+        for number in self.agents.len() + 1..=count {
+            self.add_agent_in(launch_env, &format!("agent-{number}"), extra_args);
+        }
+        self.wait_for_members(count);
     }
 
     /// Like [`Site::add_agent`], for an agent that reaches the gateway only through the relay.
@@ -358,6 +354,32 @@ impl Site {
         args.extend((!group.contains('/')).then_some("--org-only"));
         args.extend(extra_args);
         string_field(&self.run_json(&args), "token")
+    }
+
+    /// Creates a caller that may use the resources in `allow`, and returns its token.
+    pub fn create_caller(&self, name: &str, allow: &[&str]) -> String {
+        let mut args = vec!["callers", "create", name];
+        args.extend(allow.iter().flat_map(|resource| ["--allow", resource]));
+        string_field(&self.run_json(&args), "token")
+    }
+
+    /// Starts `warren connect` in the directory `name`, without waiting for it to become ready.
+    pub fn start_connect(
+        &self,
+        launch_env: &LaunchEnv,
+        name: &str,
+        url: &str,
+        token: &str,
+        extra_args: &[&str],
+    ) -> Process {
+        let ca = self.ca_path();
+        let base_args = ["connect", "--api", url, "--ca", &ca, "--token", token];
+        let args: Vec<_> = base_args
+            .iter()
+            .chain(extra_args)
+            .map(ToString::to_string)
+            .collect();
+        Process::start("connect", &self.path(name), &args, launch_env)
     }
 
     /// Creates a resource and returns the address where callers reach it.
@@ -569,9 +591,9 @@ impl Site {
     /// Runs `secrets set` with [`Self::site_key`], which an agent must have loaded. `policy` holds
     /// flags such as `--for`.
     pub fn set_secret(&self, name: &str, value: &str, policy: &[&str]) -> CliOutput {
-        let file = self.path("secret-value").display().to_string();
+        let file = self.write_file("secret-value", value);
         let key = self.site_key();
-        fs::write(&file, value).expect("the value is written");
+
         let set = [
             "secrets",
             "set",
@@ -625,6 +647,13 @@ impl Site {
         string_field(&self.gateway_ready, "listen")
             .parse()
             .expect("the gateway has an address")
+    }
+
+    /// Writes a file in the site's temporary directory, and returns its path.
+    pub fn write_file(&self, name: &str, text: &str) -> String {
+        let path = self.path(name);
+        fs::write(&path, text).expect("the site's directory can be written");
+        path_string(&path)
     }
 
     /// Returns the path of `name` in the site's temporary directory.
@@ -701,9 +730,9 @@ impl Drop for Site {
     }
 }
 
-/// Concurrent tests hold thousands of sockets in this process, and a user's soft limit is usually
-/// 1,024.
-fn raise_open_file_limit() {
+/// Raises the soft limit on open files, which child processes inherit. Concurrent tests hold
+/// thousands of sockets in this process, and the limit is usually 1,024.
+pub fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // macOS refuses an unlimited soft limit.
     let current = maximum.or(Some(10_240));

@@ -1,9 +1,10 @@
 //! Background threads that run until the test stops them.
 
 use std::{
+    collections::BTreeMap,
     sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
     thread,
 };
@@ -77,6 +78,36 @@ impl<T> Drop for ThreadGroup<T> {
     }
 }
 
+/// Calls `work` with each index below `count` on `jobs` threads, and returns the results in order.
+pub fn run_parallel<T: Send>(
+    jobs: usize,
+    count: usize,
+    work: impl Fn(usize) -> T + Sync,
+) -> Vec<T> {
+    let next = AtomicUsize::new(0);
+    let results = Mutex::new(BTreeMap::new());
+    thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| {
+                loop {
+                    let index = next.fetch_add(1, SeqCst);
+                    if index >= count {
+                        return;
+                    }
+                    let result = work(index);
+                    lock(&results).insert(index, result);
+                }
+            });
+        }
+    });
+    std::mem::take(&mut *lock(&results)).into_values().collect()
+}
+
+/// Locks a mutex even if it is poisoned, so that one panic does not cause others.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 #[cfg(test)]
 mod tests {
     use std::{
@@ -124,5 +155,6 @@ mod tests {
             .map(Result::unwrap)
             .collect();
         assert_eq!(results, [0, 1, 2]);
+        assert_eq!(run_parallel(2, 3, |index| index), results);
     }
 }

@@ -82,10 +82,12 @@ fn sleep_poll_interval(waited: Duration, probe_time: Duration) {
     sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
 }
 
+/// Sleeps, to pace a load or to let a fault or a measurement last. To wait for a result, use
+/// [`eventually`].
 #[expect(
     clippy::disallowed_methods,
     reason = "the blocking harness sleeps between polls"
 )]
-fn sleep(duration: Duration) {
+pub fn sleep(duration: Duration) {
     thread::sleep(duration);
 }

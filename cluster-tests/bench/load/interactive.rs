@@ -19,12 +19,10 @@ use tokio::{
     task::JoinSet,
     time::{interval, timeout_at},
 };
+use warren_testkit::load::Latencies;
 
 use super::{IO_TIMEOUT, MESSAGE_SIZE, open_session};
-use crate::{
-    stats::Latencies,
-    wire::{GO, SessionRequest, invalid_data},
-};
+use crate::wire::{GO, SessionRequest, invalid_data};
 
 /// Time for the competing load to ramp up before latencies are recorded.
 pub(super) const WARM_UP: Duration = Duration::from_secs(1);
@@ -82,7 +80,7 @@ impl InteractiveCallers {
         });
         let (sent, received) = tokio::join!(sender, reader);
         sent.context("the sender")?.context("sending messages")?;
-        Ok(Latencies::new(
+        Ok(Latencies::from_iter(
             received
                 .context("the reader")?
                 .context("waiting for answers")?,

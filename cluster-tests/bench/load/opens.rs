@@ -9,9 +9,9 @@ use std::{
 
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
+use warren_testkit::load::Latencies;
 
 use super::open_and_echo;
-use crate::stats::Latencies;
 
 /// Opens sessions until `max_sessions` or `duration` is reached. Sessions in progress are completed
 /// and counted.
@@ -35,6 +35,6 @@ pub(super) async fn run(
     };
     let latencies = try_join_all((0..concurrency).map(|_| worker())).await?;
     let seconds = start.elapsed().as_secs_f64();
-    let latencies = Latencies::new(latencies.concat());
+    let latencies = Latencies::from_iter(latencies.concat());
     Ok(json!({"per_s": latencies.count() as f64 / seconds, "times": latencies.to_json()}))
 }

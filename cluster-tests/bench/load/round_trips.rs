@@ -8,9 +8,10 @@ use std::{
 
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, task::JoinSet};
+use warren_testkit::load::Latencies;
 
 use super::{MESSAGE_SIZE, open_session, round_trip};
-use crate::{stats::Latencies, wire::SessionRequest};
+use crate::wire::SessionRequest;
 
 const WARM_UP: Duration = Duration::from_millis(300);
 
@@ -36,7 +37,7 @@ pub(super) async fn run(
     while let Some(joined) = tasks.join_next().await {
         latencies.extend(joined.map_err(io::Error::other)??);
     }
-    let latencies = Latencies::new(latencies);
+    let latencies = Latencies::from_iter(latencies);
     Ok(
         json!({"per_s": latencies.count() as f64 / duration.as_secs_f64(), "times": latencies.to_json()}),
     )

@@ -3,8 +3,9 @@
 use std::process::Command;
 
 use anyhow::Result;
+use warren_testkit::ports;
 
-use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, wait_for_listener};
 use crate::{
     child::ChildProcess,
     tools::{ToolFinder, program_version},
@@ -37,8 +38,8 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
 
 fn start(tool: &PeerBinaries, env: &BenchEnv, mux: bool) -> Result<RunningPeer> {
     let tls = env.create_certificate()?;
-    let listen = free_address()?;
-    let entry = free_address()?;
+    let listen = ports::reserve();
+    let entry = ports::reserve();
     let server = env.write_file(
         "frps.toml",
         &format!(

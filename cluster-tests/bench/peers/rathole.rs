@@ -3,8 +3,9 @@
 use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result};
+use warren_testkit::ports;
 
-use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, wait_for_listener};
 use crate::{
     child::ChildProcess,
     tools::{self, ToolFinder},
@@ -49,8 +50,8 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     tools::run(openssl, &export.split(' ').collect::<Vec<_>>(), env.path())?;
     let identity = env.path().join("identity.pfx");
 
-    let listen = free_address()?;
-    let entry = free_address()?;
+    let listen = ports::reserve();
+    let entry = ports::reserve();
     let server = env.write_file(
         "server.toml",
         &format!(

@@ -3,8 +3,9 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result};
+use warren_testkit::ports;
 
-use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
+use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, wait_for_listener};
 use crate::{
     child::ChildProcess,
     tools::{self, ToolFinder, program_version},
@@ -31,8 +32,8 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     let [ssh, sshd, keygen] = &tool.programs[..] else {
         unreachable!("all three binaries were found")
     };
-    let listen = free_address()?;
-    let entry = free_address()?;
+    let listen = ports::reserve();
+    let entry = ports::reserve();
     for key in ["host", "user"] {
         tools::run(
             keygen,

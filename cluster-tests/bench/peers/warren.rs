@@ -138,14 +138,7 @@ fn start_site(tool: &PeerBinaries, bench_env: &BenchEnv) -> Result<RunningPeer> 
         ),
         Some([flag, value]) => {
             let entry = site.create_resource_with("bench", bench_env.target(), &[flag, value]);
-            let caller = site.run_json(&["callers", "create", "bench", "--allow", "site/bench"]);
-            (
-                entry,
-                caller["token"]
-                    .as_str()
-                    .context("the caller has no token")?
-                    .to_owned(),
-            )
+            (entry, site.create_caller("bench", &["site/bench"]))
         }
     };
     let server = vec![site.gateway.pid()];

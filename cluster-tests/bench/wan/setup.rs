@@ -4,7 +4,7 @@ use std::{fmt, net::SocketAddr};
 
 use clap::ValueEnum;
 use warren_testkit::{
-    GROUP, Process, Site,
+    GROUP, Site,
     faults::netns::{Bbr, LinkProfile, Wan, run_isolated},
 };
 
@@ -104,31 +104,18 @@ impl WanSetup {
             if !callers_are_remote {
                 return work(&path(port));
             }
-            let mut connect = start_connect(&site, &wan);
-            let ready = connect.wait_ready();
-            let listen = ready["endpoints"][0]["listen"]
-                .as_str()
-                .and_then(|listen| listen.parse().ok());
-            work(&path(listen.expect("the ready file lists an endpoint")))
+            let resource = format!("{GROUP}/bench");
+            let token = site.create_caller("bench", &[&resource]);
+            let mut connect = site.start_connect(
+                &wan.launch_env(),
+                "connect",
+                &site.url(),
+                &token,
+                &[&resource],
+            );
+            work(&path(connect.endpoint(0)))
         })
     }
-}
-
-fn start_connect(site: &Site, wan: &Wan) -> Process {
-    let url = site.url();
-    let ca = site.ca_path();
-    let resource = format!("{GROUP}/bench");
-    let caller = site.run_json(&["callers", "create", "bench", "--allow", &resource]);
-    let token = caller["token"].as_str().expect("a new caller has a token");
-    let args = [
-        "connect", "--api", &url, "--ca", &ca, "--token", token, &resource,
-    ];
-    Process::start(
-        "connect",
-        &site.path("connect"),
-        &args.map(str::to_owned),
-        &wan.launch_env(),
-    )
 }
 
 impl fmt::Display for WanSetup {

@@ -6,9 +6,9 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
+    net::{Shutdown, SocketAddr, TcpStream},
     sync::{
-        Arc, LazyLock, Mutex, PoisonError,
+        Arc, LazyLock, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     thread::{self, JoinHandle},
@@ -16,7 +16,7 @@ use std::{
 };
 
 use socket2::SockRef;
-use warren_testkit::{faults::netns, wait::sleep_until};
+use warren_testkit::{target, thread_group::lock, wait::sleep_until};
 
 use crate::{load::Direction, wire::invalid_data};
 
@@ -58,21 +58,10 @@ pub(super) struct Transfer(Arc<TransferState>);
 
 impl CountingTarget {
     pub(super) fn start() -> Self {
-        let listener = TcpListener::bind((netns::local_ip(), 0)).expect("bind the target");
-        let address = listener.local_addr().expect("a listener has an address");
-        let target = Self {
-            address,
-            transfers: Arc::default(),
-        };
-        let transfers = target.transfers.clone();
-        thread::spawn(move || {
-            for socket in listener.incoming().flatten() {
-                let transfers = transfers.clone();
-                // Health checks close without sending anything.
-                thread::spawn(move || serve(socket, &transfers).ok());
-            }
-        });
-        target
+        let transfers = Arc::new(Mutex::default());
+        let shared = transfers.clone();
+        let address = target::serve(move |socket| serve(socket, &shared));
+        Self { address, transfers }
     }
 
     /// Starts `streams` streams to `address`, which must lead to this target.
@@ -84,10 +73,7 @@ impl CountingTarget {
     ) -> Transfer {
         let state = Arc::<TransferState>::default();
         let id = {
-            let mut transfers = self
-                .transfers
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut transfers = lock(&self.transfers);
             transfers.push(state.clone());
             (transfers.len() - 1) as u64
         };
@@ -115,9 +101,7 @@ fn serve(mut socket: TcpStream, transfers: &Mutex<Vec<Arc<TransferState>>>) -> i
         return io::copy(&mut &socket, &mut &socket).map(drop);
     }
     socket.read_exact(&mut id)?;
-    let state = transfers.lock().unwrap_or_else(PoisonError::into_inner)
-        [u64::from_be_bytes(id) as usize]
-        .clone();
+    let state = lock(transfers)[u64::from_be_bytes(id) as usize].clone();
     state.run_stream(Ok(socket), kind == [DOWNLOAD]);
     Ok(())
 }
@@ -132,20 +116,14 @@ fn open_session(address: SocketAddr, request: &[u8]) -> io::Result<TcpStream> {
 impl TransferState {
     fn run_stream(&self, socket: io::Result<TcpStream>, is_sender: bool) {
         if let Err(error) = socket.and_then(|socket| self.move_data(socket, is_sender)) {
-            self.error
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get_or_insert(error);
+            lock(&self.error).get_or_insert(error);
         }
     }
 
     /// Runs until the stream fails or is aborted.
     fn move_data(&self, mut socket: TcpStream, is_sender: bool) -> io::Result<()> {
         SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
-        self.sockets
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(socket.try_clone()?);
+        lock(&self.sockets).push(socket.try_clone()?);
         let mut buffer = vec![0; PATTERN_PERIOD];
         let mut offset = 0;
         loop {
@@ -166,7 +144,7 @@ impl TransferState {
 impl Transfer {
     /// The verified bytes that all streams have delivered. Panics if a stream has failed.
     pub(super) fn received_bytes(&self) -> u64 {
-        if let Some(error) = &*self.0.error.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(error) = &*lock(&self.0.error) {
             panic!("a bulk stream failed: {error}");
         }
         self.0.received.load(Relaxed)
@@ -176,13 +154,7 @@ impl Transfer {
 impl Drop for Transfer {
     /// Wakes the streams' threads, whose sockets are then reset.
     fn drop(&mut self) {
-        for socket in self
-            .0
-            .sockets
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .drain(..)
-        {
+        for socket in lock(&self.0.sockets).drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }

@@ -3,13 +3,18 @@
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use warren_testkit::{faults::netns::Wan, poll_until, wait::sleep_until};
+use warren_testkit::{
+    faults::netns::Wan,
+    load::Latencies,
+    poll_until,
+    wait::{sleep, sleep_until},
+};
 
 use super::{
     setup::CallerPath,
     traffic::{Transfer, open_echo, time_requests},
 };
-use crate::{load::Direction, stats::Latencies};
+use crate::load::Direction;
 
 /// The number of bulk streams beside small requests or a competing flow.
 const BACKGROUND_STREAMS: usize = 4;
@@ -97,7 +102,7 @@ fn measure_busy(
     let bulk = path
         .target
         .start_transfer(path.address, BACKGROUND_STREAMS, direction);
-    sleep_until(Instant::now() + window.warm_up);
+    sleep(window.warm_up);
     sessions.extend(open_half());
     let start = Instant::now();
     // Staggered, so that the sessions sample the queue at different times.
@@ -116,11 +121,10 @@ fn measure_busy(
         ..window
     }
     .rates([&bulk]);
-    let latencies = Latencies::new(
+    let latencies = Latencies::from_iter(
         timers
             .into_iter()
-            .flat_map(|timer| timer.join().expect("a request failed"))
-            .collect(),
+            .flat_map(|timer| timer.join().expect("a request failed")),
     );
     vec![
         (
@@ -138,7 +142,7 @@ fn measure_busy(
 impl MeasurementWindow {
     /// Waits until the window has passed, and returns each transfer's rate during it, in MB/s.
     fn rates<const N: usize>(self, transfers: [&Transfer; N]) -> [f64; N] {
-        sleep_until(Instant::now() + self.warm_up);
+        sleep(self.warm_up);
         let start = Instant::now();
         let before = transfers.map(Transfer::received_bytes);
         sleep_until(start + self.length);
@@ -156,7 +160,7 @@ fn wait_until_idle(wan: &Wan) {
     const MAX_IDLE_BYTES: u64 = 10_000;
     let idle = poll_until(Duration::from_secs(30), || {
         let before = wan.delivered_bytes();
-        sleep_until(Instant::now() + INTERVAL);
+        sleep(INTERVAL);
         (wan.delivered_bytes() - before <= MAX_IDLE_BYTES).then_some(())
     });
     if idle.is_none() {

@@ -6,20 +6,20 @@ use std::{
     env,
     io::{self, BufRead, BufReader, Lines, Read, Write},
     net::TcpListener,
-    process::{Child, ChildStdout, Command, ExitCode, Stdio},
+    process::{ChildStdout, Command, ExitCode, Stdio},
     thread,
 };
 
-use warren_testkit::{LaunchEnv, Process, Site, caller};
+use warren_testkit::{ChildGuard, LaunchEnv, Process, Site, caller};
 
-use super::setup;
+use crate::herd;
 
 /// The hidden subcommand that runs the child process.
 pub(crate) const COMMAND: &str = "fleet-holder";
 
 /// A child process that holds one group's sessions open. Killed on drop.
 pub(super) struct SessionHolder {
-    child: Child,
+    child: ChildGuard,
     stdout: Lines<BufReader<ChildStdout>>,
     connect: Process,
 }
@@ -32,30 +32,16 @@ impl SessionHolder {
             .arg(COMMAND)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut child = command.spawn().expect("the holder process starts");
+        let mut child = ChildGuard::spawn(&mut command).expect("the holder process starts");
         let mut stdout = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
-        setup::create_resource(site, group, "quiet", &read_line(&mut stdout));
-        let url = site.url();
-        let ca = site.ca_path();
-        let token = site.admin_token();
-        let resource = format!("{group}/quiet");
-        let args = [
-            "connect",
-            "--api",
-            &url,
-            "--ca",
-            &ca,
-            "--token",
-            &token,
-            "--listen",
-            "127.0.0.1:0",
-            &resource,
-        ];
-        let mut connect = Process::start(
-            "connect",
-            &site.path(group),
-            &args.map(str::to_owned),
+        herd::create_resource(site, group, "quiet", &read_line(&mut stdout));
+        let args = ["--listen", "127.0.0.1:0", &format!("{group}/quiet")];
+        let mut connect = site.start_connect(
             &LaunchEnv::default(),
+            group,
+            &site.url(),
+            &site.admin_token(),
+            &args,
         );
         connect.wait_ready();
         Self {
@@ -67,10 +53,7 @@ impl SessionHolder {
 
     /// Starts opening `count` sessions without waiting for them.
     pub(super) fn start_opening(&mut self, count: usize) {
-        let ready = self.connect.wait_ready();
-        let address = ready["endpoints"][0]["listen"]
-            .as_str()
-            .expect("an address");
+        let address = self.connect.endpoint(0);
         writeln!(
             self.child.stdin.as_mut().expect("the stream is piped"),
             "{address}\n{count}"
@@ -81,13 +64,6 @@ impl SessionHolder {
     /// Waits until the child has finished opening sessions, and returns how many are open.
     pub(super) fn wait_until_open(&mut self) -> usize {
         read_line(&mut self.stdout).parse().expect("a count")
-    }
-}
-
-impl Drop for SessionHolder {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

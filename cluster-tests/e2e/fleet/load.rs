@@ -18,19 +18,20 @@ use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, sleep_until, timeout},
 };
+use warren_testkit::load::Latencies;
 
 /// Interval between each caller's sessions. A caller that falls behind does not catch up.
 const OPEN_INTERVAL: Duration = Duration::from_millis(50);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct SessionGenerator {
+pub(crate) struct SessionGenerator {
     runtime: Runtime,
     is_brief: bool,
 }
 
 impl SessionGenerator {
     /// With `is_brief`, callers and targets send the FIN in the same packet as their data.
-    pub(super) fn new(is_brief: bool) -> Self {
+    pub(crate) fn new(is_brief: bool) -> Self {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -40,7 +41,7 @@ impl SessionGenerator {
     }
 
     /// Starts an echo server and returns its address.
-    pub(super) fn start_echo_server(&self) -> SocketAddr {
+    pub(crate) fn start_echo_server(&self) -> SocketAddr {
         let listener = self
             .runtime
             .block_on(TcpListener::bind("127.0.0.1:0"))
@@ -90,20 +91,11 @@ impl SessionGenerator {
                     .expect("a caller does not panic")
             })
             .collect();
-        let mut latencies: Vec<_> = all.iter().flatten().copied().collect();
-        latencies.sort();
-        let percentile = |percent: usize| {
-            latencies
-                .get(latencies.len() * percent / 100)
-                .copied()
-                .unwrap_or_default()
-        };
-        let rate = latencies.len() as f64 / elapsed.as_secs_f64();
-        let failed = all.len() - latencies.len();
+        let latencies: Latencies = all.iter().flatten().copied().collect();
+        let rate = latencies.count() as f64 / elapsed.as_secs_f64();
+        let failed = all.len() - latencies.count();
         println!(
-            "opens {name}: {rate:.0} a second for {elapsed:.0?}, p50 {:.1?}, p99 {:.1?}, {failed} failed",
-            percentile(50),
-            percentile(99)
+            "opens {name}: {rate:.0} a second for {elapsed:.0?}, {latencies}, {failed} failed"
         );
         rate
     }

@@ -1,17 +1,14 @@
 //! Starts the gateway, groups and agents of the fleet test.
 
-use std::{
-    fs,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use warren_testkit::{
-    Site, assert_holds, eventually,
+    Site, eventually,
     rpc::{
         RpcClient,
         admin::{CreateGroupRequest, CreateTokenRequest, CreateTokenResponse, EmptyResponse},
     },
+    wait::sleep,
 };
 
 use super::FleetArgs;
@@ -22,7 +19,6 @@ const ENROLL_TIMEOUT: Duration = Duration::from_secs(60);
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Number of agents started at once, in one process.
 const AGENTS_PER_HERD: usize = 150;
-const GROUP_READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Raises the enrollment rate limit, because all agents connect from one address.
 const LIMITS: &str = "limits: {enrollments_per_second: 1000}\n";
 
@@ -58,10 +54,7 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
         );
         tokens += &format!("{}\n", created.token).repeat(members);
     }
-    let file = site.path("tokens");
-    let dir = site.path("herds");
-    fs::create_dir_all(&dir).expect("the site's directory can be written");
-    fs::write(&file, tokens).expect("the site's directory can be written");
+    let file = site.write_file("tokens", &tokens);
     println!(
         "{} groups made after {:.0?}",
         args.groups,
@@ -80,12 +73,12 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
             _ if serves => members,
             _ => AGENTS_PER_HERD.min(all - first),
         };
-        let mut herd = Herd::start(&site.url(), &site.ca_path(), &file, &dir, first, count);
+        let mut herd = Herd::start(&site, &file, first, count);
         eventually("these agents have a tunnel", ENROLL_TIMEOUT, || {
             (herd.counts().connected == u64::try_from(count).expect("a count")).then_some(())
         });
         if !serves {
-            assert_holds("the groups report their state", REPORT_DELAY, || true);
+            sleep(REPORT_DELAY);
             herd.freeze();
         }
         herds.push(herd);
@@ -96,27 +89,6 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
         started.elapsed()
     );
     (site, herds)
-}
-
-/// Creates a resource and returns the address on which it listens.
-pub(super) fn create_resource(site: &Site, group: &str, name: &str, target: &str) -> SocketAddr {
-    let create = [
-        "resources",
-        "create",
-        name,
-        "--group",
-        group,
-        "--target",
-        target,
-    ];
-    // The newest groups may not be ready yet.
-    let created = || {
-        site.run(&create).try_json()?["listen"]
-            .as_str()?
-            .parse()
-            .ok()
-    };
-    eventually("the resource is created", GROUP_READY_TIMEOUT, created).0
 }
 
 fn call_admin_api<Q: prost::Message + 'static, A: prost::Message + Default + 'static>(

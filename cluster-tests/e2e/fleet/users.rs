@@ -3,11 +3,12 @@
 use std::{
     io::{self, Read},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
+    time::Duration,
 };
 
-use warren_testkit::Site;
+use warren_testkit::{ChildGuard, Site, load::Latencies};
 
 /// The API calls with the largest responses. Only the CLI makes these.
 pub(super) const LARGE_LIST_PATHS: [&str; 4] = [
@@ -18,7 +19,7 @@ pub(super) const LARGE_LIST_PATHS: [&str; 4] = [
 ];
 
 /// An event stream like that of an open console tab. Closed on drop.
-pub(super) struct ConsoleTab(Child);
+pub(super) struct ConsoleTab(ChildGuard);
 
 impl ConsoleTab {
     /// Opens the stream and waits for the first event.
@@ -31,12 +32,9 @@ impl ConsoleTab {
             "--data-urlencode",
             &format!("watch={path}"),
         ]);
-        let mut tab = Self(
-            curl.arg(format!("{}/v1/events", site.url()))
-                .stdout(Stdio::piped())
-                .spawn()
-                .expect("curl runs"),
-        );
+        curl.arg(format!("{}/v1/events", site.url()))
+            .stdout(Stdio::piped());
+        let mut tab = Self(ChildGuard::spawn(&mut curl).expect("curl runs"));
         let mut events = tab.0.stdout.take().expect("a pipe");
         events.read_exact(&mut [0]).expect("an event arrives");
         thread::spawn(move || io::copy(&mut events, &mut io::sink()));
@@ -45,13 +43,6 @@ impl ConsoleTab {
 
     pub(super) fn is_open(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))
-    }
-}
-
-impl Drop for ConsoleTab {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -86,7 +77,7 @@ pub(super) fn console_api_paths(group: &str, session: &str) -> Vec<String> {
 pub(super) struct ApiCall {
     token: String,
     path: String,
-    latencies_ms: Vec<f64>,
+    latencies: Vec<Duration>,
     bytes: u32,
 }
 
@@ -95,25 +86,20 @@ impl ApiCall {
         Self {
             token: token.to_owned(),
             path,
-            latencies_ms: Vec::new(),
+            latencies: Vec::new(),
             bytes: 0,
         }
     }
 
     /// Prints the call's latency and response size. Returns the p99 latency in milliseconds.
-    pub(super) fn print_latency(&mut self) -> f64 {
-        self.latencies_ms.sort_by(f64::total_cmp);
-        let at = |percent: usize| {
-            self.latencies_ms[(self.latencies_ms.len() * percent).div_ceil(100) - 1]
-        };
+    pub(super) fn print_latency(&self) -> f64 {
+        let latencies: Latencies = self.latencies.iter().copied().collect();
         println!(
-            "{}: p50 {:.1} ms, p99 {:.1} ms, {:.1} kB",
+            "{}: {latencies}, {:.1} kB",
             self.path,
-            at(50),
-            at(99),
             f64::from(self.bytes) / 1_000.0
         );
-        at(99)
+        latencies.quantile_ms(0.99)
     }
 }
 
@@ -148,8 +134,8 @@ pub(super) fn measure_calls(site: &Site, calls: &mut [ApiCall], times: usize, pa
             let ["200", seconds, bytes] = parts[..] else {
                 panic!("{}: curl says {line}", call.path)
             };
-            call.latencies_ms
-                .push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
+            call.latencies
+                .push(Duration::from_secs_f64(seconds.parse().expect("seconds")));
             call.bytes = bytes.parse().expect("bytes");
         }
     }

@@ -11,9 +11,9 @@ use std::{
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use warren_testkit::{caller, eventually};
+use warren_testkit::{ChildGuard, caller, eventually, ports};
 
-use crate::process::{self, ServerProcess};
+use crate::process::{start_server, write_file};
 
 /// Scrapes and evaluates the rules once a second.
 const CONFIG: &str = "\
@@ -40,7 +40,7 @@ const WINDOWS: [(&str, &str); 6] = [
 pub(crate) struct Prometheus {
     address: SocketAddr,
     dir: TempDir,
-    _server: ServerProcess,
+    _server: ChildGuard,
 }
 
 /// Samples of one series over time.
@@ -56,9 +56,6 @@ impl Prometheus {
     /// every `for` to `pending`.
     pub(crate) fn start(rules: &Path, pending: &str) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let write = |name: &str, text: &str| {
-            fs::write(dir.path().join(name), text).expect("a temporary directory can be written");
-        };
         let text = fs::read_to_string(rules).expect("the rules can be read");
         let text = WINDOWS
             .iter()
@@ -67,11 +64,11 @@ impl Prometheus {
             Some((before, _)) if before.trim().is_empty() => format!("{before}for: {pending}\n"),
             _ => format!("{line}\n"),
         });
-        write("rules.yml", &shortened.collect::<String>());
-        write("prometheus.yml", CONFIG);
-        write("gateway.json", "[]");
-        write("agents.json", "[]");
-        let address = process::free_address();
+        write_file(dir.path(), "rules.yml", &shortened.collect::<String>());
+        write_file(dir.path(), "prometheus.yml", CONFIG);
+        write_file(dir.path(), "gateway.json", "[]");
+        write_file(dir.path(), "agents.json", "[]");
+        let address = ports::reserve();
         let log =
             fs::File::create(dir.path().join("log")).expect("a temporary directory can be written");
         let mut command = Command::new("prometheus");
@@ -82,7 +79,7 @@ impl Prometheus {
             .arg(format!("--web.listen-address={address}"))
             .stdout(Stdio::null())
             .stderr(log);
-        let server = ServerProcess::start(&mut command, address);
+        let server = start_server(&mut command, address);
         Self {
             address,
             dir,
@@ -98,9 +95,7 @@ impl Prometheus {
             .collect();
         // Written to another file and renamed, so that Prometheus never reads half a file.
         let file = self.dir.path().join(format!("{job}.json"));
-        let temp_path = self.dir.path().join("new");
-        fs::write(&temp_path, Value::from(targets).to_string())
-            .expect("a temporary directory can be written");
+        let temp_path = write_file(self.dir.path(), "new", &Value::from(targets).to_string());
         fs::rename(&temp_path, &file).expect("a temporary directory can be written");
     }
 

@@ -2,7 +2,6 @@
 //! them to resolve.
 
 use std::{
-    fs,
     io::Write,
     net::SocketAddr,
     time::{Duration, Instant},
@@ -10,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 use warren_testkit::{
-    AgentProcess, ExtraGateway, GROUP, assert_holds, caller, eventually,
+    AgentProcess, ExtraGateway, GROUP, caller, eventually,
     faults::{
         disk::{FsyncFault, SmallDisk},
         relay::CloseMode,
@@ -20,6 +19,7 @@ use warren_testkit::{
     target,
     tls::AgentCredentials,
     tunnel::{self, Hello, RawTunnel},
+    wait::sleep,
 };
 
 use super::{MonitoredSite, WAIT_TIMEOUT, as_strs, firing_query, other_version};
@@ -28,7 +28,7 @@ impl MonitoredSite {
     pub(super) fn assert_no_alerts(&self) {
         self.prometheus
             .wait_for("all are scraped", "sum(up) == 4", WAIT_TIMEOUT);
-        assert_holds("calm", Duration::from_secs(20), || true);
+        sleep(Duration::from_secs(20));
         // The machine's own disk may be nearly full.
         let fired = self
             .prometheus
@@ -66,7 +66,7 @@ impl MonitoredSite {
     pub(super) fn cut_tunnels(&self) {
         for _ in 0..3 {
             self.relay.cut(CloseMode::Reset);
-            assert_holds("sessions make progress", Duration::from_secs(3), || true);
+            sleep(Duration::from_secs(3));
         }
         self.site.wait_for_members(3);
     }
@@ -293,7 +293,7 @@ impl MonitoredSite {
                 let _ = socket.write_all(b"GET / HTTP/1.1\r\n\r\n");
             }
         }
-        assert_holds("the metrics are scraped", Duration::from_secs(5), || true);
+        sleep(Duration::from_secs(5));
     }
 
     /// Drops all packets to one follower's peer port.
@@ -405,8 +405,7 @@ impl MonitoredSite {
     }
 
     fn configure_gateway(&mut self, yaml: &str) {
-        fs::write(self.site.path("gateway.yaml"), yaml)
-            .expect("the site's directory can be written");
+        self.site.write_file("gateway.yaml", yaml);
         self.site.kill_gateway();
         self.site.restart_gateway();
     }

@@ -12,11 +12,11 @@ use std::{
     io::{self, BufRead, BufReader, Write},
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use socket2::SockRef;
-use warren_testkit::{target::serve_at, wait::sleep_until};
+use warren_testkit::{target::serve_at, wait::sleep};
 
 const SERVICE_TIME: Duration = Duration::from_millis(100);
 const LARGE_BODY_LEN: usize = 100_000;
@@ -94,7 +94,7 @@ impl Application {
                 None => {
                     let poll_time =
                         argument("/poll/").map(|seconds| Duration::from_secs(seconds.into()));
-                    sleep_until(Instant::now() + poll_time.unwrap_or(SERVICE_TIME));
+                    sleep(poll_time.unwrap_or(SERVICE_TIME));
                     let padding = " ".repeat(if path == "/large" { LARGE_BODY_LEN } else { 0 });
                     respond(
                         socket,

@@ -3,14 +3,13 @@
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     process::ExitCode,
     thread,
     time::{Duration, Instant},
 };
 
-use clap::Parser;
-use warren_testkit::{Site, http, target::serve_at, wait::sleep_until};
+use warren_testkit::{Site, target, wait::sleep_until};
 
 use super::{
     REQUEST_TIMEOUT,
@@ -29,12 +28,8 @@ const MAX_POLL_TIME_S: u32 = 25;
 const BAD_REQUEST_RUN: u32 = 20;
 const BAD_PATHS: [&str; 4] = ["/status/400", "/status/500", "/status/404", "/reset"];
 
-#[derive(Debug, Parser)]
-#[command(
-    name = "e2e ejection_soak",
-    about = "Mixed traffic that must not get a healthy agent ejected"
-)]
-struct SoakArgs {
+#[derive(Debug, clap::Args)]
+pub(crate) struct SoakArgs {
     /// How long the traffic runs, such as 90s, 10m or 1h
     #[arg(long, default_value = "30m", value_parser = parse_duration)]
     duration: Duration,
@@ -50,8 +45,7 @@ struct Workload {
     call: Box<dyn Fn(u32) -> bool + Sync>,
 }
 
-pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
-    let args = SoakArgs::parse_from(["e2e ejection_soak".to_owned()].into_iter().chain(args));
+pub(crate) fn run_command(args: &SoakArgs) -> ExitCode {
     let mut site = Site::with_agents(3);
     let unstable = Application::start(Ipv4Addr::LOCALHOST.into());
     let workloads = create_workloads(&site, unstable.address);
@@ -78,8 +72,7 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         println!("| {} | {} | {expected} |", workload.name, calls.len());
         all_ran &= expected > 0;
     }
-    let metrics = http::metrics(site.gateway.address("metrics"));
-    let counted = http::sum_samples(&metrics, EJECTIONS_METRIC, "") as u64;
+    let counted = site.gateway.metric(EJECTIONS_METRIC, "") as u64;
     let log = site.gateway.log();
     let logged: Vec<&str> = log
         .lines()
@@ -185,15 +178,10 @@ fn create_workloads(site: &Site, unstable: SocketAddr) -> Vec<Workload> {
 
 /// Starts a server that sends `greeting`, and then only reads.
 fn start_greeter(greeting: &'static str) -> SocketAddr {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
-    let address = listener
-        .local_addr()
-        .expect("a bound listener has an address");
-    serve_at(listener, move |mut socket: TcpStream| {
+    target::serve(move |mut socket| {
         socket.write_all(greeting.as_bytes())?;
         io::copy(&mut socket, &mut io::sink()).map(drop)
-    });
-    address
+    })
 }
 
 /// Callers without a token are identified by their addresses.

@@ -1,14 +1,14 @@
 //! Compares throughput and memory use after login between a PostgreSQL resource and a TCP resource.
 
 use std::{
-    process::{Command, Stdio},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Site, assert_holds, eventually};
+use warren_testkit::{ChildGuard, Site, eventually, load::median, wait::sleep};
 
-use super::{DatabaseEndpoint, host_args};
-use crate::process::combined_output;
+use super::{DatabaseEndpoint, postgres_command};
+use crate::process::run_checked;
 
 const ROUNDS: usize = 3;
 const SECONDS: &str = "5";
@@ -20,9 +20,7 @@ type Measure = fn(&mut Site, &DatabaseEndpoint) -> f64;
 /// Measures both endpoints alternately and prints the medians. No latency is added, so the results
 /// are CPU-bound.
 pub(super) fn compare_session_costs(site: &mut Site, [plain, login]: [&DatabaseEndpoint; 2]) {
-    postgres_command("pgbench", plain, &["-i", "-q"])
-        .output()
-        .expect("pgbench is installed");
+    run_checked(&mut postgres_command("pgbench", plain, &["-i", "-q"]));
     let measures: [(&str, &str, Measure); 3] = [
         (
             "pgbench -S -M prepared -c 4",
@@ -43,8 +41,8 @@ pub(super) fn compare_session_costs(site: &mut Site, [plain, login]: [&DatabaseE
             plains.push(measure(site, plain));
             logins.push(measure(site, login));
         }
-        let plain = median(plains);
-        let login = median(logins);
+        let plain = median(&plains).unwrap_or_default();
+        let login = median(&logins).unwrap_or_default();
         println!(
             "{label}: plain resource {plain:.0}, login {login:.0} {unit}: {:.2} x",
             login / plain
@@ -52,18 +50,9 @@ pub(super) fn compare_session_costs(site: &mut Site, [plain, login]: [&DatabaseE
     }
 }
 
-fn median(mut all: Vec<f64>) -> f64 {
-    all.sort_by(f64::total_cmp);
-    all[all.len() / 2]
-}
-
 fn measure_select_rate(_: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
     let args = ["-n", "-S", "-M", "prepared", "-c", "4", "-T", SECONDS];
-    let done = combined_output(
-        &postgres_command("pgbench", endpoint, &args)
-            .output()
-            .expect("pgbench is installed"),
-    );
+    let done = run_checked(&mut postgres_command("pgbench", endpoint, &args));
     let tps = done
         .split("tps = ")
         .nth(1)
@@ -77,10 +66,9 @@ fn measure_copy_throughput(_: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
         BULK_MB * 1_000
     );
     let started = Instant::now();
-    let done = postgres_command("psql", endpoint, &["-X", "-q", "-c", &rows])
-        .stdout(Stdio::null())
-        .status();
-    assert!(done.expect("psql is installed").success());
+    run_checked(
+        postgres_command("psql", endpoint, &["-X", "-q", "-c", &rows]).stdout(Stdio::null()),
+    );
     f64::from(BULK_MB) / started.elapsed().as_secs_f64()
 }
 
@@ -102,16 +90,12 @@ fn measure_session_memory(site: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
     });
     let held = || site.gateway.anonymous_rss_bytes() + site.agents[0].process.anonymous_rss_bytes();
     let before = held();
-    let sleep = format!("SELECT pg_sleep({SECONDS})");
-    let script = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&script, sleep).expect("the temporary file is writable");
-    let count = SESSIONS.to_string();
-    let file = crate::process::path_str(script.path());
-    let args = ["-n", "-f", file, "-t", "1", "-c", &count];
-    let mut sleepers = postgres_command("pgbench", endpoint, &args)
-        .spawn()
-        .expect("pgbench is installed");
-    assert_holds("all of them sleep", Duration::from_secs(4), || true);
+    let script = site.write_file("sleep.sql", &format!("SELECT pg_sleep({SECONDS})"));
+    let args = ["-n", "-f", &script, "-t", "1", "-c", &SESSIONS.to_string()];
+    let mut sleepers =
+        ChildGuard::spawn(postgres_command("pgbench", endpoint, &args).stdout(Stdio::null()))
+            .expect("pgbench is installed");
+    sleep(Duration::from_secs(4));
     let each = held().saturating_sub(before) / u64::from(SESSIONS);
     assert!(
         sleepers
@@ -120,18 +104,4 @@ fn measure_session_memory(site: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
             .success()
     );
     each as f64 / 1e3
-}
-
-fn postgres_command(program: &str, endpoint: &DatabaseEndpoint, args: &[&str]) -> Command {
-    let mut command = Command::new(program);
-    command
-        .env("PGPASSWORD", &endpoint.password)
-        .env("PGSSLMODE", "require")
-        .args(args);
-    command
-        .args(host_args(endpoint, "-p"))
-        .args(["-U", endpoint.user, "shop"])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    command
 }

@@ -2,21 +2,21 @@
 //! `e2e thundering_herd --agents 300 --greedy --rounds 10`.
 
 use std::{
-    fs,
     net::{SocketAddr, TcpStream},
     process::Command,
     time::{Duration, Instant},
 };
 
 use warren_testkit::{
-    Site, assert_holds, caller, eventually,
-    load::connect_load::ConnectLoad,
+    Site, caller, eventually,
+    load::{Latencies, connect_load::ConnectLoad, median},
     rpc::admin::{EmptyResponse, UpdateResourceRequest},
     target,
     thread_group::ThreadGroup,
+    wait::sleep,
 };
 
-use crate::herd::Herd;
+use crate::{herd::Herd, process::run_checked};
 
 const GREEDY_GROUP: &str = "greedy";
 /// The greedy group has the largest allowed number of resources.
@@ -39,7 +39,7 @@ struct OpenLatencies {
 impl OpenLatencies {
     fn merge(&mut self, more: Self) {
         self.latencies.extend(more.latencies);
-        self.latencies.sort_unstable();
+
         self.elapsed += more.elapsed;
     }
 
@@ -48,10 +48,7 @@ impl OpenLatencies {
     }
 
     fn p99(&self) -> Duration {
-        self.latencies
-            .get(self.latencies.len() * 99 / 100)
-            .copied()
-            .unwrap_or_default()
+        Latencies::from_iter(self.latencies.iter().copied()).quantile(0.99)
     }
 }
 
@@ -116,13 +113,11 @@ pub(super) fn measure_isolation(
         p99s.push(p99);
         baseline.merge(before);
         contended.merge(with);
-        assert_holds("sessions end", Duration::from_secs(2), || true);
+        sleep(Duration::from_secs(2));
     }
     println!("all rounds: {}", format_comparison(&baseline, &contended));
-    let [rate, p99] = [rates, p99s].map(|mut all| {
-        all.sort_by(f64::total_cmp);
-        all.get(all.len() / 2).copied().unwrap_or_default()
-    });
+    let rate = median(&rates).unwrap_or_default();
+    let p99 = median(&p99s).unwrap_or_default();
     println!("median of the rounds: {rate:+.1} % opens, {p99:+.1} % p99");
 }
 
@@ -147,25 +142,20 @@ fn format_comparison(baseline: &OpenLatencies, contended: &OpenLatencies) -> Str
 
 /// Runs `taskset` or `chrt` on a process.
 fn set_scheduling(program: &str, args: &[&str], process: u32) {
-    let output = Command::new(program)
-        .args(args)
-        .arg(process.to_string())
-        .output();
-    assert!(
-        output.is_ok_and(|output| output.status.success()),
-        "{program} schedules a process"
-    );
+    run_checked(Command::new(program).args(args).arg(process.to_string()));
 }
 
 /// Starts the greedy group in a separate process.
 fn start_greedy_group(site: &Site, first: usize, members: usize) -> Herd {
     site.run(&["groups", "create", GREEDY_GROUP])
         .assert_success();
-    let tokens = site.path("greedy-token");
-    let dir = site.path("herds");
     let token = site.create_token_for(GREEDY_GROUP, &["--max-uses", &members.to_string()]);
-    fs::write(&tokens, token).expect("the site's directory can be written");
-    let mut herd = Herd::start(&site.url(), &site.ca_path(), &tokens, &dir, first, members);
+    let mut herd = Herd::start(
+        site,
+        &site.write_file("greedy-token", &token),
+        first,
+        members,
+    );
     let members = u64::try_from(members).expect("a count");
     eventually(
         "the greedy group is connected",
@@ -181,24 +171,15 @@ fn create_max_resources(site: &Site, group: &str) -> SocketAddr {
     let resources = (0..RESOURCES).map(|number| {
         format!("  r{number}: {{target: '{echo}', health_check: {{disabled: true}}}}\n")
     });
-    let file = site.path("greedy.yaml");
-    fs::write(
-        &file,
-        format!("resources:\n{}", resources.collect::<String>()),
-    )
-    .expect("the site's directory can be written");
+    let file = site.write_file(
+        "greedy.yaml",
+        &format!("resources:\n{}", resources.collect::<String>()),
+    );
     eventually(
         "the group accepts the config",
         Duration::from_secs(60),
         || {
-            let set = [
-                "config",
-                "set",
-                "--group",
-                group,
-                "-f",
-                &file.display().to_string(),
-            ];
+            let set = ["config", "set", "--group", group, "-f", &file];
             (site.run(&set).code == 0).then_some(())
         },
     );
@@ -251,12 +232,12 @@ fn measure_opens(targets: &[SocketAddr]) -> OpenLatencies {
         .iter()
         .map(|at| ConnectLoad::start(*at, CALLERS, Duration::ZERO))
         .collect();
-    assert_holds("callers open sessions", MEASURE_DURATION, || true);
+    sleep(MEASURE_DURATION);
     let opens = calls.into_iter().flat_map(ConnectLoad::finish);
-    let mut latencies: Vec<_> = opens
+    let latencies = opens
         .map(|open| open.outcome.map(|()| open.elapsed).expect("no open fails"))
         .collect();
-    latencies.sort_unstable();
+
     OpenLatencies {
         latencies,
         elapsed: started.elapsed(),

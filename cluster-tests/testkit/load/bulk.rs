@@ -6,7 +6,7 @@ use std::{
     io::{self, ErrorKind, Read, Write},
     net::{Shutdown, SocketAddr, TcpStream},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
     thread,
@@ -16,7 +16,7 @@ use std::{
 use super::{BytePattern, IO_TIMEOUT, SeededRng, pattern::splitmix64};
 use crate::{
     caller, eventually, poll_until, target,
-    thread_group::{StopFlag, ThreadGroup},
+    thread_group::{StopFlag, ThreadGroup, lock},
     uninterrupted, wait,
 };
 
@@ -87,10 +87,7 @@ impl BulkTarget {
                 &stop,
                 &total_received,
             );
-            shared_results
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(seed, result);
+            lock(&shared_results).insert(seed, result);
             Ok(())
         });
         Self { address, results }
@@ -98,12 +95,7 @@ impl BulkTarget {
 
     /// Waits for the session to end at the target, and returns the target's result.
     fn wait_for_result(&self, seed: u64) -> Result<(), String> {
-        let take_result = || {
-            self.results
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .remove(&seed)
-        };
+        let take_result = || lock(&self.results).remove(&seed);
         poll_until(TARGET_RESULT_TIMEOUT, take_result).map_or_else(
             || Err("session did not finish".into()),
             |(result, _)| result,

@@ -3,11 +3,15 @@
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use crate::{caller, thread_group::ThreadGroup, wait};
+use crate::{
+    caller,
+    thread_group::{ThreadGroup, lock},
+    wait,
+};
 
 /// Opens sessions to an echo target, each with one round trip, until `finish`.
 #[derive(Debug)]
@@ -56,10 +60,7 @@ impl ConnectLoad {
                     wait::sleep_until(due);
                     let attempt = open_session(&addresses);
                     addresses.rotate_left(1);
-                    attempts
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .push(attempt);
+                    lock(&attempts).push(attempt);
                     due = (due + interval).max(Instant::now());
                 }
             });
@@ -72,10 +73,7 @@ impl ConnectLoad {
 
     /// Returns the number of finished attempts, successful or not.
     pub fn count(&self) -> usize {
-        self.attempts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .len()
+        lock(&self.attempts).len()
     }
 
     /// Stops the callers and returns all attempts, ordered by start time.
@@ -83,8 +81,7 @@ impl ConnectLoad {
         for caller in self.callers.stop_and_join() {
             caller.expect("a caller does not panic");
         }
-        let mut attempts =
-            std::mem::take(&mut *self.attempts.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut attempts = std::mem::take(&mut *lock(&self.attempts));
         attempts.sort_by_key(|attempt| attempt.started);
         attempts
     }

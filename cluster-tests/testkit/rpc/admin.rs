@@ -3,6 +3,47 @@
 use prost::{Enumeration, Message};
 use prost_types::{Duration, Timestamp};
 
+use super::{RpcClient, RpcError};
+
+const CALLER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+
+impl RpcClient {
+    /// Calls `Callers/Create`.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::call`] does.
+    pub fn create_caller(
+        &self,
+        name: &str,
+        allow: &str,
+        ttl_s: Option<i64>,
+        dedicated_port: bool,
+    ) -> Result<CreateCallerResponse, RpcError> {
+        let request = CreateCallerRequest {
+            name: name.to_owned(),
+            allow: vec![allow.to_owned()],
+            ttl: ttl_s.map(|seconds| Duration { seconds, nanos: 0 }),
+            dedicated_port,
+        };
+        self.call("Callers/Create", request, CALLER_TIMEOUT)
+    }
+
+    /// Calls `Callers/Delete`.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::call`] does.
+    pub fn delete_caller(&self, name: &str) -> Result<EmptyResponse, RpcError> {
+        let caller = name.to_owned();
+        self.call(
+            "Callers/Delete",
+            DeleteCallerRequest { caller },
+            CALLER_TIMEOUT,
+        )
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct EmptyResponse {}
 

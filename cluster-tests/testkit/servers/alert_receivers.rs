@@ -4,12 +4,14 @@ use std::{
     collections::{BTreeMap, VecDeque},
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::Instant,
 };
 
 use serde_json::Value;
+
+use crate::thread_group::lock;
 
 /// An HTTP server that records webhook requests.
 #[derive(Debug)]
@@ -172,8 +174,4 @@ fn handle_smtp(mut socket: TcpStream, emails: &Mutex<Vec<ReceivedEmail>>) -> io:
         socket.write_all(format!("{reply}\r\n").as_bytes())?;
     }
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,13 +6,13 @@ use std::{
     fs::{self, File},
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
 use tempfile::TempDir;
 
-use crate::eventually;
+use crate::{eventually, thread_group::lock};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const MARIADBD_PATH: &str = "/usr/sbin/mariadbd";
@@ -117,7 +117,7 @@ impl MariaDb {
             .stdout(log.try_clone().expect("a file handle"))
             .stderr(log);
         let child = serve.spawn().expect("mariadbd starts");
-        *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
+        *lock(&self.child) = Some(child);
         eventually("MariaDB is ready", START_TIMEOUT, || {
             self.run_client("SELECT 1").status.success().then_some(())
         });
@@ -133,11 +133,7 @@ impl MariaDb {
     }
 
     fn kill(&self) {
-        let child = self
-            .child
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let child = lock(&self.child).take();
         if let Some(mut child) = child {
             drop(child.stdin.take());
             let _ = child.wait();

@@ -7,13 +7,13 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
 use tempfile::TempDir;
 
-use crate::eventually;
+use crate::{eventually, thread_group::lock};
 
 /// Major versions to look for in Debian's install paths. The newest installed one is used.
 const VERSIONS: std::ops::RangeInclusive<u32> = 12..=19;
@@ -116,7 +116,7 @@ impl Postgres {
             .stdout(log.try_clone().expect("a file handle"))
             .stderr(log);
         let child = serve.spawn().expect("postgres starts");
-        *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
+        *lock(&self.child) = Some(child);
         eventually("PostgreSQL is ready", START_TIMEOUT, || {
             let mut pg_isready = Command::new(self.bin.join("pg_isready"));
             pg_isready.args([
@@ -139,11 +139,7 @@ impl Postgres {
 
     /// Stops the server immediately, closing all connections.
     pub fn stop(&self) {
-        let child = self
-            .child
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let child = lock(&self.child).take();
         if let Some(mut child) = child {
             drop(child.stdin.take());
             let _ = child.wait();

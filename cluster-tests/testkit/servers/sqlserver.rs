@@ -7,7 +7,7 @@ use std::{
     io,
     net::{SocketAddr, TcpListener, TcpStream},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread,
@@ -15,6 +15,8 @@ use std::{
 
 use rustls::{ServerConfig, version::TLS12};
 use rustls_pki_types::PrivateKeyDer;
+
+use crate::thread_group::lock;
 
 mod client;
 mod codec;
@@ -148,10 +150,6 @@ impl ServerInner {
             _ => {}
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn protocol_error<T>(message: impl Into<String>) -> io::Result<T> {

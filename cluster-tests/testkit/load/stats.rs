@@ -1,36 +1,48 @@
 //! Exact medians and percentiles.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use serde_json::{Value, json};
 
 /// The latencies of one run, sorted.
 #[derive(Debug)]
-pub(crate) struct Latencies(Vec<Duration>);
+pub struct Latencies(Vec<Duration>);
+
+impl FromIterator<Duration> for Latencies {
+    fn from_iter<I: IntoIterator<Item = Duration>>(latencies: I) -> Self {
+        let mut sorted = Vec::from_iter(latencies);
+        sorted.sort_unstable();
+        Self(sorted)
+    }
+}
 
 impl Latencies {
-    pub(crate) fn new(mut latencies: Vec<Duration>) -> Self {
-        latencies.sort_unstable();
-        Self(latencies)
-    }
-
-    pub(crate) fn count(&self) -> usize {
+    /// Returns the number of latencies.
+    pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// Returns the nearest-rank `quantile` (0 to 1), in milliseconds.
-    pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
+    /// Returns the nearest-rank `quantile` (0 to 1), or zero if there are no latencies.
+    pub fn quantile(&self, quantile: f64) -> Duration {
         let rank = (self.0.len() as f64 * quantile).ceil() as usize;
-        let time = self
-            .0
+        self.0
             .get(rank.saturating_sub(1))
             .copied()
-            .unwrap_or_default();
-        time.as_secs_f64() * 1e3
+            .unwrap_or_default()
+    }
+
+    /// Like [`Self::quantile`], in milliseconds.
+    pub fn quantile_ms(&self, quantile: f64) -> f64 {
+        self.quantile(quantile).as_secs_f64() * 1e3
+    }
+
+    /// Returns the highest latency, or zero if there are none.
+    pub fn max(&self) -> Duration {
+        self.quantile(1.0)
     }
 
     /// Returns the count, p50, p99 and maximum.
-    pub(crate) fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         json!({
             "count": self.count(),
             "p50_ms": self.quantile_ms(0.5),
@@ -40,8 +52,20 @@ impl Latencies {
     }
 }
 
+impl fmt::Display for Latencies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "p50 {:.2?}, p99 {:.2?}, max {:.2?}",
+            self.quantile(0.5),
+            self.quantile(0.99),
+            self.max()
+        )
+    }
+}
+
 /// The middle value, or the mean of the two middle values. `None` without values.
-pub(crate) fn median(values: &[f64]) -> Option<f64> {
+pub fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_unstable_by(f64::total_cmp);
     let middle = sorted.len() / 2;
@@ -58,7 +82,7 @@ mod tests {
 
     #[test]
     fn quantiles_use_nearest_rank() {
-        let latencies = Latencies::new((1..=200).rev().map(Duration::from_millis).collect());
+        let latencies = Latencies::from_iter((1..=200).rev().map(Duration::from_millis));
         assert_eq!(
             [
                 latencies.quantile_ms(0.5),
@@ -67,7 +91,7 @@ mod tests {
             ],
             [100.0, 198.0, 200.0]
         );
-        assert_eq!(Latencies::new(Vec::new()).quantile_ms(0.99), 0.0);
+        assert_eq!(Latencies::from_iter([]).quantile_ms(0.99), 0.0);
     }
 
     #[test]
