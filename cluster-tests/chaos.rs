@@ -21,16 +21,13 @@ use warren_testkit::{
     requirements::{Requirement, require},
 };
 
+use crate::oracle::{self, evidence, gateway_poller};
+
 mod admin_worker;
 mod backups;
-mod callers;
-mod cluster;
-mod evidence;
-mod fault;
-mod gateway_poller;
+pub(crate) mod callers;
+pub(crate) mod cluster;
 mod injector;
-mod invariants;
-mod ledger;
 mod recovery;
 mod report;
 mod schedule;
@@ -166,7 +163,7 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
             .err()
             .map(|error| format!("cannot save the evidence: {error}")),
     );
-    let findings = invariants::check(&evidence);
+    let findings = oracle::check(&evidence);
     let usage = (before, after.map(|(usage, _)| usage));
     Report::new(
         options, cluster, &evidence, counts, violations, findings, usage,

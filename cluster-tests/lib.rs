@@ -4,4 +4,6 @@
 //! The harness that they build on is in [`warren_testkit`].
 
 pub mod chaos;
+mod cluster;
 pub mod faults;
+mod oracle;

@@ -35,7 +35,7 @@ const FORBIDDEN_INTERVAL: Duration = Duration::from_millis(900);
 
 /// What a caller does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CallerKind {
+pub(crate) enum CallerKind {
     /// Sends one request and reads its response.
     OneShot,
     Interactive,
@@ -46,20 +46,20 @@ pub(super) enum CallerKind {
 
 /// One session as its caller observed it. Times are relative to the start of the run.
 #[derive(Debug, Clone)]
-pub(super) struct CallerSession {
-    pub(super) kind: CallerKind,
+pub(crate) struct CallerSession {
+    pub(crate) kind: CallerKind,
     /// The caller's local address, used to find the gateway's record.
-    pub(super) local_addr: Option<SocketAddr>,
-    pub(super) started: Duration,
+    pub(crate) local_addr: Option<SocketAddr>,
+    pub(crate) started: Duration,
     /// When the first response arrived.
-    pub(super) opened: Option<Duration>,
-    pub(super) ended: Duration,
-    pub(super) end: SessionEnd,
+    pub(crate) opened: Option<Duration>,
+    pub(crate) ended: Duration,
+    pub(crate) end: SessionEnd,
 }
 
 /// How a session ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SessionEnd {
+pub(crate) enum SessionEnd {
     /// As the caller intended, with all bytes correct.
     Completed,
     /// With an error.
@@ -72,7 +72,7 @@ pub(super) enum SessionEnd {
 
 /// All callers, until `finish`.
 #[derive(Debug)]
-pub(super) struct Callers {
+pub(crate) struct Callers {
     inner: Arc<CallersInner>,
     threads: ThreadGroup<()>,
 }
@@ -85,7 +85,7 @@ struct CallersInner {
 }
 
 impl Callers {
-    pub(super) fn start(cluster: &ChaosCluster, options: &Options, start: Instant) -> Self {
+    pub(crate) fn start(cluster: &ChaosCluster, options: &Options, start: Instant) -> Self {
         let seeds = AtomicU64::new(options.seed.wrapping_mul(1 << 32));
         let inner = Arc::new(CallersInner {
             start,
@@ -127,7 +127,7 @@ impl Callers {
     }
 
     /// Waits for open sessions and returns all results.
-    pub(super) fn finish(self) -> Vec<CallerSession> {
+    pub(crate) fn finish(self) -> Vec<CallerSession> {
         for caller in self.threads.stop_and_join() {
             caller.expect("a caller does not panic");
         }

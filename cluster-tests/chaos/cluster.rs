@@ -24,7 +24,8 @@ use warren_testkit::{
     target,
 };
 
-use super::{LossyUplink, Options, backups, ledger::DRAIN_TIMEOUT, schedule::CERTIFICATE_LIFETIME};
+use super::{LossyUplink, Options, backups, schedule::CERTIFICATE_LIFETIME};
+use crate::oracle::ledger::DRAIN_TIMEOUT;
 
 /// Detailed logs, so that a logged secret is found.
 const LOG_FILTER: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
@@ -33,34 +34,34 @@ const EGRESS_DENIED_IP: &str = "127.0.0.2";
 const GROUP_DENIED_IP: &str = "127.0.0.3";
 
 #[derive(Debug)]
-pub(super) struct ChaosCluster {
-    pub(super) site: Site,
+pub(crate) struct ChaosCluster {
+    pub(crate) site: Site,
     /// The relays of the site's agents, by position.
-    pub(super) relays: Vec<AgentRelays>,
-    pub(super) temporary_agent: Option<TemporaryAgent>,
+    pub(crate) relays: Vec<AgentRelays>,
+    pub(crate) temporary_agent: Option<TemporaryAgent>,
     /// A second process with the identity of a member.
-    pub(super) clone: Option<TemporaryAgent>,
+    pub(crate) clone: Option<TemporaryAgent>,
     /// The IDs of the agents that have been cloned.
-    pub(super) cloned: Vec<String>,
+    pub(crate) cloned: Vec<String>,
     temporary_agent_count: usize,
     /// The addresses of the resources for callers.
-    pub(super) interactive: SocketAddr,
-    pub(super) bulk: SocketAddr,
-    pub(super) forbidden: [SocketAddr; 2],
-    pub(super) bulk_target: Arc<BulkTarget>,
+    pub(crate) interactive: SocketAddr,
+    pub(crate) bulk: SocketAddr,
+    pub(crate) forbidden: [SocketAddr; 2],
+    pub(crate) bulk_target: Arc<BulkTarget>,
     denied_connections: Arc<AtomicUsize>,
     /// All tokens that were created.
-    pub(super) tokens: Vec<String>,
+    pub(crate) tokens: Vec<String>,
     wan: Option<Arc<Wan>>,
 }
 
 /// The relays of one agent.
 #[derive(Debug)]
-pub(super) struct AgentRelays {
+pub(crate) struct AgentRelays {
     /// From the agent to the gateway.
-    pub(super) tunnels: Relay,
+    pub(crate) tunnels: Relay,
     /// From the agent's peers to the agent.
-    pub(super) peers: Relay,
+    pub(crate) peers: Relay,
     /// Reserves the port on which the agent listens.
     _port: OwnedFd,
     listen_addr: SocketAddr,
@@ -70,13 +71,13 @@ pub(super) struct AgentRelays {
 
 /// An agent process that runs for only part of the run.
 #[derive(Debug)]
-pub(super) struct TemporaryAgent {
-    pub(super) agent: AgentProcess,
+pub(crate) struct TemporaryAgent {
+    pub(crate) agent: AgentProcess,
     _relays: AgentRelays,
 }
 
 impl ChaosCluster {
-    pub(super) fn start(members: usize, uplink: Option<LossyUplink>) -> Self {
+    pub(crate) fn start(members: usize, uplink: Option<LossyUplink>) -> Self {
         let wan = uplink.map(|uplink| Arc::new(Wan::new(uplink.link, uplink.bbr)));
         let lifetime = CERTIFICATE_LIFETIME.as_secs();
         let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
@@ -133,7 +134,7 @@ impl ChaosCluster {
     }
 
     /// Starts to edit the config.
-    pub(super) fn start_editors(&mut self, options: &Options, start: Instant) -> ConfigEditors {
+    pub(crate) fn start_editors(&mut self, options: &Options, start: Instant) -> ConfigEditors {
         ConfigEditors::start(
             &mut self.site,
             target::echo(),
@@ -144,7 +145,7 @@ impl ChaosCluster {
     }
 
     /// Starts one more agent.
-    pub(super) fn start_temporary_agent(&mut self, token: &str) {
+    pub(crate) fn start_temporary_agent(&mut self, token: &str) {
         self.temporary_agent_count += 1;
         let relays = AgentRelays::new(&self.site, self.wan.clone());
         let name = format!("newcomer-{}", self.temporary_agent_count);
@@ -157,7 +158,7 @@ impl ChaosCluster {
     }
 
     /// Starts a copy of a running member, which listens at another address.
-    pub(super) fn start_clone(&mut self, index: usize) {
+    pub(crate) fn start_clone(&mut self, index: usize) {
         let original = &self.site.agents[index];
         let relays = AgentRelays::new(&self.site, self.wan.clone());
         backups::snapshot(
@@ -180,7 +181,7 @@ impl ChaosCluster {
     }
 
     /// Takes the first backup of the gateway and of each member.
-    pub(super) fn back_up_all(&self) {
+    pub(crate) fn back_up_all(&self) {
         backups::back_up_running(&self.site.gateway, &self.gateway_data_dir());
         self.site
             .agents
@@ -188,18 +189,18 @@ impl ChaosCluster {
             .for_each(|agent| backups::back_up_running(&agent.process, &agent.data_dir()));
     }
 
-    pub(super) fn gateway_data_dir(&self) -> PathBuf {
+    pub(crate) fn gateway_data_dir(&self) -> PathBuf {
         self.site.path("gateway").join("data")
     }
 
     /// How often a connection reached a denied target.
-    pub(super) fn denied_connections(&self) -> usize {
+    pub(crate) fn denied_connections(&self) -> usize {
         self.denied_connections.load(SeqCst)
     }
 
     /// Returns the index of the initial member whose metrics say that it is the leader. Skips
     /// `unresponsive` members.
-    pub(super) fn leader(&mut self, unresponsive: &[usize]) -> Option<usize> {
+    pub(crate) fn leader(&mut self, unresponsive: &[usize]) -> Option<usize> {
         let leads = |agent: &mut AgentProcess| {
             let is_running = agent.process.exit_status().is_none() && agent.process.is_ready();
             let address = is_running.then(|| agent.process.address("metrics"))?;
@@ -211,14 +212,14 @@ impl ChaosCluster {
         })
     }
 
-    pub(super) fn log_dir(&self) -> PathBuf {
+    pub(crate) fn log_dir(&self) -> PathBuf {
         self.site.path("")
     }
 }
 
 impl TemporaryAgent {
     /// Returns the agent's ID once it has become ready.
-    pub(super) fn id(&mut self) -> Option<String> {
+    pub(crate) fn id(&mut self) -> Option<String> {
         if self.agent.id.is_empty() && self.agent.process.is_ready() {
             self.agent.id = wait_for_id(&mut self.agent);
         }
@@ -239,7 +240,7 @@ impl AgentRelays {
         }
     }
 
-    pub(super) fn heal_tunnels(&self) {
+    pub(crate) fn heal_tunnels(&self) {
         // This may listen again, which must happen in the relay's namespace.
         at_far_end(self.wan.as_deref(), || self.tunnels.heal());
     }

@@ -7,9 +7,11 @@ use warren_testkit::wait;
 use super::{
     admin_worker::{ActionResult, AdminAction, AdminState, AdminWorker},
     cluster::{ChaosCluster, TemporaryAgent},
-    fault::{Fault, SETTLE_TIME, Victim},
-    ledger::{FaultLedger, REVOCATION_TIMEOUT},
     schedule::ScheduledFault,
+};
+use crate::{
+    cluster::fault::{Fault, SETTLE_TIME, Victim},
+    oracle::ledger::{FaultLedger, REVOCATION_TIMEOUT},
 };
 
 mod apply;

@@ -16,8 +16,8 @@ use warren_testkit::{
 use super::{
     admin_worker::{AdminAction, AdminState, execute_action},
     cluster::ChaosCluster,
-    gateway_poller::GatewayPoller,
 };
+use crate::oracle::gateway_poller::GatewayPoller;
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(60);

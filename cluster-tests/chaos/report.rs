@@ -4,10 +4,8 @@ use std::{fmt, path::PathBuf};
 
 use serde_json::{Value, json};
 
-use super::{
-    Options, cluster::ChaosCluster, evidence::Evidence, injector::FaultCounts,
-    invariants::InvariantResult, usage::ClusterUsage,
-};
+use super::{Options, cluster::ChaosCluster, injector::FaultCounts, usage::ClusterUsage};
+use crate::oracle::{InvariantResult, evidence::Evidence};
 
 /// The result of a chaos run. The site and its logs are kept until the report is dropped.
 #[derive(Debug)]

@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use warren_testkit::{faults::relay::CloseMode, load::SeededRng};
 
-use super::{
-    Options,
-    fault::{BlockedDirections, Fault, Victim},
-};
+use super::Options;
+use crate::cluster::fault::{BlockedDirections, Fault, Victim};
 
 /// The lifetime of agents' certificates, which is the shortest that a gateway accepts.
 pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);

@@ -5,11 +5,13 @@ use std::{path::Path, time::Duration};
 use warren_testkit::faults::relay::{CloseMode, Direction};
 
 use super::{ActiveFault, FaultInjector, FaultPhase};
-use crate::chaos::{
-    admin_worker::{AdminAction, AdminState},
-    backups,
-    cluster::TemporaryAgent,
-    fault::Fault,
+use crate::{
+    chaos::{
+        admin_worker::{AdminAction, AdminState},
+        backups,
+        cluster::TemporaryAgent,
+    },
+    cluster::fault::Fault,
 };
 
 impl FaultInjector<'_> {

@@ -2,7 +2,7 @@
 //! the group must keep its quorum. A fault that deliberately breaks this must be the only one that
 //! affects members.
 
-use crate::chaos::fault::{Fault, Victim};
+use crate::cluster::fault::{Fault, Victim};
 
 /// Returns the indices of the initial members that the fault affects.
 pub(super) fn select_victims(fault: Fault, leader: usize, members: usize) -> Vec<usize> {
@@ -59,7 +59,7 @@ pub(super) fn can_start(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::fault::BlockedDirections;
+    use crate::cluster::fault::BlockedDirections;
 
     #[test]
     fn concurrent_faults_keep_quorum_and_one_serving_member() {

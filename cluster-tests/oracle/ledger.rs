@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::fault::{BlockedDirections, Fault};
+use crate::cluster::fault::{BlockedDirections, Fault};
 
 /// Tolerance around a fault's recorded times, because injecting it is not instantaneous.
 const TOLERANCE: Duration = Duration::from_millis(200);
@@ -17,9 +17,9 @@ const RECONNECT_TIME: Duration = Duration::from_secs(10);
 /// How long a session waits to resume after its member is lost, plus a margin.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(36);
 /// Drain timeout of all processes in the run.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A revoked agent is cut off within this time.
-pub(super) const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session may be lost if its tunnels were down for this much of the resume timeout. A single
 /// freeze or black hole (at most 12 s) and its reconnect stay below this.
 const MIN_FATAL_OUTAGE: Duration = Duration::from_secs(24);
@@ -29,38 +29,38 @@ const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// An injected fault. Times are relative to the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LedgerEntry {
-    pub(super) fault: Fault,
+pub(crate) struct LedgerEntry {
+    pub(crate) fault: Fault,
     /// Agent ids of the affected members.
-    pub(super) members: Vec<String>,
-    pub(super) from: Duration,
+    pub(crate) members: Vec<String>,
+    pub(crate) from: Duration,
     /// `None` while it lasts.
-    pub(super) until: Option<Duration>,
+    pub(crate) until: Option<Duration>,
 }
 
 /// All faults so far.
 #[derive(Debug, Default)]
-pub(super) struct FaultLedger {
+pub(crate) struct FaultLedger {
     entries: Vec<LedgerEntry>,
-    pub(super) revocations: Vec<Revocation>,
+    pub(crate) revocations: Vec<Revocation>,
     /// When each request to drain or disable an agent ended. One that failed may still have taken
     /// effect.
-    pub(super) admin_state_requests: Vec<Duration>,
+    pub(crate) admin_state_requests: Vec<Duration>,
 }
 
 /// An agent's revocation. Times are relative to the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Revocation {
-    pub(super) id: String,
+pub(crate) struct Revocation {
+    pub(crate) id: String,
     /// When the revocation was first requested. It may take effect long before it is acknowledged.
-    pub(super) requested: Duration,
+    pub(crate) requested: Duration,
     /// When it was acknowledged.
-    pub(super) acknowledged: Option<Duration>,
+    pub(crate) acknowledged: Option<Duration>,
 }
 
 impl FaultLedger {
     /// Records the start of a fault and returns the index of its entry.
-    pub(super) fn record_start(
+    pub(crate) fn record_start(
         &mut self,
         fault: Fault,
         members: Vec<String>,
@@ -75,11 +75,11 @@ impl FaultLedger {
         self.entries.len() - 1
     }
 
-    pub(super) fn record_end(&mut self, number: usize, at: Duration) {
+    pub(crate) fn record_end(&mut self, number: usize, at: Duration) {
         self.entries[number].until = Some(at);
     }
 
-    pub(super) fn record_revocation_request(&mut self, id: &str, at: Duration) {
+    pub(crate) fn record_revocation_request(&mut self, id: &str, at: Duration) {
         if self
             .revocations
             .iter()
@@ -93,24 +93,24 @@ impl FaultLedger {
         }
     }
 
-    pub(super) fn record_revocation_ack(&mut self, id: &str, at: Duration) {
+    pub(crate) fn record_revocation_ack(&mut self, id: &str, at: Duration) {
         self.revocations
             .iter_mut()
             .filter(|revocation| revocation.id == id)
             .for_each(|revocation| revocation.acknowledged = Some(at));
     }
 
-    pub(super) fn is_active(&self, number: usize) -> bool {
+    pub(crate) fn is_active(&self, number: usize) -> bool {
         self.entries[number].until.is_none()
     }
 
-    pub(super) fn entries(&self) -> impl Iterator<Item = &LedgerEntry> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &LedgerEntry> {
         self.entries.iter()
     }
 
     /// Returns whether a fault explains a failure to open a session. `member` is the last one
     /// tried, if known.
-    pub(super) fn explains_failed_open(
+    pub(crate) fn explains_failed_open(
         &self,
         member: Option<&str>,
         started: Duration,
@@ -168,7 +168,7 @@ impl FaultLedger {
     }
 
     /// Returns the time since the gateway last restarted, or zero if it was down at `at`.
-    pub(super) fn time_since_gateway_restart(&self, at: Duration) -> Option<Duration> {
+    pub(crate) fn time_since_gateway_restart(&self, at: Duration) -> Option<Duration> {
         let is_gateway_outage =
             |entry: &&LedgerEntry| entry.fault.restarts_gateway() && entry.from <= at + TOLERANCE;
         self.entries
@@ -178,7 +178,7 @@ impl FaultLedger {
     }
 
     /// Returns whether a fault explains the loss of a session on `member` at this time.
-    pub(super) fn explains_lost_session(&self, member: Option<&str>, at: Duration) -> bool {
+    pub(crate) fn explains_lost_session(&self, member: Option<&str>, at: Duration) -> bool {
         let within = |from: Duration, until: Duration| at + TOLERANCE >= from && at <= until;
         let revoked = self.revocations.iter().any(|revocation| {
             revocation.affects(member)
@@ -239,7 +239,7 @@ impl FaultLedger {
 
 impl LedgerEntry {
     /// Returns when the fault ended, or a far-future time if it is still active.
-    pub(super) fn end_time(&self) -> Duration {
+    pub(crate) fn end_time(&self) -> Duration {
         self.until.unwrap_or(NEVER)
     }
 
@@ -262,7 +262,8 @@ impl Revocation {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::fault::Victim, *};
+    use super::*;
+    use crate::cluster::fault::Victim;
 
     const fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)

@@ -3,7 +3,8 @@
 
 use warren_testkit::history::{CallOutcome, CallRecord};
 
-use super::{super::fault::Fault, Evidence, InvariantResult};
+use super::{Evidence, InvariantResult};
+use crate::cluster::fault::Fault;
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let outages: Vec<_> = evidence

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use warren_testkit::history::CallOutcome;
 
-use super::{super::fault::Fault, Evidence, InvariantResult};
+use super::{Evidence, InvariantResult};
+use crate::cluster::fault::Fault;
 
 /// Shorter faults may end before the group has reacted.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);

@@ -1,10 +1,8 @@
 //! No session or health check reaches a destination unless both the group config and the egress
 //! policy allow it.
 
-use super::{
-    super::callers::{CallerKind, SessionEnd},
-    Evidence, InvariantResult,
-};
+use super::{Evidence, InvariantResult};
+use crate::chaos::callers::{CallerKind, SessionEnd};
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let attempts = || {

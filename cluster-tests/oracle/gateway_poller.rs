@@ -32,32 +32,32 @@ const MATCH_WINDOW: Duration = Duration::from_secs(2);
 
 /// Polls until it is dropped.
 #[derive(Debug)]
-pub(super) struct GatewayPoller {
+pub(crate) struct GatewayPoller {
     inner: Arc<PollerInner>,
     worker: Option<thread::JoinHandle<()>>,
 }
 
 /// The gateway's record of a session. Times count from the start.
 #[derive(Debug, Clone)]
-pub(super) struct SessionRecord {
-    pub(super) resource: String,
+pub(crate) struct SessionRecord {
+    pub(crate) resource: String,
     /// Agent id of the member that was tried last.
-    pub(super) member: String,
+    pub(crate) member: String,
     /// When the caller connected.
-    pub(super) started: Duration,
+    pub(crate) started: Duration,
     /// When the last member was tried.
-    pub(super) attempted: Duration,
-    pub(super) outcome: String,
-    pub(super) detail: String,
+    pub(crate) attempted: Duration,
+    pub(crate) outcome: String,
+    pub(crate) detail: String,
 }
 
 /// The members' state at one time, as the gateway saw it: which members had a tunnel, and which
 /// ones an admin had drained or disabled.
 #[derive(Debug, Clone, Default)]
-pub(super) struct MemberSnapshot {
-    pub(super) at: Duration,
-    pub(super) with_tunnel: Vec<String>,
-    pub(super) out_of_service: Vec<String>,
+pub(crate) struct MemberSnapshot {
+    pub(crate) at: Duration,
+    pub(crate) with_tunnel: Vec<String>,
+    pub(crate) out_of_service: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ struct PolledData {
 }
 
 impl GatewayPoller {
-    pub(super) fn start(site: &Site, start: Instant) -> Self {
+    pub(crate) fn start(site: &Site, start: Instant) -> Self {
         let start_ms =
             now_unix_ms().saturating_sub(u64::try_from(start.elapsed().as_millis()).unwrap_or(0));
         let inner = Arc::new(PollerInner {
@@ -103,7 +103,7 @@ impl GatewayPoller {
     }
 
     /// The record of a caller's session.
-    pub(super) fn find_session(
+    pub(crate) fn find_session(
         &self,
         local_addr: SocketAddr,
         started: Duration,
@@ -120,16 +120,16 @@ impl GatewayPoller {
     }
 
     /// All records.
-    pub(super) fn sessions(&self) -> Vec<SessionRecord> {
+    pub(crate) fn sessions(&self) -> Vec<SessionRecord> {
         self.inner.lock().sessions.values().cloned().collect()
     }
 
-    pub(super) fn snapshots(&self) -> Vec<MemberSnapshot> {
+    pub(crate) fn snapshots(&self) -> Vec<MemberSnapshot> {
         self.inner.lock().snapshots.clone()
     }
 
     /// Returns the members that have served a session of `resource` since the given time.
-    pub(super) fn serving_members(&self, resource: &str, since: Duration) -> Vec<String> {
+    pub(crate) fn serving_members(&self, resource: &str, since: Duration) -> Vec<String> {
         let state = self.inner.lock();
         let recent = state
             .sessions

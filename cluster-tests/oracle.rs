@@ -2,12 +2,15 @@
 
 use std::fmt;
 
-use super::evidence::Evidence;
+use crate::oracle::evidence::Evidence;
 
 mod availability;
 mod data_integrity;
 mod drained;
 mod egress;
+pub(crate) mod evidence;
+pub(crate) mod gateway_poller;
+pub(crate) mod ledger;
 mod linearizability;
 mod quorum;
 mod revoked;
@@ -18,15 +21,15 @@ mod writable;
 
 /// The result of one invariant.
 #[derive(Debug, Clone)]
-pub(super) struct InvariantResult {
-    pub(super) invariant: &'static str,
+pub(crate) struct InvariantResult {
+    pub(crate) invariant: &'static str,
     /// Statistics about what was checked.
-    pub(super) summary: String,
-    pub(super) violations: Vec<String>,
+    pub(crate) summary: String,
+    pub(crate) violations: Vec<String>,
 }
 
 /// Checks all invariants.
-pub(super) fn check(evidence: &Evidence) -> Vec<InvariantResult> {
+pub(crate) fn check(evidence: &Evidence) -> Vec<InvariantResult> {
     [
         linearizability::check,
         data_integrity::check,
@@ -43,7 +46,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<InvariantResult> {
     .into()
 }
 
-pub(super) use secrets::find_leaks;
+pub(crate) use secrets::find_leaks;
 
 impl InvariantResult {
     fn new(invariant: &'static str, summary: impl fmt::Display, violations: Vec<String>) -> Self {

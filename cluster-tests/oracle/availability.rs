@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use super::{
-    super::{
-        callers::{CallerKind, CallerSession, SessionEnd},
-        gateway_poller::SessionRecord,
-    },
-    Evidence, InvariantResult,
+use super::{Evidence, InvariantResult};
+use crate::{
+    chaos::callers::{CallerKind, CallerSession, SessionEnd},
+    oracle::gateway_poller::SessionRecord,
 };
 
 /// Failures later than this after a gateway restart are not attributed to it.

@@ -4,31 +4,32 @@ use std::{fs, io, time::Duration};
 
 use warren_testkit::history::RecordedHistory;
 
-use super::{
-    callers::CallerSession,
-    cluster::ChaosCluster,
-    gateway_poller::{GatewayPoller, MemberSnapshot, SessionRecord},
-    ledger::FaultLedger,
+use crate::{
+    chaos::{callers::CallerSession, cluster::ChaosCluster},
+    oracle::{
+        gateway_poller::{GatewayPoller, MemberSnapshot, SessionRecord},
+        ledger::FaultLedger,
+    },
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Evidence {
-    pub(super) ledger: FaultLedger,
+pub(crate) struct Evidence {
+    pub(crate) ledger: FaultLedger,
     /// Each caller's session, with the gateway's record of it if there is one.
-    pub(super) sessions: Vec<(CallerSession, Option<SessionRecord>)>,
+    pub(crate) sessions: Vec<(CallerSession, Option<SessionRecord>)>,
     /// All records of the gateway.
-    pub(super) records: Vec<SessionRecord>,
-    pub(super) snapshots: Vec<MemberSnapshot>,
+    pub(crate) records: Vec<SessionRecord>,
+    pub(crate) snapshots: Vec<MemberSnapshot>,
     /// The history of config reads and writes.
-    pub(super) history: RecordedHistory,
+    pub(crate) history: RecordedHistory,
     /// How often a connection reached a denied target.
-    pub(super) denied_connections: usize,
+    pub(crate) denied_connections: usize,
     /// Logs that contain a secret, and its kind.
-    pub(super) leaks: Vec<String>,
+    pub(crate) leaks: Vec<String>,
 }
 
 impl Evidence {
-    pub(super) fn collect(
+    pub(crate) fn collect(
         cluster: &ChaosCluster,
         ledger: FaultLedger,
         sessions: Vec<CallerSession>,
@@ -48,12 +49,12 @@ impl Evidence {
             snapshots: records.snapshots(),
             history,
             denied_connections: cluster.denied_connections(),
-            leaks: super::invariants::find_leaks(cluster),
+            leaks: super::find_leaks(cluster),
         }
     }
 
     /// Writes the observations next to the process logs, for debugging.
-    pub(super) fn save(&self, cluster: &ChaosCluster) -> io::Result<()> {
+    pub(crate) fn save(&self, cluster: &ChaosCluster) -> io::Result<()> {
         let calls = self
             .history
             .calls
@@ -73,7 +74,7 @@ impl Evidence {
 
     /// Returns the member that served the session, according to the gateway. Bulk sessions have no
     /// record.
-    pub(super) fn member_of(record: Option<&SessionRecord>) -> Option<&str> {
+    pub(crate) fn member_of(record: Option<&SessionRecord>) -> Option<&str> {
         record
             .map(|record| &*record.member)
             .filter(|member| !member.is_empty())
@@ -81,7 +82,7 @@ impl Evidence {
 
     /// Returns whether the gateway had a fault at or shortly before `at`, so that its view of the
     /// group may be stale.
-    pub(super) fn gateway_recently_restarted(&self, at: Duration) -> bool {
+    pub(crate) fn gateway_recently_restarted(&self, at: Duration) -> bool {
         const SYNC_TIME: Duration = Duration::from_secs(3);
         let gateways = self
             .ledger

@@ -1,6 +1,7 @@
 //! A revoked agent is cut off within seconds, and stays out however often it tries to connect.
 
-use super::{super::ledger::REVOCATION_TIMEOUT, Evidence, InvariantResult};
+use super::{Evidence, InvariantResult};
+use crate::oracle::ledger::REVOCATION_TIMEOUT;
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let mut violations = Vec::new();

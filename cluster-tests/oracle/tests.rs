@@ -4,13 +4,11 @@ use std::time::Duration;
 
 use warren_testkit::history::{CallOutcome, CallRecord, Op, RecordedHistory};
 
-use super::{
-    super::{
-        callers::{CallerKind, CallerSession, SessionEnd},
-        fault::{Fault, Victim},
-        gateway_poller::{MemberSnapshot, SessionRecord},
-    },
-    *,
+use super::*;
+use crate::{
+    chaos::callers::{CallerKind, CallerSession, SessionEnd},
+    cluster::fault::{Fault, Victim},
+    oracle::gateway_poller::{MemberSnapshot, SessionRecord},
 };
 
 const fn secs(seconds: u64) -> Duration {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{super::fault::Fault, Evidence, InvariantResult};
+use super::{Evidence, InvariantResult};
+use crate::cluster::fault::Fault;
 
 /// A member may be chosen just before the change and tried just after it.
 const TOLERANCE: Duration = Duration::from_millis(300);

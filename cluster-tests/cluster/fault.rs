@@ -6,7 +6,7 @@ use warren_testkit::faults::relay::{CloseMode, Direction};
 
 /// The affected member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Victim {
+pub(crate) enum Victim {
     /// One of the initial members, by index.
     Member(usize),
     /// The leader at the time of the fault.
@@ -15,7 +15,7 @@ pub(super) enum Victim {
 
 /// One fault. When its time is over, it is undone: killed processes restart, frozen ones continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     Kill(Victim),
     /// SIGTERM.
     Terminate(Victim),
@@ -68,7 +68,7 @@ pub(super) enum Fault {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BlockedDirections {
+pub(crate) enum BlockedDirections {
     Both,
     /// On peer connections, this is the direction toward the victim.
     ToGateway,
@@ -77,12 +77,12 @@ pub(super) enum BlockedDirections {
 
 /// How long a member is left alone after a fault, so that its sessions recover before the next
 /// fault.
-pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl BlockedDirections {
-    pub(super) const ALL: [Self; 3] = [Self::Both, Self::ToGateway, Self::ToAgent];
+    pub(crate) const ALL: [Self; 3] = [Self::Both, Self::ToGateway, Self::ToAgent];
 
-    pub(super) const fn directions(self) -> &'static [Direction] {
+    pub(crate) const fn directions(self) -> &'static [Direction] {
         match self {
             Self::Both => &Direction::BOTH,
             Self::ToGateway => &[Direction::ToGateway],
@@ -93,7 +93,7 @@ impl BlockedDirections {
 
 impl Fault {
     /// The single member that the fault affects.
-    pub(super) const fn victim(self) -> Option<Victim> {
+    pub(crate) const fn victim(self) -> Option<Victim> {
         match self {
             Self::Kill(victim)
             | Self::Terminate(victim)
@@ -128,7 +128,7 @@ impl Fault {
     }
 
     /// Returns whether the victims cannot accept new sessions.
-    pub(super) const fn blocks_new_sessions(self) -> bool {
+    pub(crate) const fn blocks_new_sessions(self) -> bool {
         self.kills_members()
             || matches!(
                 self,
@@ -145,12 +145,12 @@ impl Fault {
 
     /// Returns whether another member must serve new sessions, if only until the victim has
     /// reconnected.
-    pub(super) const fn interrupts_service(self) -> bool {
+    pub(crate) const fn interrupts_service(self) -> bool {
         self.blocks_new_sessions() || matches!(self, Self::Cut(..))
     }
 
     /// Whether the group loses the victims' votes.
-    pub(super) const fn blocks_voting(self) -> bool {
+    pub(crate) const fn blocks_voting(self) -> bool {
         self.kills_members()
             || matches!(
                 self,
@@ -163,7 +163,7 @@ impl Fault {
     }
 
     /// Returns whether the victims get SIGKILL.
-    pub(super) const fn kills_members(self) -> bool {
+    pub(crate) const fn kills_members(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
@@ -176,7 +176,7 @@ impl Fault {
     }
 
     /// Returns whether the gateway exits and is restarted.
-    pub(super) const fn restarts_gateway(self) -> bool {
+    pub(crate) const fn restarts_gateway(self) -> bool {
         matches!(
             self,
             Self::KillGateway | Self::TerminateGateway | Self::RestoreGateway
@@ -184,19 +184,19 @@ impl Fault {
     }
 
     /// Returns whether some part loses state that it has acknowledged.
-    pub(super) const fn rolls_back(self) -> bool {
+    pub(crate) const fn rolls_back(self) -> bool {
         matches!(
             self,
             Self::Restore(_) | Self::Duplicate(_) | Self::RestoreGateway | Self::RestoreAll
         )
     }
 
-    pub(super) const fn targets_gateway(self) -> bool {
+    pub(crate) const fn targets_gateway(self) -> bool {
         self.restarts_gateway() || matches!(self, Self::FreezeGateway)
     }
 
     /// Whether the fault has no duration.
-    pub(super) const fn is_instant(self) -> bool {
+    pub(crate) const fn is_instant(self) -> bool {
         matches!(
             self,
             Self::Reload(_)

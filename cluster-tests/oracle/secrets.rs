@@ -5,7 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{super::cluster::ChaosCluster, Evidence, InvariantResult};
+use super::{Evidence, InvariantResult};
+use crate::chaos::cluster::ChaosCluster;
 
 /// Shorter strings could match by chance.
 const MIN_SECRET_LEN: usize = 16;

@@ -1,10 +1,8 @@
 //! Bytes arrive once and in order, or the session ends with an error. There is never a gap, a
 //! repeat, or a missing end without an error.
 
-use super::{
-    super::callers::{CallerKind, CallerSession, SessionEnd},
-    Evidence, InvariantResult,
-};
+use super::{Evidence, InvariantResult};
+use crate::chaos::callers::{CallerKind, CallerSession, SessionEnd};
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let sessions = || {

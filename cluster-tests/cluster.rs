@@ -1,0 +1,3 @@
+//! The deployment under test and its faults.
+
+pub(crate) mod fault;
