@@ -9,7 +9,8 @@ macro_rules! rows {
         $(#[test]
         $(#[$attribute])*
         fn $name() {
-            faults::run($number, load::seed_from_env($number), 1).assert_passed();
+            let case = faults::find_case($number).unwrap();
+            case.run(load::seed_from_env($number), 1).outcome.expect("the case passes");
         })*
     };
 }
