@@ -6,31 +6,38 @@
 //!                        │           ▲         ▲
 //!                        ▼        callers   editors     every byte, open and edit is recorded
 //!                     ledger         │         │
-//!                        └──▶ invariants: failures that no fault explains ──▶ report
+//!                        └──▶ oracle: failures that no fault explains ──▶ report
 //! ```
 //!
 //! The seed determines the schedule, and each fault is logged with its time. Runs are not fully
 //! reproducible: which member is the leader, and which byte is in flight at a cut, depend on
 //! timing.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use warren_testkit::{
     faults::netns::{Bbr, LinkProfile, run_isolated},
-    history::EditorLoad,
+    history::{ConfigEditors, EditorLoad},
     requirements::{Requirement, require},
+    rpc::RpcClient,
+    target,
+    thread_group::{ThreadGroup, lock},
+    wait::{epoch, sleep},
 };
 
-use crate::oracle::{self, evidence, gateway_poller};
+use crate::oracle::{self, InvariantResult, evidence::Evidence, gateway_log};
 
 mod admin_worker;
 mod backups;
-pub(crate) mod callers;
-pub(crate) mod cluster;
+mod callers;
 mod injector;
 mod recovery;
 mod report;
 mod schedule;
+mod setup;
 mod usage;
 
 pub use report::Report;
@@ -39,6 +46,7 @@ pub use report::Report;
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the load runs before the first fault.
 const WARMUP: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Parameters of a chaos run.
 #[derive(Debug, Clone)]
@@ -70,9 +78,9 @@ pub struct ChaosLoad {
     /// Sessions opened per second, each with one request.
     pub opens_per_second: u32,
     /// Number of concurrent long-lived sessions. Each is replaced when it ends.
-    pub interactive_sessions: u32,
+    pub interactive_sessions: usize,
     /// Number of concurrent bulk sessions.
-    pub bulk_sessions: u32,
+    pub bulk_sessions: usize,
     /// Bytes per second in each direction of a bulk session.
     pub bulk_rate: u64,
     pub editors: EditorLoad,
@@ -118,54 +126,82 @@ pub fn run(options: &Options, log: impl FnMut(&str) + Send) -> Report {
 
 fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let plan = schedule::generate(options);
-    let mut cluster = cluster::ChaosCluster::start(options.members, options.uplink);
+    let (mut cluster, tokens) = setup::start_cluster(options);
+    let dir = cluster.site.path("");
     log(&format!(
         "seed {}: {} faults scheduled; logs in {}",
         options.seed,
         plan.len(),
-        cluster.log_dir().display()
+        dir.display()
     ));
-    let start = Instant::now();
-    let poller = gateway_poller::GatewayPoller::start(&cluster.site, start);
-    let callers = callers::Callers::start(&cluster, options, start);
-    let editors = cluster.start_editors(options, start);
-    warren_testkit::wait::sleep_until(Instant::now() + WARMUP);
-    cluster.back_up_all();
-    let before = usage::ClusterUsage::measure(&mut cluster);
-    let mut injector = injector::FaultInjector::new(&mut cluster, start, &mut log);
-    injector.run(&plan, options.duration);
-    let injector::InjectionResult {
-        ledger,
-        mut violations,
-        counts,
-    } = injector.finish();
-    let recovered = recovery::wait_for_recovery(&mut cluster, &poller, start, &mut log);
-    let after = recovered
-        .is_ok()
-        .then(|| usage::wait_for_baseline(&mut cluster, &before));
-    let mut history = editors.finish(&cluster.site);
+    let gateway = Arc::new(Mutex::default());
+    let _poller = start_polling(cluster.site.admin_client(), gateway.clone());
+    let callers = callers::Callers::start(&cluster.site, options);
+    let editors = ConfigEditors::start(
+        &mut cluster.site,
+        target::echo(),
+        options.load.editors,
+        epoch(),
+        options.seed,
+    );
+    sleep(WARMUP);
+    backups::back_up_all(&cluster.site);
+    let baseline = usage::measure(&cluster.site);
+
+    let injection = injector::run(&mut cluster, tokens, &plan, options.duration, &mut log);
+
+    let mut results = vec![
+        InvariantResult::new(
+            "each fault ends, and no process exits without one",
+            format!(
+                "{} faults, {} skipped",
+                plan.len() - injection.skipped,
+                injection.skipped
+            ),
+            injection.violations,
+        ),
+        recovery::check(&mut cluster, &injection.cloned, &gateway),
+        usage::check_released(&cluster.site, &baseline),
+    ];
+    let mut evidence = Evidence {
+        history: editors.finish(&cluster.site),
+        ..callers.finish()
+    };
+    results.push(usage::check_sessions_closed(&mut cluster.site));
     // Taking an agent out of service is a revision, and so is enabling it again.
-    for at in &ledger.admin_state_requests {
-        (0..2).for_each(|_| history.allow_other_change_from(at.saturating_sub(ADMIN_TIMEOUT)));
+    for at in &injection.admin_state_requests {
+        (0..2).for_each(|_| {
+            evidence
+                .history
+                .allow_other_change_from(at.saturating_sub(ADMIN_TIMEOUT))
+        });
     }
-    let sessions = callers.finish();
-    violations.extend(
-        recovered
-            .err()
-            .map(|reason| format!("not recovered: {reason}")),
-    );
-    violations.extend(after.as_ref().and_then(|(_, found)| found.clone()));
-    violations.extend(usage::wait_for_no_sessions(&mut cluster));
-    let evidence = evidence::Evidence::collect(&cluster, ledger, sessions, &poller, history);
-    violations.extend(
-        evidence
-            .save(&cluster)
-            .err()
-            .map(|error| format!("cannot save the evidence: {error}")),
-    );
-    let findings = oracle::check(&evidence);
-    let usage = (before, after.map(|(usage, _)| usage));
-    Report::new(
-        options, cluster, &evidence, counts, violations, findings, usage,
-    )
+    let gateway = std::mem::take(&mut *lock(&gateway));
+    evidence.records = gateway.records.into_values().collect();
+    evidence.snapshots = gateway.snapshots;
+    evidence.ledger = cluster.ledger.clone();
+    evidence.leaks = oracle::find_leaks(&dir, &injection.tokens);
+    evidence
+        .save(&dir)
+        .expect("the site's directory can be written");
+    results.extend(oracle::check(&evidence));
+    Report {
+        seed: options.seed,
+        duration: options.duration,
+        results,
+        cluster,
+    }
+}
+
+/// Polls the gateway until the returned threads are dropped.
+fn start_polling(admin: RpcClient, log: Arc<Mutex<gateway_log::GatewayLog>>) -> ThreadGroup<()> {
+    let mut poller = ThreadGroup::default();
+    poller.spawn(move |stop| {
+        while !stop.is_set() {
+            // The next poll makes up for a failed one.
+            let _ = gateway_log::poll(&admin, &log);
+            sleep(POLL_INTERVAL);
+        }
+    });
+    poller
 }

@@ -1,5 +1,8 @@
 //! The fault cases of `FAULTS.md`, which describes each fault and the expected behavior.
 //!
+//! A case injects a fixed sequence of faults into a [`Cluster`], measures the recovery, and passes
+//! the sessions of its load to the oracle.
+//!
 //! Short cases run once as part of the test suite. `e2e faults` runs any case repeatedly, and can
 //! record the worst value of each measurement in the table.
 
@@ -7,12 +10,20 @@ use std::{
     fmt::Debug,
     panic::{AssertUnwindSafe, catch_unwind},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use warren_testkit::{
-    load::SeededRng,
+    Site,
+    faults::netns,
+    load::{LoadResults, SeededRng},
     requirements::{self, Requirement},
+    wait::epoch,
+};
+
+use crate::{
+    cluster::Cluster,
+    oracle::{self, evidence::Evidence, gateway_log::fetch_records},
 };
 
 mod catalog;
@@ -23,7 +34,6 @@ mod group;
 mod identities;
 mod members;
 mod partitions;
-mod sites;
 mod support;
 mod table;
 mod targets;
@@ -31,6 +41,11 @@ mod tunnels;
 
 pub use catalog::FAULT_CASES;
 pub use table::{CaseResults, describe_row, replace_result};
+
+/// Generous timeout for anything that must happen eventually.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How quickly config writes must resume after the leader crashes or is partitioned.
+const WRITE_RECOVERY_LIMIT: Duration = Duration::from_secs(1);
 
 /// The test of one row in `FAULTS.md`.
 #[derive(Debug)]
@@ -77,9 +92,20 @@ impl Recorder {
         self.random.below(end)
     }
 
-    /// Records a duration with its documented `limit`. Panics only above `hard_limit`, which must
-    /// hold even on a busy machine.
-    fn check_duration(
+    /// Records a duration with its documented `limit`. Panics only above 30 s, which must hold even
+    /// on a busy machine.
+    fn check_duration(&mut self, name: &'static str, elapsed: Duration, limit: Duration) {
+        self.check_duration_below(name, elapsed, limit, WAIT_TIMEOUT);
+    }
+
+    /// Creates the resource `after`, and checks how long after `since` the write is acknowledged.
+    fn check_write(&mut self, name: &'static str, site: &Site, since: Instant, limit: Duration) {
+        support::write_until_acknowledged(site, "after");
+        self.check_duration(name, since.elapsed(), limit);
+    }
+
+    /// Like [`Self::check_duration`], but panics above `hard_limit`.
+    fn check_duration_below(
         &mut self,
         name: &'static str,
         elapsed: Duration,
@@ -104,10 +130,33 @@ impl Recorder {
         assert!(count <= limit, "{name}: {count}, limit is {limit}");
     }
 
-    /// Records cases that must never happen. Panics with the list if there are any.
-    fn check_empty(&mut self, name: &'static str, cases: &[impl Debug]) {
-        self.record(name, Unit::Count, cases.len() as f64, Some(0.0));
-        assert!(cases.is_empty(), "{name}: {cases:#?}");
+    /// Passes the sessions to the oracle, and panics with the violations if there are any.
+    fn check_sessions(&mut self, cluster: &Cluster, sessions: &LoadResults) {
+        let evidence = Evidence {
+            ledger: cluster.ledger.clone(),
+            sessions: sessions.to_vec(),
+            records: fetch_records(&cluster.site),
+            has_all_records: true,
+            ..Evidence::default()
+        };
+        let violations = oracle::violations(&oracle::check(&evidence));
+        self.record_count("failed opens", sessions.failures().len());
+        self.record(
+            "failures that no fault explains",
+            Unit::Count,
+            violations.len() as f64,
+            Some(0.0),
+        );
+        assert!(violations.is_empty(), "{violations:#?}");
+    }
+
+    /// Checks that no agent has logged a panic.
+    fn check_no_panics(&mut self, site: &Site) {
+        self.check_count(
+            "panics",
+            support::agent_logs(site).matches("panicked").count(),
+            0,
+        );
     }
 
     /// Records an informational count that has no limit.
@@ -162,7 +211,13 @@ impl FaultCase {
         };
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             requirements::require(self.needs);
-            (self.test)(&mut recorder);
+            // The gateway's records can only be dated if the clock starts before the first session.
+            epoch();
+            if self.needs == catalog::NEEDS_NFTABLES {
+                netns::run_isolated(|| (self.test)(&mut recorder));
+            } else {
+                (self.test)(&mut recorder);
+            }
         }));
         FaultRun {
             seed,

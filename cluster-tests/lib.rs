@@ -1,9 +1,12 @@
-//! Fault injection that the scenarios and the `e2e` binary share: the [`faults`] catalog and
-//! [`chaos`] runs.
+//! The fault harness that the scenarios and the `e2e` binary share.
 //!
-//! The harness that they build on is in [`warren_testkit`].
+//! A [`cluster::Cluster`] injects and records faults while a [`SessionLoad`] runs, and the oracle
+//! decides whether those faults explain what callers observed. [`chaos`] draws the faults at
+//! random. Each case in [`faults`] injects a fixed sequence, and also measures the recovery.
+//!
+//! [`SessionLoad`]: warren_testkit::load::SessionLoad
 
 pub mod chaos;
-mod cluster;
+pub mod cluster;
 pub mod faults;
 mod oracle;

@@ -1,4 +1,5 @@
-//! The invariants that hold during every fault, one file each.
+//! The oracle: the invariants that hold during every fault, one file each. They are pure functions
+//! of the [`Evidence`].
 
 use std::fmt;
 
@@ -9,7 +10,7 @@ mod data_integrity;
 mod drained;
 mod egress;
 pub(crate) mod evidence;
-pub(crate) mod gateway_poller;
+pub(crate) mod gateway_log;
 pub(crate) mod ledger;
 mod linearizability;
 mod quorum;
@@ -48,8 +49,26 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<InvariantResult> {
 
 pub(crate) use secrets::find_leaks;
 
+/// Lists the violations of all invariants.
+pub(crate) fn violations(results: &[InvariantResult]) -> Vec<String> {
+    let mut all = Vec::new();
+    for result in results {
+        all.extend(
+            result
+                .violations
+                .iter()
+                .map(|violation| format!("{}: {violation}", result.invariant)),
+        );
+    }
+    all
+}
+
 impl InvariantResult {
-    fn new(invariant: &'static str, summary: impl fmt::Display, violations: Vec<String>) -> Self {
+    pub(crate) fn new(
+        invariant: &'static str,
+        summary: impl fmt::Display,
+        violations: Vec<String>,
+    ) -> Self {
         Self {
             invariant,
             summary: summary.to_string(),

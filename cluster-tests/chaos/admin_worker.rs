@@ -4,7 +4,7 @@
 use std::{
     sync::mpsc::{Receiver, Sender, channel},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use warren_testkit::{
@@ -12,10 +12,11 @@ use warren_testkit::{
     rpc::{
         RpcClient, RpcError,
         admin::{
-            CreateTokenRequest, CreateTokenResponse, EmptyResponse, RevisionResponse,
-            RevokeAgentRequest, RotateTokensRequest, SetAdminStateRequest,
+            ClearAgentCloneRequest, EmptyResponse, RevokeAgentRequest, RotateTokensRequest,
+            SetAdminStateRequest,
         },
     },
+    wait::uptime,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(12);
@@ -35,6 +36,7 @@ pub(super) enum AdminAction {
     /// Creates a registration token.
     CreateToken,
     Revoke(String),
+    ClearClone(String),
 }
 
 /// The result of an admin action that a fault requested.
@@ -44,7 +46,7 @@ pub(super) struct ActionResult {
     pub(super) action: AdminAction,
     /// The new token for `CreateToken`, otherwise an empty string.
     pub(super) result: Result<String, RpcError>,
-    /// Completion time, relative to the start of the run.
+    /// The uptime at completion.
     pub(super) at: Duration,
 }
 
@@ -55,23 +57,19 @@ pub(super) struct AdminWorker {
 }
 
 impl AdminWorker {
-    pub(super) fn spawn(admin: RpcClient, start: Instant) -> Self {
+    pub(super) fn spawn(admin: RpcClient) -> Self {
         let (actions, action_rx) = channel::<(usize, AdminAction)>();
         let (result_tx, results) = channel();
         thread::spawn(move || {
             for (fault, action) in action_rx {
                 let result = execute_action(&admin, &action);
-                if result_tx
-                    .send(ActionResult {
-                        fault,
-                        action,
-                        result,
-                        at: start.elapsed(),
-                    })
-                    .is_err()
-                {
-                    return;
-                }
+                // A send fails only after the injector has finished.
+                let _ = result_tx.send(ActionResult {
+                    fault,
+                    action,
+                    result,
+                    at: uptime(),
+                });
             }
         });
         Self { actions, results }
@@ -89,35 +87,34 @@ impl AdminWorker {
 }
 
 pub(super) fn execute_action(admin: &RpcClient, action: &AdminAction) -> Result<String, RpcError> {
-    let group = GROUP.to_owned();
-    match action.clone() {
-        AdminAction::SetAdminState(agent, admin_state) => {
-            let request = SetAdminStateRequest {
+    // All responses but the token are ignored.
+    let EmptyResponse {} = match action.clone() {
+        AdminAction::CreateToken => return admin.create_token(GROUP),
+        AdminAction::SetAdminState(agent, state) => admin.call(
+            "Agents/SetAdminState",
+            SetAdminStateRequest {
                 agent,
-                admin_state: admin_state as i32,
-            };
-            admin
-                .call::<_, RevisionResponse>("Agents/SetAdminState", request, CALL_TIMEOUT)
-                .map(|_| String::new())
-        }
-        AdminAction::RotateTokens => admin
-            .call::<_, EmptyResponse>("Tokens/Rotate", RotateTokensRequest { group }, CALL_TIMEOUT)
-            .map(|_| String::new()),
-        AdminAction::CreateToken => {
-            let request = CreateTokenRequest {
-                group,
-                org_only: true,
-            };
-            admin
-                .call::<_, CreateTokenResponse>("Tokens/Create", request, CALL_TIMEOUT)
-                .map(|response| response.token)
-        }
-        AdminAction::Revoke(agent) => admin
-            .call::<_, EmptyResponse>(
-                "Agents/Revoke",
-                RevokeAgentRequest { agent, force: true },
-                CALL_TIMEOUT,
-            )
-            .map(|_| String::new()),
-    }
+                admin_state: state as i32,
+            },
+            CALL_TIMEOUT,
+        )?,
+        AdminAction::RotateTokens => admin.call(
+            "Tokens/Rotate",
+            RotateTokensRequest {
+                group: GROUP.to_owned(),
+            },
+            CALL_TIMEOUT,
+        )?,
+        AdminAction::Revoke(agent) => admin.call(
+            "Agents/Revoke",
+            RevokeAgentRequest { agent, force: true },
+            CALL_TIMEOUT,
+        )?,
+        AdminAction::ClearClone(agent) => admin.call(
+            "Agents/ClearClone",
+            ClearAgentCloneRequest { agent },
+            CALL_TIMEOUT,
+        )?,
+    };
+    Ok(String::new())
 }

@@ -6,21 +6,35 @@ use std::{
     process::Command,
 };
 
-use warren_testkit::Process;
+use warren_testkit::{Process, Site};
 
-/// Replaces the backup of a data directory that no running process is using.
-pub(super) fn back_up(data_dir: &Path) {
-    replace_with_copy(data_dir, &backup_dir(data_dir));
+use crate::cluster::Fault;
+
+/// Restores the data directory of a stopped process if the fault says so. Any other stop replaces
+/// the backup.
+pub(super) fn back_up_or_restore(fault: Fault, data_dir: &Path) {
+    if fault.rolls_back() {
+        replace_with_copy(&backup_dir(data_dir), data_dir);
+    } else {
+        replace_with_copy(data_dir, &backup_dir(data_dir));
+    }
 }
 
-/// Replaces a data directory with its latest backup.
-pub(super) fn restore(data_dir: &Path) {
-    replace_with_copy(&backup_dir(data_dir), data_dir);
+/// Takes the first backup of the gateway and of each member.
+pub(super) fn back_up_all(site: &Site) {
+    let gateway_dir = gateway_data_dir(site);
+    snapshot(&site.gateway, &gateway_dir, &backup_dir(&gateway_dir));
+    for agent in &site.agents {
+        snapshot(
+            &agent.process,
+            &agent.data_dir(),
+            &backup_dir(&agent.data_dir()),
+        );
+    }
 }
 
-/// Backs up the data directory of a running process.
-pub(super) fn back_up_running(process: &Process, data_dir: &Path) {
-    snapshot(process, data_dir, &backup_dir(data_dir));
+pub(super) fn gateway_data_dir(site: &Site) -> PathBuf {
+    site.path("gateway/data")
 }
 
 /// Copies the data directory of a running process while it is paused, like a VM snapshot.

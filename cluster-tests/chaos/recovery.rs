@@ -1,104 +1,97 @@
 //! Checks that the site recovers fully after all faults are undone.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
 use warren_testkit::{
-    GROUP, http, poll_until,
+    poll_until,
     rpc::{
         RpcClient,
-        admin::{
-            AgentStatus, ClearAgentCloneRequest, EmptyResponse, GetStatusRequest,
-            GetStatusResponse, MemberRole,
-        },
+        admin::{AgentStatus, MemberRole},
     },
+    thread_group::lock,
+    wait::uptime,
 };
 
 use super::{
     admin_worker::{AdminAction, AdminState, execute_action},
-    cluster::ChaosCluster,
+    callers::ECHO_RESOURCE,
 };
-use crate::oracle::gateway_poller::GatewayPoller;
+use crate::{
+    cluster::Cluster,
+    oracle::{InvariantResult, gateway_log::GatewayLog},
+};
 
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-const REBALANCE_TIMEOUT: Duration = Duration::from_secs(60);
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of each step of the recovery.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until all members are active, have the same revision and receive new sessions, and one is
-/// the leader. On timeout, returns the condition that is not met.
-pub(super) fn wait_for_recovery(
-    cluster: &mut ChaosCluster,
-    records: &GatewayPoller,
-    start: Instant,
-    log: &mut dyn FnMut(&str),
-) -> Result<(), String> {
+/// the leader. `cloned` holds the IDs of the agents that were cloned.
+pub(super) fn check(
+    cluster: &mut Cluster,
+    cloned: &[String],
+    gateway: &Mutex<GatewayLog>,
+) -> InvariantResult {
     let started = Instant::now();
-    cluster.temporary_agent = None;
-    for relays in &cluster.relays {
-        relays.heal_tunnels();
-        relays.peers.heal();
-    }
-    let admin = cluster.site.admin_client();
-    for agent in &cluster.site.agents {
-        poll_until(CONVERGENCE_TIMEOUT, || {
-            execute_action(
-                &admin,
-                &AdminAction::SetAdminState(agent.id.clone(), AdminState::Enabled),
-            )
-            .ok()
-        })
-        .ok_or_else(|| format!("{} cannot be enabled", agent.name))?;
-    }
-    // A cloned agent serves, but is degraded until an admin has looked into it. Other agents must
-    // not be flagged.
-    for agent in &cluster.cloned {
-        let request = ClearAgentCloneRequest {
-            agent: agent.clone(),
-        };
-        let clear = || {
-            admin
-                .call::<_, EmptyResponse>("Agents/ClearClone", request.clone(), CALL_TIMEOUT)
-                .ok()
-        };
-        poll_until(CONVERGENCE_TIMEOUT, clear)
-            .ok_or_else(|| format!("the clone flag of {agent} cannot be cleared"))?;
-    }
-    let mut last_error = String::new();
-    let healthy = poll_until(CONVERGENCE_TIMEOUT, || {
-        match check_group_health(cluster, &admin) {
-            Ok(()) => Some(()),
-            Err(reason) => {
-                last_error = reason;
-                None
-            }
-        }
-    });
-    healthy.ok_or_else(|| format!("after {CONVERGENCE_TIMEOUT:?} {last_error}"))?;
-    let at = start.elapsed();
-    log(&format!(
-        "{:9.3} healthy again, {:.1?} after the last fault",
-        at.as_secs_f64(),
-        started.elapsed()
-    ));
-    let ids: Vec<&String> = cluster.site.agents.iter().map(|agent| &agent.id).collect();
-    let spread = poll_until(REBALANCE_TIMEOUT, || {
-        let serving = records.serving_members("answers", at);
-        ids.iter().all(|id| serving.contains(id)).then_some(())
-    });
-    let serving = || format!("{:?} of {ids:?}", records.serving_members("answers", at));
-    spread.ok_or_else(|| format!("new sessions go to some members only: {}", serving()))?;
-    log(&format!(
-        "{:9.3} new sessions on every member",
-        start.elapsed().as_secs_f64()
-    ));
-    Ok(())
+    let failure = wait_for_recovery(cluster, cloned, gateway).err();
+    let summary = format!("{:.1?} after the last fault", started.elapsed());
+    InvariantResult::new("the group recovers fully", summary, Vec::from_iter(failure))
 }
 
-fn check_group_health(cluster: &mut ChaosCluster, admin: &RpcClient) -> Result<(), String> {
-    let request = GetStatusRequest {
-        group: GROUP.to_owned(),
-    };
-    let status: GetStatusResponse = admin
-        .call("Groups/GetStatus", request, CALL_TIMEOUT)
+fn wait_for_recovery(
+    cluster: &mut Cluster,
+    cloned: &[String],
+    gateway: &Mutex<GatewayLog>,
+) -> Result<(), String> {
+    let admin = cluster.site.admin_client();
+    let ids: Vec<_> = cluster
+        .site
+        .agents
+        .iter()
+        .map(|agent| agent.id.clone())
+        .collect();
+    let enable = ids
+        .iter()
+        .map(|id| AdminAction::SetAdminState(id.clone(), AdminState::Enabled));
+    // A cloned agent serves, but is degraded until an admin has looked into it. Other agents must
+    // not be flagged.
+    let clear = cloned.iter().cloned().map(AdminAction::ClearClone);
+    for action in enable.chain(clear) {
+        retry(|| execute_action(&admin, &action).map_err(|error| format!("{action:?}: {error}")))?;
+    }
+    retry(|| check_group_health(cluster, &admin))?;
+    let healthy_at = uptime();
+    retry(|| {
+        ids.iter()
+            .try_for_each(|id| check_serves(&lock(gateway), id, healthy_at))
+    })
+}
+
+/// Repeats `step` until it succeeds. On timeout, returns its last error.
+fn retry<T>(mut step: impl FnMut() -> Result<T, String>) -> Result<(), String> {
+    let mut result = Ok(());
+    poll_until(STEP_TIMEOUT, || {
+        result = step().map(drop);
+        result.is_ok().then_some(())
+    });
+    result
+}
+
+fn check_serves(gateway: &GatewayLog, id: &str, since: Duration) -> Result<(), String> {
+    let mut records = gateway.records.values();
+    let found = records.find(|record| {
+        record.started >= since && record.resource == ECHO_RESOURCE && record.member == id
+    });
+    found
+        .map(drop)
+        .ok_or_else(|| format!("{id} gets no new sessions"))
+}
+
+fn check_group_health(cluster: &mut Cluster, admin: &RpcClient) -> Result<(), String> {
+    let status = admin
+        .group_status()
         .map_err(|failure| format!("cannot get group status: {failure}"))?;
     let unhealthy = status.members.iter().find(|member| {
         member.status() != AgentStatus::Active
@@ -115,25 +108,18 @@ fn check_group_health(cluster: &mut ChaosCluster, admin: &RpcClient) -> Result<(
         return Err(format!("the group is {status:?}"));
     }
     // Checks the members' own metrics: one leads, and all have applied the same revision.
-    let mut leaders = 0.0;
-    let mut applied = Vec::new();
-    for agent in &mut cluster.site.agents {
-        let address = agent.process.address("metrics");
-        let (_, text) =
-            http::get(address, "/metrics").map_err(|error| format!("{}: {error}", agent.name))?;
-        leaders += http::sum_samples(&text, "warren_raft_is_leader", "");
-        applied.push(http::sum_samples(&text, "warren_group_config_revision", ""));
-    }
-    if leaders != 1.0 {
-        return Err(format!("{leaders} members lead"));
-    }
+    let members: Vec<_> = (0..status.members.len())
+        .filter_map(|index| cluster.raft_status(index))
+        .collect();
+    let leaders = members.iter().filter(|raft| raft.is_leader).count();
     // Editors still write, so the members' revisions are compared with one that was read before.
-    if applied
+    let current = members
         .iter()
-        .any(|revision| *revision < status.revision as f64)
-    {
+        .filter(|raft| raft.revision >= status.revision)
+        .count();
+    if leaders != 1 || current != status.members.len() {
         return Err(format!(
-            "members have applied {applied:?} of revision {}",
+            "at revision {}, the members report {members:?}",
             status.revision
         ));
     }

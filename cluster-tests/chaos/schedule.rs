@@ -5,7 +5,7 @@ use std::time::Duration;
 use warren_testkit::{faults::relay::CloseMode, load::SeededRng};
 
 use super::Options;
-use crate::cluster::fault::{BlockedDirections, Fault, Victim};
+use crate::cluster::{BlockedDirections, Fault};
 
 /// The lifetime of agents' certificates, which is the shortest that a gateway accepts.
 pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
@@ -17,6 +17,8 @@ const MAX_GATEWAY_OUTAGE_SECS: f64 = 3.0;
 pub(super) struct ScheduledFault {
     pub(super) at: Duration,
     pub(super) fault: Fault,
+    /// The index of the member to hit, if the fault hits one. `None` stands for the leader.
+    pub(super) victim: Option<usize>,
     pub(super) duration: Duration,
 }
 
@@ -29,15 +31,18 @@ pub(super) fn generate(options: &Options) -> Vec<ScheduledFault> {
     let mut at = 0.0;
     loop {
         // Gaps are uniformly distributed, so some faults overlap and others are far apart.
-        at += mean * 2.0 * random_fraction(&mut random);
+        at += mean * 2.0 * random.fraction();
         if at >= options.duration.as_secs_f64() {
             return plan;
         }
+        let index = random.below(options.members as u64 + 1) as usize;
+        let victim = (index < options.members).then_some(index);
         let (fault, duration) = random_fault(&mut random, options.members);
         let duration = Duration::from_secs_f64(duration).min(options.max_fault_duration);
         plan.push(ScheduledFault {
             at: Duration::from_secs_f64(at),
             fault,
+            victim,
             duration,
         });
     }
@@ -45,37 +50,27 @@ pub(super) fn generate(options: &Options) -> Vec<ScheduledFault> {
 
 /// A fault and its duration in seconds.
 fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
-    let index = random.below(members as u64 + 1) as usize;
-    let victim = if index == members {
-        Victim::Leader
-    } else {
-        Victim::Member(index)
-    };
     let directions = BlockedDirections::ALL[random.below(3) as usize];
     let end = [CloseMode::Reset, CloseMode::Fin][random.below(2) as usize];
     let delay = Duration::from_millis(5 + random.below(56));
-    let mut between = |min: f64, max: f64| min + (max - min) * random_fraction(random);
+    let mut between = |min: f64, max: f64| min + (max - min) * random.fraction();
     let weights: [(u64, Fault, f64); 29] = [
-        (10, Fault::Kill(victim), between(0.2, 8.0)),
-        (6, Fault::Kill(Victim::Leader), between(0.2, 8.0)),
-        (4, Fault::Terminate(victim), between(0.2, 5.0)),
-        (8, Fault::Freeze(victim), between(0.5, 12.0)),
-        (2, Fault::Reload(victim), 0.0),
-        (12, Fault::Upgrade(victim), 0.0),
+        (10, Fault::Kill, between(0.2, 8.0)),
+        (6, Fault::KillLeader, between(0.2, 8.0)),
+        (4, Fault::Terminate, between(0.2, 5.0)),
+        (8, Fault::Freeze, between(0.5, 12.0)),
+        (2, Fault::Reload, 0.0),
+        (12, Fault::Upgrade, 0.0),
         (8, Fault::UpgradeGateway, 0.0),
-        (10, Fault::Cut(victim, end), 0.0),
-        (10, Fault::BlackHole(victim, directions), between(1.0, 12.0)),
-        (5, Fault::Refuse(victim), between(0.5, 6.0)),
-        (5, Fault::Delay(victim, delay), between(2.0, 10.0)),
-        (
-            7,
-            Fault::PeerBlackHole(victim, directions),
-            between(1.0, 10.0),
-        ),
-        (4, Fault::PeerCut(victim, end), 0.0),
-        (4, Fault::PeerDelay(victim, delay), between(2.0, 10.0)),
-        (5, Fault::Drain(victim), between(2.0, 8.0)),
-        (3, Fault::Disable(victim), between(2.0, 8.0)),
+        (10, Fault::Cut(end), 0.0),
+        (10, Fault::BlackHole(directions), between(1.0, 12.0)),
+        (5, Fault::Refuse, between(0.5, 6.0)),
+        (5, Fault::Delay(delay), between(2.0, 10.0)),
+        (7, Fault::PeerBlackHole(directions), between(1.0, 10.0)),
+        (4, Fault::PeerCut(end), 0.0),
+        (4, Fault::PeerDelay(delay), between(2.0, 10.0)),
+        (5, Fault::Drain, between(2.0, 8.0)),
+        (3, Fault::Disable, between(2.0, 8.0)),
         (4, Fault::KillGateway, between(0.0, MAX_GATEWAY_OUTAGE_SECS)),
         (
             2,
@@ -88,14 +83,10 @@ fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
             between(0.3, MAX_GATEWAY_OUTAGE_SECS),
         ),
         (4, Fault::PeerPartition, between(20.0, 25.0)),
-        (5, Fault::Isolate(victim), between(5.0, 20.0)),
-        (
-            2,
-            Fault::Expire(victim),
-            CERTIFICATE_LIFETIME.as_secs_f64() + 5.0,
-        ),
-        (8, Fault::Restore(victim), between(0.2, 5.0)),
-        (6, Fault::Duplicate(victim), between(2.0, 15.0)),
+        (5, Fault::Isolate, between(5.0, 20.0)),
+        (2, Fault::Expire, CERTIFICATE_LIFETIME.as_secs_f64() + 5.0),
+        (8, Fault::Restore, between(0.2, 5.0)),
+        (6, Fault::Duplicate, between(2.0, 15.0)),
         (
             8,
             Fault::RestoreGateway,
@@ -120,11 +111,6 @@ fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
         drawn -= weight;
     }
     (Fault::RotateTokens, 0.0)
-}
-
-/// Returns a number in `[0, 1)`.
-fn random_fraction(random: &mut SeededRng) -> f64 {
-    random.below(1 << 32) as f64 / (1_u64 << 32) as f64
 }
 
 #[cfg(test)]
@@ -162,7 +148,7 @@ mod tests {
                     .to_owned()
             })
             .collect();
-        assert_eq!(kinds.len(), 29, "{kinds:?}");
+        assert_eq!(kinds.len(), 30, "{kinds:?}");
         assert!(
             plan.iter()
                 .all(|scheduled| scheduled.duration <= options(1).max_fault_duration)

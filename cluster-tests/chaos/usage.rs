@@ -1,13 +1,10 @@
 //! Checks for leaks of memory, file descriptors and sessions.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
-use warren_testkit::{Process, http, poll_until};
+use warren_testkit::{Process, Site, poll_until, usage};
 
-use super::cluster::ChaosCluster;
+use crate::oracle::InvariantResult;
 
 /// How soon the processes must release what they used during the faults.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -16,106 +13,76 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const RESIDENT_SLACK: u64 = 12 << 20;
 const FILES_SLACK: usize = 12;
 
-/// The usage of each process, by its name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ClusterUsage(pub(super) Vec<(String, ProcessUsage)>);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What one process holds.
+#[derive(Debug)]
 pub(super) struct ProcessUsage {
+    name: String,
     /// Anonymous resident memory, in bytes.
-    pub(super) resident: u64,
-    pub(super) files: usize,
-}
-
-impl ClusterUsage {
-    pub(super) fn measure(cluster: &mut ChaosCluster) -> Self {
-        let agents = cluster
-            .site
-            .agents
-            .iter()
-            .map(|agent| (agent.name.clone(), ProcessUsage::measure(&agent.process)));
-        Self(
-            [(
-                "gateway".to_owned(),
-                ProcessUsage::measure(&cluster.site.gateway),
-            )]
-            .into_iter()
-            .chain(agents)
-            .collect(),
-        )
-    }
-
-    /// Describes the processes whose usage exceeds the baseline by more than 10% plus the slack.
-    fn excess_over(&self, before: &Self) -> Option<String> {
-        let grown = self
-            .0
-            .iter()
-            .zip(&before.0)
-            .filter(|((_, now), (_, baseline))| {
-                now.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
-                    || now.files > baseline.files * 11 / 10 + FILES_SLACK
-            });
-        let messages: Vec<_> = grown
-            .map(|((name, now), (_, baseline))| {
-                format!(
-                    "{name} holds {} MiB and {} files after {} MiB and {} before",
-                    now.resident >> 20,
-                    now.files,
-                    baseline.resident >> 20,
-                    baseline.files
-                )
-            })
-            .collect();
-        (!messages.is_empty()).then(|| messages.join(", "))
-    }
+    resident: u64,
+    files: usize,
 }
 
 impl ProcessUsage {
-    fn measure(process: &Process) -> Self {
-        let files = fs::read_dir(format!("/proc/{}/fd", process.pid())).map_or(0, Iterator::count);
+    fn measure(name: &str, process: &Process) -> Self {
         Self {
+            name: name.to_owned(),
             resident: process.anonymous_rss_bytes(),
-            files,
+            files: usage::open_files(process.pid()),
         }
+    }
+
+    /// Returns whether this exceeds the baseline by more than 10% plus the slack.
+    fn exceeds(&self, baseline: &Self) -> bool {
+        self.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
+            || self.files > baseline.files * 11 / 10 + FILES_SLACK
     }
 }
 
-/// Waits, still under load, until usage returns to the baseline. Returns the usage and any
-/// remaining excess.
-pub(super) fn wait_for_baseline(
-    cluster: &mut ChaosCluster,
-    before: &ClusterUsage,
-) -> (ClusterUsage, Option<String>) {
-    let recovered = poll_until(RELEASE_TIMEOUT, || {
-        let usage = ClusterUsage::measure(cluster);
-        usage.excess_over(before).is_none().then_some(usage)
+/// Measures the gateway and each agent.
+pub(super) fn measure(site: &Site) -> Vec<ProcessUsage> {
+    let agents = site
+        .agents
+        .iter()
+        .map(|agent| ProcessUsage::measure(&agent.name, &agent.process));
+    agents
+        .chain([ProcessUsage::measure("gateway", &site.gateway)])
+        .collect()
+}
+
+/// Waits, still under load, until usage returns to the baseline.
+pub(super) fn check_released(site: &Site, baseline: &[ProcessUsage]) -> InvariantResult {
+    let mut changes = Vec::new();
+    let mut violations = Vec::new();
+    poll_until(RELEASE_TIMEOUT, || {
+        changes.clear();
+        violations.clear();
+        for (now, before) in measure(site).iter().zip(baseline) {
+            let change = format!(
+                "{} from {} to {} MiB and {} to {} files",
+                now.name,
+                before.resident >> 20,
+                now.resident >> 20,
+                before.files,
+                now.files
+            );
+            violations.extend(now.exceeds(before).then(|| change.clone()));
+            changes.push(change);
+        }
+        violations.is_empty().then_some(())
     });
-    match recovered {
-        Some((usage, _)) => (usage, None),
-        None => {
-            let usage = ClusterUsage::measure(cluster);
-            let excess = usage
-                .excess_over(before)
-                .map(|excess| format!("not released within {RELEASE_TIMEOUT:?}: {excess}"));
-            (usage, excess)
-        }
-    }
+    InvariantResult::new(
+        "memory and files are released",
+        changes.join(", "),
+        violations,
+    )
 }
 
-/// Waits until the gateway reports no open sessions. Returns an error message on timeout.
-pub(super) fn wait_for_no_sessions(cluster: &mut ChaosCluster) -> Option<String> {
-    let address = cluster.site.gateway.address("metrics");
-    let sessions = || {
-        let (_, text) = http::get(address, "/metrics").ok()?;
-        Some(http::sum_samples(&text, "warren_gateway_sessions", ""))
-    };
-    let started = Instant::now();
-    let drained = poll_until(RELEASE_TIMEOUT, || sessions().filter(|open| *open == 0.0));
-    drained.is_none().then(|| {
-        format!(
-            "sessions are left {:?} after the last caller: {:?}",
-            started.elapsed(),
-            sessions()
-        )
-    })
+/// Waits until the gateway reports no open sessions.
+pub(super) fn check_sessions_closed(site: &mut Site) -> InvariantResult {
+    let mut count_open = || site.gateway.metric("warren_gateway_sessions", "");
+    let closed = poll_until(RELEASE_TIMEOUT, || (count_open() == 0.0).then_some(()));
+    let left = closed
+        .is_none()
+        .then(|| format!("{} are open after {RELEASE_TIMEOUT:?}", count_open()));
+    InvariantResult::new("no session outlives its caller", "", Vec::from_iter(left))
 }

@@ -7,15 +7,14 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, assert_holds, eventually,
+    LaunchEnv, Site, assert_holds, eventually,
     faults::netns::{self, Firewall},
-    load::{
-        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes,
-    },
+    load::{self, BulkLoad, BulkSession, BulkTarget, SessionLoad, TransferSizes},
+    target,
     wait::sleep,
 };
 
-use crate::resume::print_summary;
+use crate::resume::finish_interactive;
 
 const INTERACTIVE_SESSIONS: usize = 200;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,20 +41,23 @@ fn run_in_namespace() {
 
 struct LoadedSite {
     site: Site,
-    interactive: InteractiveLoad,
+    interactive: SessionLoad,
 }
 
 impl LoadedSite {
     fn start(tunnels: usize) -> Self {
         let mut site = Site::builder().start();
-        site.add_agent("agent-1", &["--tunnels", &tunnels.to_string()]);
-        site.wait_for_members(1);
+        site.grow_to(
+            1,
+            &LaunchEnv::default(),
+            &["--tunnels", &tunnels.to_string()],
+        );
         let up = || netns::client_ports(site.listen_addr()).len() == tunnels;
         eventually("the tunnels are up", Duration::from_secs(20), || {
             up().then_some(())
         });
-        let answers = site.create_resource("answers", InteractiveTarget::new().address);
-        let interactive = InteractiveLoad::start(
+        let answers = site.create_resource("answers", target::echo());
+        let interactive = SessionLoad::interactive(
             answers,
             INTERACTIVE_SESSIONS,
             REQUEST_INTERVAL,
@@ -73,16 +75,6 @@ impl LoadedSite {
         });
         elapsed
     }
-
-    fn finish(self) {
-        let summary = self.interactive.finish();
-        print_summary(&summary);
-        assert!(
-            summary.failures.is_empty(),
-            "{:?}",
-            summary.failures.first()
-        );
-    }
 }
 
 /// Drops all packets of one of two tunnels.
@@ -95,7 +87,7 @@ fn black_hole_one_tunnel(firewall: &Firewall) {
         sleep(Duration::from_secs(12));
         run.wait_for_progress();
         firewall.clear();
-        run.finish();
+        finish_interactive(run.interactive);
     }
 }
 
@@ -110,7 +102,7 @@ fn black_hole_gateway(firewall: &Firewall) {
     firewall.clear();
     let elapsed = run.wait_for_progress();
     println!("{elapsed:.1?} after its end all went on");
-    run.finish();
+    finish_interactive(run.interactive);
 }
 
 /// Injects a fault every two seconds under load, and checks that no session is lost.
@@ -142,6 +134,6 @@ fn repeat_fault(description: &str, inject_fault: impl Fn(SocketAddr)) {
         BYTES_PER_SESSION >> 20,
         lost.len()
     );
-    run.finish();
+    finish_interactive(run.interactive);
     assert!(lost.is_empty(), "{lost:?}");
 }

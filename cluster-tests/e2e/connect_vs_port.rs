@@ -5,15 +5,15 @@
 use std::{
     io::{Read, Write},
     net::{Shutdown, SocketAddr},
-    thread,
     time::{Duration, Instant},
 };
 
 use warren_testkit::{
     LaunchEnv, Relay, Site, caller,
     faults::netns::{self, Lan},
-    load::median,
+    load::{SessionLoad, median},
     target,
+    wait::sleep,
 };
 
 const ROUNDS: usize = 3;
@@ -105,16 +105,7 @@ fn measure_upload(to: SocketAddr) -> f64 {
 /// Sessions a second, each with one round trip.
 fn measure_open_rate(to: SocketAddr, callers: usize) -> f64 {
     let started = Instant::now();
-    let one = || {
-        (0..)
-            .take_while(|_| caller::open_echo(to).is_ok() && started.elapsed() < OPEN_RATE_DURATION)
-            .count()
-    };
-    let count: usize = thread::scope(|scope| {
-        let all: Vec<_> = (0..callers).map(|_| scope.spawn(one)).collect();
-        all.into_iter()
-            .map(|one| one.join().expect("a caller"))
-            .sum()
-    });
-    count as f64 / started.elapsed().as_secs_f64()
+    let load = SessionLoad::opens(to, callers, Duration::ZERO);
+    sleep(OPEN_RATE_DURATION);
+    load.finish().assert_no_failures().len() as f64 / started.elapsed().as_secs_f64()
 }

@@ -10,20 +10,17 @@ use std::{
     env, fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::SeqCst},
-    },
     time::{Duration, Instant, SystemTime},
 };
 
 use serde_json::{Value, json};
+use warren_cluster_tests::cluster::{Cluster, Fault};
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Relay, Site, caller,
+    ExtraGateway, LaunchEnv, Postgres, Relay, Site,
     faults::netns::{self, Firewall},
-    http, target,
-    thread_group::ThreadGroup,
-    wait::sleep,
+    http,
+    load::{CallerProfile, Lifetime, SessionLoad},
+    target,
 };
 
 use crate::process;
@@ -37,7 +34,13 @@ mod scenarios;
 /// Replaces the `for` duration of every alert rule, to keep the test short.
 const PENDING_PERIOD: &str = "2s";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const CALLERS: usize = 12;
+const CALLERS: CallerProfile = CallerProfile {
+    callers: 12,
+    open_interval: Duration::from_millis(100),
+    lifetime: Lifetime::Between(Duration::from_secs(2), Duration::from_secs(2)),
+    request_interval: Duration::from_millis(100),
+    seed: 0,
+};
 /// Titles of the queries that return no data in this test, each with the reason.
 const EXPECTED_EMPTY: [(&str, &str); 4] = [
     ("customer", "the test group has no customer"),
@@ -72,9 +75,7 @@ fn run_in_namespace() {
     run.cut_tunnels();
     run.fail_targets();
     run.kill_one_agent();
-    run.kill_two_agents();
-    run.kill_all_agents();
-    run.kill_gateway();
+    run.kill_several_processes();
     run.partition_follower();
     run.freeze_leaders();
     run.slow_down_disk();
@@ -93,18 +94,18 @@ fn other_version() -> Option<LaunchEnv> {
 }
 
 struct MonitoredSite {
-    site: Site,
+    cluster: Cluster,
     /// The second gateway, once it has been started.
     second_gateway: Option<ExtraGateway>,
     /// Command-line flags shared by all gateways.
     gateway_args: Vec<String>,
     _postgres: Postgres,
-    relay: Relay,
+
     firewall: Firewall,
     prometheus: Prometheus,
     started_at: SystemTime,
     echo: SocketAddr,
-    load: BackgroundCallers,
+    load: SessionLoad,
     /// The time of the latest fault or repair.
     last_change: Instant,
     /// How long each alert took to fire after its fault, and to resolve after the repair.
@@ -147,15 +148,17 @@ impl MonitoredSite {
             PENDING_PERIOD,
         );
         let echo = site.create_resource("echo", target::echo());
-        let load = BackgroundCallers::start(echo);
+        let load = SessionLoad::start(&[echo], CALLERS);
         let started_at = SystemTime::now();
         let last_change = Instant::now();
+        let mut cluster = Cluster::new(site);
+        // All agents share this relay.
+        cluster.tunnels.push(relay);
         let mut run = Self {
-            site,
+            cluster,
             second_gateway: None,
             gateway_args,
             _postgres: postgres,
-            relay,
             firewall,
             prometheus,
             started_at,
@@ -170,7 +173,10 @@ impl MonitoredSite {
 
     /// Updates the scrape targets. Needed after a restart, because the metrics ports change.
     fn update_scrape_targets(&mut self) {
-        let mut gateways = vec![("gateway-1".to_owned(), self.site.gateway.address("metrics"))];
+        let mut gateways = vec![(
+            "gateway-1".to_owned(),
+            self.cluster.site.gateway.address("metrics"),
+        )];
         let other = self
             .second_gateway
             .as_mut()
@@ -178,6 +184,7 @@ impl MonitoredSite {
         gateways.extend(other);
         self.prometheus.set_scrape_targets("gateway", &gateways);
         let agents: Vec<_> = self
+            .cluster
             .site
             .agents
             .iter_mut()
@@ -186,51 +193,45 @@ impl MonitoredSite {
         self.prometheus.set_scrape_targets("agents", &agents);
     }
 
-    /// Waits until the alert fires, and records the time.
-    fn wait_until_firing(&mut self, alert: &'static str) {
-        self.prometheus.wait_for(
-            &format!("{alert} fires"),
-            &firing_query(alert),
-            WAIT_TIMEOUT,
-        );
-        self.alerts
-            .insert(alert, (self.last_change.elapsed(), None));
+    /// Waits until the alerts fire, and records the times.
+    fn wait_until_firing(&mut self, alerts: &[&'static str]) {
+        for alert in alerts {
+            self.prometheus.wait_for(
+                &format!("{alert} fires"),
+                &firing_query(alert),
+                WAIT_TIMEOUT,
+            );
+            self.alerts
+                .insert(alert, (self.last_change.elapsed(), None));
+        }
     }
 
-    fn wait_until_resolved(&mut self, alert: &'static str) {
-        self.prometheus.wait_for(
-            &format!("{alert} resolves"),
-            &format!("absent({})", firing_query(alert)),
-            WAIT_TIMEOUT * 2,
-        );
-        self.alerts.entry(alert).or_default().1 = Some(self.last_change.elapsed());
+    fn wait_until_resolved(&mut self, alerts: &[&'static str]) {
+        for alert in alerts {
+            let query = format!("absent({})", firing_query(alert));
+            self.prometheus
+                .wait_for(&format!("{alert} resolves"), &query, WAIT_TIMEOUT * 2);
+            self.alerts.entry(alert).or_default().1 = Some(self.last_change.elapsed());
+        }
     }
 
-    fn wait_until_all_firing(&mut self, alerts: &[&'static str]) {
-        alerts
-            .iter()
-            .for_each(|alert| self.wait_until_firing(alert));
+    /// Returns whether a query has any result now.
+    fn matches(&self, query: &str) -> bool {
+        !self
+            .prometheus
+            .query(query)
+            .expect("the expression is valid")
+            .is_empty()
     }
 
-    fn wait_until_all_resolved(&mut self, alerts: &[&'static str]) {
-        alerts
-            .iter()
-            .for_each(|alert| self.wait_until_resolved(alert));
-    }
-
-    fn kill_agents(&mut self, agents: &[usize]) {
+    /// Injects a fault, and heals it once its alerts fire.
+    fn inject_until_firing(&mut self, fault: Fault, victims: &[usize], alerts: &[&'static str]) {
         self.last_change = Instant::now();
-        agents
-            .iter()
-            .for_each(|agent| self.site.agents[*agent].process.kill());
-    }
-
-    fn restart_agents(&mut self, agents: &[usize]) {
+        let entry = self.cluster.inject(fault, victims);
+        self.wait_until_firing(alerts);
         self.last_change = Instant::now();
-        agents
-            .iter()
-            .for_each(|agent| self.site.agents[*agent].restart());
-        self.site.wait_for_members(3);
+        self.cluster.heal(entry);
+        self.cluster.site.wait_for_members(3);
         self.update_scrape_targets();
     }
 
@@ -240,8 +241,13 @@ impl MonitoredSite {
             .second_gateway
             .iter_mut()
             .map(|other| &mut other.process);
-        let agents = self.site.agents.iter_mut().map(|agent| &mut agent.process);
-        let processes = std::iter::once(&mut self.site.gateway)
+        let agents = self
+            .cluster
+            .site
+            .agents
+            .iter_mut()
+            .map(|agent| &mut agent.process);
+        let processes = std::iter::once(&mut self.cluster.site.gateway)
             .chain(others)
             .chain(agents);
         let texts = processes.map(|process| http::metrics(process.address("metrics")));
@@ -254,7 +260,7 @@ impl MonitoredSite {
     /// Asserts that every expression returned data and that every alert fired and resolved.
     fn assert_queries_and_alerts(mut self) {
         let mut failures = self.lint_metrics();
-        let opens = self.load.finish();
+        let opens = self.load.finish().len();
         let seconds = self.started_at.elapsed().unwrap_or_default().as_secs();
         let mut frames = Vec::new();
         let mut query_count = 0;
@@ -343,51 +349,6 @@ fn panel_frame(board: &str, panel: u64, legend: &str, series: &[Series]) -> Valu
         })
         .collect();
     json!({"board": board, "panel": panel, "legend": legend, "series": series})
-}
-
-/// Background callers that keep opening and closing sessions.
-struct BackgroundCallers {
-    opens: Arc<AtomicU64>,
-    callers: ThreadGroup<()>,
-}
-
-impl BackgroundCallers {
-    fn start(echo: SocketAddr) -> Self {
-        let all = Arc::new(AtomicU64::new(0));
-        let mut callers = ThreadGroup::default();
-        for _ in 0..CALLERS {
-            let opens = all.clone();
-            callers.spawn(move |stop| {
-                while !stop.is_set() {
-                    opens.fetch_add(1, SeqCst);
-                    // Errors are expected during faults, so the caller just retries.
-                    let session = caller::open_echo(echo);
-                    let result = session.and_then(|(mut socket, _)| {
-                        (0..20).try_for_each(|_| {
-                            pause();
-                            caller::round_trip(&mut socket, &[7; 2_000])
-                        })
-                    });
-                    if result.is_err() {
-                        pause();
-                    }
-                }
-            });
-        }
-        Self {
-            opens: all,
-            callers,
-        }
-    }
-
-    fn finish(self) -> u64 {
-        drop(self.callers.stop_and_join());
-        self.opens.load(SeqCst)
-    }
-}
-
-fn pause() {
-    sleep(Duration::from_millis(100));
 }
 
 fn workspace_root() -> PathBuf {

@@ -7,20 +7,16 @@
 use std::{
     net::SocketAddr,
     process::{Command, Stdio},
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    thread,
     time::Duration,
 };
 
 use serde_json::json;
 use warren_testkit::{
     ChildGuard, Site, caller, eventually,
-    load::{
-        Latencies,
-        connect_load::{ConnectAttempt, ConnectLoad},
-    },
+    load::{LoadResults, SessionLoad},
     rpc::RpcClient,
     target,
+    thread_group::ThreadGroup,
     wait::sleep,
 };
 
@@ -63,7 +59,9 @@ pub(crate) fn run_benchmark() {
     println!("attack     quiet  whole attack  after the burst  refused  gateway MiB");
     for (name, paths) in ATTACKS {
         let attacker = add_customer(&mut site, name);
-        let quiet = p99_ms(&open_sessions(victim.port, QUIET_TIME));
+        let quiet = open_sessions(victim.port, QUIET_TIME)
+            .latencies()
+            .quantile_ms(0.99);
         let refused_before = site.gateway.metric(REJECTED_METRIC, "quota_");
         let (attempts, bytes) = during_attack(&site, &attacker, paths, || {
             (
@@ -72,17 +70,19 @@ pub(crate) fn run_benchmark() {
             )
         });
         let refused = site.gateway.metric(REJECTED_METRIC, "quota_") - refused_before;
-        let after_burst =
-            attempts.partition_point(|attempt| attempt.started < attempts[0].started + BURST_TIME);
-        let describe =
-            |attempts| format!("{:.2} ({:.1})", p99_ms(attempts), p99_ms(attempts) / quiet);
-        let whole = describe(&attempts);
-        let sustained = describe(&attempts[after_burst..]);
+        let whole = describe_p99(&attempts, quiet);
+        let sustained = describe_p99(&attempts.since(attempts[0].started + BURST_TIME), quiet);
         println!(
             "{name:<9}  {quiet:>5.2}  {whole:>12}  {sustained:>15}  {refused:>7}  {:>11}",
             bytes >> 20
         );
     }
+}
+
+/// Formats the 99th percentile of the time to the first response, and its ratio to `quiet`.
+fn describe_p99(attempts: &LoadResults, quiet: f64) -> String {
+    let p99 = attempts.latencies().quantile_ms(0.99);
+    format!("{p99:.2} ({:.1})", p99 / quiet)
 }
 
 fn add_customer(site: &mut Site, name: &str) -> Customer {
@@ -112,24 +112,11 @@ fn add_customer(site: &mut Site, name: &str) -> Customer {
     }
 }
 
-/// Returns the attempts in the order in which they started. Panics if one fails.
-fn open_sessions(port: SocketAddr, duration: Duration) -> Vec<ConnectAttempt> {
-    let load = ConnectLoad::start(port, 4, 4 * VICTIM_INTERVAL);
+/// Panics if a session fails.
+fn open_sessions(port: SocketAddr, duration: Duration) -> LoadResults {
+    let load = SessionLoad::opens(port, 4, 4 * VICTIM_INTERVAL);
     sleep(duration);
-    let mut attempts = load.finish();
-    assert_eq!(
-        attempts
-            .iter()
-            .find_map(|attempt| attempt.outcome.as_ref().err()),
-        None
-    );
-    attempts.sort_by_key(|attempt| attempt.started);
-    attempts
-}
-
-/// Returns the 99th percentile of the time from connecting to the first response.
-fn p99_ms(attempts: &[ConnectAttempt]) -> f64 {
-    Latencies::from_iter(attempts.iter().map(|attempt| attempt.elapsed)).quantile_ms(0.99)
+    load.finish().assert_no_failures()
 }
 
 fn during_attack<T>(
@@ -145,30 +132,27 @@ fn during_attack<T>(
         .iter()
         .map(|path| start_request_loop(site, attacker, path, API_CONNECTIONS / paths.len()))
         .collect();
-    let churn = ConnectLoad::start(attacker.port, 1, CHURN_INTERVAL);
+    let churn = SessionLoad::opens(attacker.port, 1, CHURN_INTERVAL);
     let api = RpcClient::to_gateway(
         site.listen_addr(),
         "localhost",
         site.ca_path().as_ref(),
         &attacker.token,
     );
-    let is_done = AtomicBool::new(false);
-    let result = thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            for number in (0..u32::MAX).take_while(|_| !is_done.load(Relaxed)) {
-                // A deletion counts toward quotas of its own, so the attacker sends it even if the
-                // creation was refused.
-                let name = format!("caller-{number}");
-                let _ = api.create_caller(&name, "plant/*", None, false);
-                let _ = api.delete_caller(&name);
-            }
-        });
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(measure));
-        is_done.store(true, Relaxed);
-        writer.join().and(result)
+    let mut writer = ThreadGroup::default();
+    writer.spawn(move |stop| {
+        for number in (0..u32::MAX).take_while(|_| !stop.is_set()) {
+            // A deletion counts toward quotas of its own, so the attacker sends it even if the
+            // creation was refused.
+            let name = format!("caller-{number}");
+            let _ = api.create_caller(&name, "plant/*", None, false);
+            let _ = api.delete_caller(&name);
+        }
     });
+    let result = measure();
+    writer.stop_and_join();
     churn.finish();
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    result
 }
 
 /// Starts a curl process that repeats one request.

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use warren_cluster_tests::cluster::{Cluster, Fault};
 use warren_testkit::{ChildGuard, GROUP, Postgres, Site, wait::sleep_until};
 
 use crate::process::run_checked;
@@ -39,9 +40,9 @@ fn pgbench(address: SocketAddr, args: &[&str]) -> Command {
 /// Runs pgbench for a minute. A member is killed at 20 s and restarted at 28 s, the leader is
 /// killed at 40 s.
 fn run_pgbench_with_kills(target: SocketAddr, extra_args: &[&str]) {
-    let mut site = Site::with_agents(3);
-    let address = site.create_resource("db", target);
-    let log = site.path("pgbench.log");
+    let mut cluster = Cluster::with_agents(3);
+    let address = cluster.site.create_resource("db", target);
+    let log = cluster.site.path("pgbench.log");
     let output = fs::File::create(&log).expect("a log");
     let mut command = pgbench(
         address,
@@ -55,10 +56,11 @@ fn run_pgbench_with_kills(target: SocketAddr, extra_args: &[&str]) {
     let until = |second| sleep_until(start + Duration::from_secs(second));
 
     until(20);
-    let follower = (site.leader_index() + 1) % 3;
-    kill_agent_and_verify(&mut site, follower, address);
+    let follower = cluster.follower_index();
+    let kill = kill_agent_and_verify(&mut cluster, follower, address);
     until(28);
-    site.agents[follower].restart();
+    cluster.heal(kill);
+    let site = &mut cluster.site;
     site.agents[follower].process.wait_ready();
     site.wait_for_members(3);
     let back = start.elapsed();
@@ -68,9 +70,9 @@ fn run_pgbench_with_kills(target: SocketAddr, extra_args: &[&str]) {
             .map(|agent| count_sessions(site, &agent.id, true))
             .collect::<Vec<_>>()
     };
-    let before = counts(&site);
+    let before = counts(site);
     until(40);
-    let taken: Vec<_> = counts(&site)
+    let taken: Vec<_> = counts(site)
         .iter()
         .zip(&before)
         .map(|(after, before)| after - before)
@@ -80,7 +82,7 @@ fn run_pgbench_with_kills(target: SocketAddr, extra_args: &[&str]) {
         "{name} was ready again at {back:.1?}; sessions taken by each member from then to 40 s: {taken:?}"
     );
     let leader = site.leader_index();
-    kill_agent_and_verify(&mut site, leader, address);
+    kill_agent_and_verify(&mut cluster, leader, address);
     let status = long.wait().expect("pgbench can be waited for");
     let log_text = fs::read_to_string(&log).unwrap_or_default();
     for line in log_text
@@ -99,14 +101,15 @@ fn run_pgbench_with_kills(target: SocketAddr, extra_args: &[&str]) {
     );
     println!(
         "sessions that did not end by themselves: {}",
-        format_failed_sessions(&site)
+        format_failed_sessions(&cluster.site)
     );
 }
 
 /// Kills an agent and prints its session count, then checks that a new pgbench run has no errors.
-fn kill_agent_and_verify(site: &mut Site, index: usize, address: SocketAddr) {
-    let session_count = count_sessions(site, &site.agents[index].id, false);
-    site.agents[index].process.kill();
+/// Returns the fault's entry in the ledger.
+fn kill_agent_and_verify(cluster: &mut Cluster, index: usize, address: SocketAddr) -> usize {
+    let session_count = count_sessions(&cluster.site, &cluster.site.agents[index].id, false);
+    let kill = cluster.inject(Fault::Kill, &[index]);
     let output = run_checked(&mut pgbench(address, &["-n", "-C", "-c", "4", "-T", "4"]));
     assert!(
         !output.contains("aborted"),
@@ -114,9 +117,10 @@ fn kill_agent_and_verify(site: &mut Site, index: usize, address: SocketAddr) {
     );
     println!(
         "killed {} with about {session_count} sessions; pgbench right after: {}",
-        site.agents[index].name,
+        cluster.site.agents[index].name,
         summarize_pgbench(&output)
     );
+    kill
 }
 
 /// Formats the number of failed sessions by outcome and agent, from the gateway's session records.

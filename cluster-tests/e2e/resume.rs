@@ -6,10 +6,8 @@ use std::time::{Duration, Instant};
 use warren_testkit::{
     Site, eventually,
     faults::relay::CutScope,
-    load::{
-        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveSummary,
-        InteractiveTarget, TransferSizes,
-    },
+    load::{self, BulkLoad, BulkSession, BulkTarget, SessionLoad, TransferSizes},
+    target,
 };
 
 /// Number of bulk sessions.
@@ -32,8 +30,9 @@ fn transfer_with_cuts(rate: u64) {
     let (site, relay) = Site::builder().start_behind_relay(2, "");
     let exchange = BulkTarget::start(rate);
     let bulk = site.create_resource("bulk", exchange.address);
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
-    let interactive = InteractiveLoad::start(answers, INTERACTIVE_SESSIONS, REQUEST_INTERVAL, seed);
+    let answers = site.create_resource("answers", target::echo());
+    let interactive =
+        SessionLoad::interactive(answers, INTERACTIVE_SESSIONS, REQUEST_INTERVAL, seed);
     let sizes = TransferSizes {
         up: BYTES_PER_SESSION,
         down: BYTES_PER_SESSION,
@@ -55,7 +54,7 @@ fn transfer_with_cuts(rate: u64) {
     let lost = bulks.finish(&exchange);
     let inside = cutter.mid_transfer_cuts();
     let cuts = cutter.stop();
-    let summary = interactive.finish();
+    finish_interactive(interactive);
     let moved = (BULK_SESSIONS * BYTES_PER_SESSION) as f64 / 1e6 / elapsed.as_secs_f64();
     println!(
         "seed {seed}: {BULK_SESSIONS} sessions in {elapsed:.1?}, {moved:.0} MB/s each way, {} lost or wrong",
@@ -65,7 +64,7 @@ fn transfer_with_cuts(rate: u64) {
         "{cuts} connections cut, {inside} of them in the midst of data; {} were made",
         relay.accepted()
     );
-    print_summary(&summary);
+
     println!(
         "gateway: {} MiB resident",
         site.gateway.resident_bytes() >> 20
@@ -74,21 +73,11 @@ fn transfer_with_cuts(rate: u64) {
         "agent: {} MiB resident",
         site.agents[0].process.resident_bytes() >> 20
     );
-    assert!(
-        lost.is_empty() && summary.failures.is_empty(),
-        "{lost:?} {:?}",
-        summary.failures.first()
-    );
+    assert!(lost.is_empty(), "{lost:?}");
 }
 
-/// Prints the latency and failure count of the interactive sessions.
-pub(crate) fn print_summary(summary: &InteractiveSummary) {
-    println!(
-        "{} answers, p50 {:.2?}, p99 {:.2?}, longest {:.2?}, {} sessions lost or wrong",
-        summary.response_count(),
-        summary.quantile(0.5),
-        summary.quantile(0.99),
-        summary.longest_stall(),
-        summary.failures.len()
-    );
+/// Stops the interactive sessions and prints their latency. Panics if one has failed.
+pub(crate) fn finish_interactive(load: SessionLoad) {
+    let latencies = load.finish().assert_no_failures().latencies();
+    println!("{} responses, {latencies}", latencies.count());
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use warren_testkit::{
     Site, assert_holds,
-    load::{self, FloodTarget, InteractiveLoad, InteractiveSummary, InteractiveTarget},
+    load::{self, FloodTarget, SessionLoad},
+    target,
 };
 
 const FAST_SESSIONS: usize = 100;
@@ -19,21 +20,15 @@ pub(crate) fn run_benchmark() {
     // Only one tunnel, so that the fast callers share it with the slow reader.
     site.add_agent("agent-1", &["--tunnels", "1"]);
     site.wait_for_members(1);
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let answers = site.create_resource("answers", target::echo());
     let flood = FloodTarget::start(seed);
     let slow_resource = site.create_resource("slowly", flood.address);
-    let run = || -> InteractiveSummary {
-        let interactive = InteractiveLoad::start(answers, FAST_SESSIONS, REQUEST_INTERVAL, seed);
+    let run = || {
+        let interactive = SessionLoad::interactive(answers, FAST_SESSIONS, REQUEST_INTERVAL, seed);
         assert_holds("the interactive sessions stay open", ROUND_DURATION, || {
             interactive.live_sessions() == FAST_SESSIONS
         });
-        let summary = interactive.finish();
-        assert!(
-            summary.failures.is_empty(),
-            "{:?}",
-            summary.failures.first()
-        );
-        summary
+        interactive.finish().assert_no_failures().latencies()
     };
     drop(run());
     let resident =

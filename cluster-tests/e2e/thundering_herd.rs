@@ -11,7 +11,10 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, eventually, load::connect_load::ConnectLoad, target, usage, wait::sleep,
+    Site, eventually,
+    load::SessionLoad,
+    target, usage,
+    wait::{sleep, uptime},
 };
 
 use crate::herd::{self, Herd, HerdCounts};
@@ -130,10 +133,10 @@ impl AgentFleet {
         let idle =
             (usage::cpu_seconds(&[self.site.gateway.pid()]) - idle) / STABILIZE_DELAY.as_secs_f64();
         let before = self.site.gateway.resident_bytes();
-        let calls: Vec<ConnectLoad> = self
+        let calls: Vec<SessionLoad> = self
             .targets
             .iter()
-            .map(|at| ConnectLoad::start(*at, 1, OPEN_INTERVAL))
+            .map(|at| SessionLoad::opens(*at, 1, OPEN_INTERVAL))
             .collect();
         sleep(Duration::from_secs(1));
         self.site.kill_gateway();
@@ -144,13 +147,13 @@ impl AgentFleet {
         );
         sleep(downtime);
         self.site.restart_gateway();
-        let restarted_at = Instant::now();
+        let restarted_at = uptime();
 
         let mut curve = ReconnectCurve::default();
         let mut peak = 0;
         eventually("all agents have reconnected", RECONNECT_TIMEOUT, || {
             let counts = self.counts();
-            curve.record(restarted_at.elapsed(), counts, self.expected);
+            curve.record(uptime() - restarted_at, counts, self.expected);
             peak = peak.max(self.site.gateway.resident_bytes());
             (counts == self.expected).then_some(())
         });
@@ -158,8 +161,7 @@ impl AgentFleet {
         sleep(Duration::from_secs(2));
         let opens: Vec<_> = calls
             .into_iter()
-            .flat_map(ConnectLoad::finish)
-            .filter(|open| open.started > restarted_at)
+            .flat_map(|load| load.finish().since(restarted_at).0)
             .collect();
         let failed = opens.iter().filter(|open| open.outcome.is_err());
         let last = failed

@@ -6,7 +6,8 @@ use super::{
     FaultCase, Recorder, clocks, disks, group, identities, members, partitions, targets, tunnels,
 };
 
-const NEEDS_NFTABLES: &[Requirement] = &[
+/// These cases run in their own network namespace.
+pub(super) const NEEDS_NFTABLES: &[Requirement] = &[
     Requirement::Root,
     Requirement::Namespaces,
     Requirement::Program("nft"),

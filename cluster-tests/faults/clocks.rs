@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use warren_testkit::{FakeClock, Process, assert_holds, caller, eventually, http, target};
+use warren_testkit::{FakeClock, Process, Site, assert_holds, caller, eventually};
 
 use super::{
-    Recorder,
-    sites::site_with_custom_first_agent,
+    Recorder, WAIT_TIMEOUT,
     support::{
-        DAY, HeldSessions, Timestamp, WAIT_TIMEOUT, metrics_addresses, parse_log_time,
-        scrape_raft_status, write_until_acknowledged,
+        DAY, HeldSessions, add_three_agents, parse_log_time, raft_statuses, time_of_day,
+        write_until_acknowledged,
     },
 };
+use crate::cluster::Cluster;
 
 const SECONDS_PER_HOUR: i64 = 3_600;
 /// Long enough to span several leader leases.
@@ -20,51 +20,41 @@ const OBSERVATION_PERIOD: Duration = Duration::from_millis(1_500);
 /// Fault 8: one member's clock jumps forward and back by an hour.
 pub(super) fn clock_jumps_on_one_member(recorder: &mut Recorder) {
     // Change the clock of the member that bootstraps the group, because it is usually the leader.
-    let (mut site, clock) = site_with_custom_first_agent(|_| {
-        let clock = FakeClock::new();
-        let place = clock.launch_env();
-        (clock, place)
-    });
-    let echo = site.create_resource("echo", target::echo());
-    let mut held = HeldSessions::open(&site, "echo", echo, 30);
+    let clock = FakeClock::new();
+    let mut cluster = add_three_agents(Site::builder().start(), &clock.launch_env());
+    let held = HeldSessions::open(&cluster.site, 30);
     recorder.record_count(
         "faults that affected the leader",
-        usize::from(site.leader_index() == 0),
+        usize::from(cluster.site.leader_index() == 0),
     );
-    let metrics = metrics_addresses(&mut site);
-    let gateway = site.gateway.address("metrics");
-    let statuses = || {
-        metrics
-            .iter()
-            .filter_map(|address| scrape_raft_status(*address))
-            .collect::<Vec<_>>()
-    };
-    let tunnels_closed =
-        || http::sum_samples(&http::metrics(gateway), "warren_tunnel_closed_total", "") as usize;
-    let before = statuses();
-    let closed_before = tunnels_closed();
+    let (term_before, closed_before) = term_and_closed_tunnels(&mut cluster);
     for hours in [1, -1, 0] {
         clock.set_offset(hours * SECONDS_PER_HOUR);
         assert_eq!(
-            clock_offset_hours(&site.agents[0].process),
+            clock_offset_hours(&cluster.site.agents[0].process),
             hours.rem_euclid(24) as u64,
             "the agent's clock did not change"
         );
         assert_holds("callers are served", OBSERVATION_PERIOD, || {
-            caller::open_echo(echo).is_ok()
+            caller::open_echo(held.echo).is_ok()
         });
-        write_until_acknowledged(&site, &format!("at-{}", hours + 1));
+        write_until_acknowledged(&cluster.site, &format!("at-{}", hours + 1));
     }
-    let max_term = |statuses: &[super::support::RaftStatus]| {
-        statuses.iter().map(|raft| raft.term).max().unwrap_or(0)
-    };
-    recorder.check_count(
-        "elections",
-        (max_term(&statuses()) - max_term(&before)) as usize,
-        0,
-    );
-    recorder.check_count("tunnels closed", tunnels_closed() - closed_before, 0);
+    let (term, closed) = term_and_closed_tunnels(&mut cluster);
+    recorder.check_count("elections", term - term_before, 0);
+    recorder.check_count("tunnels closed", closed - closed_before, 0);
     recorder.check_count("sessions lost", held.count_lost(), 0);
+}
+
+fn term_and_closed_tunnels(cluster: &mut Cluster) -> (usize, usize) {
+    let term = raft_statuses(cluster).iter().map(|raft| raft.term).max();
+    (
+        term.unwrap_or(0) as usize,
+        cluster
+            .site
+            .gateway
+            .metric("warren_tunnel_closed_total", "") as usize,
+    )
 }
 
 /// Returns how far the process's clock is ahead of ours, in hours modulo 24. Sends SIGHUP and reads
@@ -82,6 +72,6 @@ fn clock_offset_hours(process: &Process) -> u64 {
     let (at, _) = eventually("the agent reloads its config", WAIT_TIMEOUT, || {
         reload_times().get(before).copied()
     });
-    let ahead = at + DAY - Timestamp::now().since_midnight;
+    let ahead = at + DAY - time_of_day();
     (ahead.as_secs_f64() / SECONDS_PER_HOUR as f64).round() as u64 % 24
 }

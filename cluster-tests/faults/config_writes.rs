@@ -1,21 +1,16 @@
 //! Writes config repeatedly over a persistent connection, so that timings exclude CLI startup.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
+    sync::{Arc, Mutex},
+    time::Instant,
 };
 
 use warren_testkit::{
-    GROUP, Site,
-    rpc::{
-        RpcClient, RpcError,
-        admin::{ConfigDocument, GetConfigRequest, RevisionResponse, SetConfigRequest},
-    },
-    thread_group::ThreadGroup,
+    Site,
+    rpc::{RpcClient, RpcError},
+    thread_group::{ThreadGroup, lock},
 };
 
-/// Longer than the gateway's own timeout for requests to a group.
-const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The resource that is edited.
 const RESOURCE_NAME: &str = "mark";
 
@@ -46,15 +41,7 @@ impl ConfigWriter {
     pub(super) fn new(site: &Site) -> Self {
         site.create_resource(RESOURCE_NAME, "127.0.0.1:9");
         let admin = site.admin_client();
-        let config: ConfigDocument = admin
-            .call(
-                "Config/Get",
-                GetConfigRequest {
-                    group: GROUP.to_owned(),
-                },
-                RPC_TIMEOUT,
-            )
-            .expect("config of a healthy group");
+        let config = admin.get_config().expect("config of a healthy group");
         let head = format!("  {RESOURCE_NAME}:\n");
         let (before, after) = config
             .document
@@ -75,15 +62,7 @@ impl ConfigWriter {
         self.next += 1;
         let (before, after) = &self.template;
         let document = format!("{before}{}{after}", self.next);
-        let request = SetConfigRequest {
-            group: GROUP.to_owned(),
-            document,
-            expected_revision: None,
-        };
-        let outcome = self
-            .admin
-            .call::<_, RevisionResponse>("Config/Set", request, RPC_TIMEOUT)
-            .map(drop);
+        let outcome = self.admin.set_config(document, None).map(drop);
         WriteAttempt {
             finished_at: Instant::now(),
             outcome,
@@ -97,10 +76,7 @@ impl ConfigWriter {
         worker.spawn(move |stop| {
             while !stop.is_set() {
                 let edit = self.write();
-                attempts
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(edit);
+                lock(&attempts).push(edit);
             }
         });
         BackgroundWriter {
@@ -111,14 +87,12 @@ impl ConfigWriter {
 }
 
 impl BackgroundWriter {
-    /// Counts the writes that succeeded after `moment`, or all successful writes if it is `None`.
-    pub(super) fn successes_since(&self, moment: Option<Instant>) -> usize {
-        let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Counts the writes that succeeded after `moment`.
+    pub(super) fn successes_since(&self, moment: Instant) -> usize {
+        let attempts = lock(&self.attempts);
         attempts
             .iter()
-            .filter(|edit| {
-                edit.outcome.is_ok() && moment.is_none_or(|from| edit.finished_at > from)
-            })
+            .filter(|edit| edit.outcome.is_ok() && edit.finished_at > moment)
             .count()
     }
 
@@ -126,7 +100,7 @@ impl BackgroundWriter {
         for worker in self.worker.stop_and_join() {
             worker.expect("the writer thread panicked");
         }
-        std::mem::take(&mut *self.attempts.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.attempts))
     }
 }
 
@@ -144,6 +118,8 @@ pub(super) fn writes_resumed_at(attempts: &[WriteAttempt], since: Instant) -> Op
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -2,44 +2,35 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::{
-    GROUP, Site, assert_holds, caller, eventually, faults::relay::CloseMode, http, target,
-};
+use warren_testkit::{GROUP, Site, assert_holds, caller, faults::relay::CloseMode, target};
 
 use super::{
     Recorder,
-    support::{HeldSessions, WAIT_TIMEOUT, write_until_acknowledged},
+    support::{HeldSessions, wait_for_log, wait_until, write_until_acknowledged},
 };
+use crate::cluster::{Cluster, Fault};
 
 /// Fault 37: a token is rotated and an agent is revoked while sessions are open.
 pub(super) fn agent_revoked(recorder: &mut Recorder) {
     const REVOCATION_LIMIT: Duration = Duration::from_secs(10);
     let site = Site::with_agents(3);
-    let echo = site.create_resource("echo", target::echo());
-    let mut held = HeldSessions::open(&site, "echo", echo, 60);
+    let mut held = HeldSessions::open(&site, 60);
     site.run(&["tokens", "rotate", "--group", GROUP])
         .assert_success();
     recorder.check_count("sessions lost to token rotation", held.count_lost(), 0);
-    let revoked_id = site.agents[2].id.clone();
+    let revoked_id = &site.agents[2].id;
     let start = Instant::now();
-    site.run(&["agents", "revoke", &revoked_id])
-        .assert_success();
-    let reset_after = held.wait_for_reset(&revoked_id, WAIT_TIMEOUT) - start;
+    site.run(&["agents", "revoke", revoked_id]).assert_success();
+    held.wait_for_reset(revoked_id);
     recorder.check_duration(
         "revoked agent's sessions reset",
-        reset_after,
-        REVOCATION_LIMIT,
-        WAIT_TIMEOUT,
-    );
-    eventually("removed from the group", WAIT_TIMEOUT, || {
-        site.member(&revoked_id).is_null().then_some(())
-    });
-    recorder.check_duration(
-        "removed from the group",
         start.elapsed(),
         REVOCATION_LIMIT,
-        WAIT_TIMEOUT,
     );
+    wait_until("removed from the group", || {
+        site.member(revoked_id).is_null()
+    });
+    recorder.check_duration("removed from the group", start.elapsed(), REVOCATION_LIMIT);
     recorder.check_count("sessions lost on other agents", held.count_lost(), 0);
     write_until_acknowledged(&site, "after");
 }
@@ -51,26 +42,16 @@ pub(super) fn duplicate_identity(recorder: &mut Recorder) {
     let copied = (site.leader_index() + 1) % 3;
     let start = Instant::now();
     let duplicate = site.copy_agent(copied, "twin");
-    eventually("the duplicate logs the conflict", WAIT_TIMEOUT, || {
-        duplicate
-            .process
-            .log()
-            .contains("another process is using this agent's identity")
-            .then_some(())
-    });
+    wait_for_log(&duplicate, "another process is using this agent's identity");
     recorder.check_duration(
         "startup and conflict report",
         start.elapsed(),
         Duration::from_secs(2),
-        WAIT_TIMEOUT,
     );
-    let original_metrics = site.agents[copied].process.address("metrics");
-    let reconnects = || {
-        http::sum_samples(
-            &http::metrics(original_metrics),
-            "warren_agent_reconnects_total",
-            "",
-        ) as usize
+    let mut reconnects = || {
+        site.agents[copied]
+            .process
+            .metric("warren_agent_reconnects_total", "") as usize
     };
     let before = reconnects();
     // The copy keeps trying to reconnect during this time.
@@ -91,48 +72,41 @@ pub(super) fn duplicate_identity(recorder: &mut Recorder) {
 
 /// Fault 36: a connected agent's certificate expires and cannot be renewed.
 pub(super) fn certificate_expires(recorder: &mut Recorder) {
-    /// The shortest lifetime that the gateway accepts.
-    const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
-    let builder = Site::builder().gateway_config("certificate_lifetime: 1m\n");
-    let (site, relay) = builder.start_behind_relay(2, "");
+    /// A little longer than the shortest lifetime that the gateway accepts.
+    const EXPIRY: Duration = Duration::from_secs(65);
+    let (site, relay) = Site::builder()
+        .gateway_config("certificate_lifetime: 1m\n")
+        .start_behind_relay(2, "");
     let enrolled = Instant::now();
-    let agent = &site.agents[0].process;
-    let echo = site.create_resource("echo", target::echo());
-    let mut held = HeldSessions::open(&site, "echo", echo, 20);
+    let mut cluster = Cluster::new(site);
+    cluster.tunnels.push(relay);
+    let held = HeldSessions::open(&cluster.site, 20);
     // Open tunnels stay up. A renewal needs a new connection, which is refused.
-    relay.refuse_connections();
+    let refusal = cluster.inject(Fault::RefuseNew, &[0]);
     assert_holds(
         "sessions outlive the certificate",
-        (CERTIFICATE_LIFETIME + Duration::from_secs(5)).saturating_sub(enrolled.elapsed()),
+        EXPIRY.saturating_sub(enrolled.elapsed()),
         || held.count_lost() == 0,
     );
-    for warning in [
-        "certificate expires soon and renewal failed",
-        "certificate has expired",
-    ] {
-        eventually(&format!("it warns: {warning}"), WAIT_TIMEOUT, || {
-            agent.log().contains(warning).then_some(())
-        });
-    }
+    let agent = &cluster.site.agents[0];
+    wait_for_log(agent, "certificate expires soon and renewal failed");
+    wait_for_log(agent, "certificate has expired");
+    let log = agent.process.log();
     assert!(
-        !agent.log().contains("certificate renewed"),
-        "unexpected renewal: {}",
-        agent.log()
+        !log.contains("certificate renewed"),
+        "unexpected renewal: {log}"
     );
-    relay.heal();
-    relay.cut(CloseMode::Reset);
+    cluster.heal(refusal);
+    cluster.inject(Fault::Cut(CloseMode::Reset), &[0]);
     let healed = Instant::now();
-    eventually("the agent reconnects", WAIT_TIMEOUT, || {
-        caller::open_echo(echo).ok()
+    wait_until("the agent reconnects", || {
+        caller::open_echo(held.echo).is_ok()
     });
-    eventually("the agent renews", WAIT_TIMEOUT, || {
-        agent.log().contains("certificate renewed").then_some(())
-    });
+    wait_for_log(&cluster.site.agents[0], "certificate renewed");
     recorder.check_duration(
         "recovery once renewal is possible",
         healed.elapsed(),
         Duration::from_secs(10),
-        WAIT_TIMEOUT * 3,
     );
     recorder.check_count("sessions lost", held.count_lost(), 0);
 }

@@ -2,23 +2,88 @@
 //! sessions.
 
 use std::{
-    collections::BTreeMap,
     net::{SocketAddr, TcpStream},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use warren_testkit::{GROUP, Site, caller, eventually, http};
+use warren_testkit::{
+    AgentProcess, CliOutput, GROUP, LaunchEnv, Site, caller, eventually, load::Latencies, target,
+    wait::uptime,
+};
 
-/// Generous timeout for anything that must happen eventually.
-pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How quickly config writes must resume after the leader crashes or is partitioned.
-pub(super) const WRITE_RECOVERY_LIMIT: Duration = Duration::from_secs(1);
+use super::WAIT_TIMEOUT;
+use crate::{
+    cluster::{Cluster, RaftStatus},
+    oracle::gateway_log::fetch_records,
+};
 
-/// Creates a resource, retrying until the write is acknowledged. Returns the elapsed time,
-/// including CLI startup.
-pub(super) fn write_until_acknowledged(site: &Site, name: &str) -> Duration {
-    // No caller uses this target.
-    let create = [
+/// Starts three agents. The first bootstraps the group and runs in `launch_env`.
+pub(super) fn add_three_agents(mut site: Site, launch_env: &LaunchEnv) -> Cluster {
+    site.add_agent_in(launch_env, "agent-1", &[]);
+    site.grow_to(3, &LaunchEnv::default(), &[]);
+    Cluster::new(site)
+}
+
+/// Waits for a condition, and returns how long that took.
+pub(super) fn wait_until(description: &str, mut holds: impl FnMut() -> bool) -> Duration {
+    eventually(description, WAIT_TIMEOUT, || holds().then_some(())).1
+}
+
+pub(super) fn wait_for_log(agent: &AgentProcess, text: &str) {
+    wait_until(&format!("{} logs `{text}`", agent.name), || {
+        agent.process.log().contains(text)
+    });
+}
+
+/// Waits until a member's Raft state meets a condition, and returns that state.
+pub(super) fn wait_for_raft(
+    cluster: &mut Cluster,
+    index: usize,
+    description: &str,
+    holds: impl Fn(&RaftStatus) -> bool,
+) -> RaftStatus {
+    eventually(description, WAIT_TIMEOUT, || {
+        cluster.raft_status(index).filter(&holds)
+    })
+    .0
+}
+
+/// Returns the Raft state of each member that responds.
+pub(super) fn raft_statuses(cluster: &mut Cluster) -> Vec<RaftStatus> {
+    (0..cluster.site.agents.len())
+        .filter_map(|index| cluster.raft_status(index))
+        .collect()
+}
+
+/// Waits until the gateway has no tunnel to the victims of a fault. From then on, the fault must
+/// fail no new open.
+pub(super) fn wait_until_noticed(cluster: &mut Cluster, entry: usize) {
+    let entry = &mut cluster.ledger.entries[entry];
+    for id in &entry.members {
+        wait_until("the gateway notices the fault", || {
+            cluster.site.member(id)["tunnels"] == 0
+        });
+    }
+    entry.noticed = Some(uptime());
+}
+
+pub(super) fn agent_logs(site: &Site) -> String {
+    site.agents
+        .iter()
+        .map(|agent| agent.process.log())
+        .collect()
+}
+
+pub(super) fn revision(site: &Site) -> u64 {
+    site.admin_client()
+        .group_status()
+        .expect("the group's status")
+        .revision
+}
+
+/// Tries to create a resource that no caller uses.
+fn create_resource(site: &Site, name: &str) -> CliOutput {
+    site.run(&[
         "resources",
         "create",
         name,
@@ -26,11 +91,15 @@ pub(super) fn write_until_acknowledged(site: &Site, name: &str) -> Duration {
         GROUP,
         "--target",
         "127.0.0.1:9",
-    ];
-    let (_, elapsed) = eventually(&format!("{name} is written"), WAIT_TIMEOUT, || {
-        site.run(&create).resource_exists().then_some(())
-    });
-    elapsed
+    ])
+}
+
+/// Creates a resource, retrying until the write is acknowledged. Returns the elapsed time,
+/// including CLI startup.
+pub(super) fn write_until_acknowledged(site: &Site, name: &str) -> Duration {
+    wait_until(&format!("{name} is written"), || {
+        create_resource(site, name).resource_exists()
+    })
 }
 
 /// Retries a write until it is rejected for lack of a quorum, and returns the elapsed time.
@@ -38,16 +107,7 @@ pub(super) fn wait_for_no_quorum_error(site: &Site, name: &str) -> Duration {
     let mut attempts = 0;
     let (refused, elapsed) = eventually("writes are rejected", WAIT_TIMEOUT, || {
         attempts += 1;
-        let name = format!("{name}-{attempts}");
-        let output = site.run(&[
-            "resources",
-            "create",
-            &name,
-            "--group",
-            GROUP,
-            "--target",
-            "127.0.0.1:9",
-        ]);
+        let output = create_resource(site, &format!("{name}-{attempts}"));
         // Early attempts may be committed, and are not confirmed.
         (output.code == 3).then_some(output)
     });
@@ -66,96 +126,27 @@ pub(super) fn resource_names(site: &Site) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
-/// A member's Raft state, as reported by its metrics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RaftStatus {
-    pub(super) term: u64,
-    /// Whether it has the leader's role. It may have lost its quorum.
-    pub(super) is_leader: bool,
-    /// Whether it is in contact with a majority.
-    pub(super) has_quorum: bool,
-    pub(super) revision: u64,
-    /// How many elections it has started.
-    pub(super) elections_started: u64,
-    /// Whether it has stopped participating in Raft.
-    pub(super) stopped: bool,
-}
-
-/// The metrics addresses of the agents.
-pub(super) fn metrics_addresses(site: &mut Site) -> Vec<SocketAddr> {
-    site.agents
-        .iter_mut()
-        .map(|agent| agent.process.address("metrics"))
-        .collect()
-}
-
-/// Reads a member's Raft state from its metrics endpoint. Returns `None` if it does not respond.
-pub(super) fn scrape_raft_status(address: SocketAddr) -> Option<RaftStatus> {
-    let (status, text) = http::get(address, "/metrics").ok()?;
-    let integer = |name| http::sum_samples(&text, name, "") as u64;
-    (status == 200).then(|| RaftStatus {
-        term: integer("warren_raft_term"),
-        is_leader: integer("warren_raft_is_leader") == 1,
-        has_quorum: integer("warren_group_has_quorum") == 1,
-        revision: integer("warren_group_config_revision"),
-        elections_started: integer("warren_raft_elections_total"),
-        stopped: integer("warren_raft_stopped") == 1,
-    })
-}
-
-/// A point in time on both the monotonic clock and the wall clock that logs use.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Timestamp {
-    pub(super) instant: Instant,
-    /// The time since midnight, UTC.
-    pub(super) since_midnight: Duration,
-}
-
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
-impl Timestamp {
-    pub(super) fn now() -> Self {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .expect("system time is after the epoch");
-        let seconds = since.as_secs() % DAY.as_secs();
-        Self {
-            instant: Instant::now(),
-            since_midnight: Duration::new(seconds, since.subsec_nanos()),
-        }
-    }
+/// Returns the time since midnight UTC, on the clock that logs use.
+pub(super) fn time_of_day() -> Duration {
+    let since = UNIX_EPOCH
+        .elapsed()
+        .expect("system time is after the epoch");
+    Duration::new(since.as_secs() % DAY.as_secs(), since.subsec_nanos())
+}
 
-    /// Returns the time from this timestamp to the first later log line that contains `pattern`, or
-    /// zero.
-    pub(super) fn time_to_first_match(&self, log: &str, pattern: &str) -> Duration {
-        self.times_to_matches(log, pattern)
-            .min()
-            .unwrap_or_default()
-    }
-
-    /// Returns the time from this timestamp to the last log line that contains `pattern`, or zero.
-    pub(super) fn time_to_last_match(&self, log: &str, pattern: &str) -> Duration {
-        self.times_to_matches(log, pattern)
-            .max()
-            .unwrap_or_default()
-    }
-
-    fn times_to_matches<'a>(
-        &self,
-        log: &'a str,
-        pattern: &'a str,
-    ) -> impl Iterator<Item = Duration> {
-        let since_midnight = self.since_midnight;
-        let times = log
-            .lines()
-            .filter(move |line| line.contains(pattern))
-            .filter_map(parse_log_time);
-        // Lines from before this moment would appear nearly a day later.
-        times
-            .map(move |time| (time + DAY - since_midnight).as_secs_f64() % DAY.as_secs_f64())
-            .filter(|after| *after < DAY.as_secs_f64() / 2.0)
-            .map(Duration::from_secs_f64)
-    }
+/// Returns the time from the time of day `since` to each later log line that contains `pattern`.
+pub(super) fn times_to_matches(since: Duration, log: &str, pattern: &str) -> Latencies {
+    let times = log
+        .lines()
+        .filter(|line| line.contains(pattern))
+        .filter_map(parse_log_time);
+    // Earlier lines appear nearly a day later.
+    times
+        .map(|time| time.checked_sub(since).unwrap_or(time + DAY - since))
+        .filter(|after| *after < DAY / 2)
+        .collect()
 }
 
 /// Parses the time since midnight from a log line such as `2026-11-25T13:08:57.194805Z INFO …`.
@@ -170,92 +161,65 @@ pub(super) fn parse_log_time(line: &str) -> Option<Duration> {
     ))
 }
 
-/// Tracks the leader of each term, and asserts that no term has two.
-#[derive(Debug, Default)]
-pub(super) struct LeadersByTerm(BTreeMap<u64, usize>);
-
-impl LeadersByTerm {
-    pub(super) fn observe(&mut self, member: usize, raft: RaftStatus) {
-        if raft.is_leader {
-            let leader = *self.0.entry(raft.term).or_insert(member);
-            assert_eq!(leader, member, "two leaders in term {}", raft.term);
-        }
-    }
-}
-
-/// Echo sessions that are kept open during a fault, and the agent that serves each.
+/// Sessions to the resource `echo` that are kept open during a fault.
 #[derive(Debug)]
 pub(super) struct HeldSessions {
-    pub(super) sessions: Vec<TcpStream>,
-    /// The agent ID for each entry in `sessions`.
-    pub(super) members: Vec<String>,
+    /// The address of the resource.
+    pub(super) echo: SocketAddr,
+    /// Each session, with the ID of the agent that serves it.
+    sessions: Vec<(TcpStream, String)>,
 }
 
 impl HeldSessions {
-    pub(super) fn open(site: &Site, resource: &str, address: SocketAddr, count: usize) -> Self {
-        let open = |_| {
-            caller::open_echo(address)
-                .expect("a session through a healthy group")
-                .0
+    /// Creates the resource and opens `count` sessions.
+    pub(super) fn open(site: &Site, count: usize) -> Self {
+        let mut held = Self {
+            echo: site.create_resource("echo", target::echo()),
+            sessions: Vec::new(),
         };
-        let sessions: Vec<_> = (0..count).map(open).collect();
-        let records = site.sessions(resource);
-        let member = |session: &TcpStream| {
-            let from = session
-                .local_addr()
-                .expect("a connected socket")
-                .to_string();
-            let record = records
-                .iter()
-                .find(|record| record["caller_address"] == from.as_str());
-            record
-                .and_then(|record| record["agent_id"].as_str())
-                .expect("each session is recorded")
-                .to_owned()
-        };
-        let members = sessions.iter().map(member).collect();
-        Self { sessions, members }
+        held.open_more(site, count);
+        held
+    }
+
+    pub(super) fn open_more(&mut self, site: &Site, count: usize) {
+        let sockets: Vec<_> = (0..count)
+            .map(|_| caller::open_echo(self.echo).expect("a session opens").0)
+            .collect();
+        let records = fetch_records(site);
+        for socket in sockets {
+            let caller = socket.local_addr().expect("a connected socket").to_string();
+            let record = records.iter().find(|record| record.caller == caller);
+            self.sessions.push((
+                socket,
+                record.expect("each session is recorded").member.clone(),
+            ));
+        }
     }
 
     /// Counts the sessions that `member` serves.
     pub(super) fn count_on(&self, member: &str) -> usize {
-        self.members.iter().filter(|item| *item == member).count()
+        self.sessions.iter().filter(|(_, id)| id == member).count()
     }
 
-    /// Waits until all of `member`'s sessions are closed and removes them. Returns the time that
-    /// the last one closed.
-    pub(super) fn wait_for_reset(&mut self, member: &str, timeout: Duration) -> Instant {
-        let (affected, remaining): (Vec<_>, Vec<_>) = self
-            .sessions
-            .drain(..)
-            .zip(self.members.drain(..))
-            .partition(|(_, item)| item == member);
-        (self.sessions, self.members) = remaining.into_iter().unzip();
-        let until = Instant::now() + timeout;
-        for (mut session, _) in affected {
-            caller::wait_for_close(
-                &mut session,
-                until.saturating_duration_since(Instant::now()),
-            )
-            .unwrap_or_else(|error| panic!("a session through {member} is not cut: {error}"));
+    /// Waits until all of `member`'s sessions are closed, and removes them.
+    pub(super) fn wait_for_reset(&mut self, member: &str) {
+        let start = Instant::now();
+        for (mut socket, _) in self.sessions.extract_if(.., |(_, id)| id == member) {
+            caller::wait_for_close(&mut socket, WAIT_TIMEOUT.saturating_sub(start.elapsed()))
+                .unwrap_or_else(|error| panic!("a session through {member} is not cut: {error}"));
         }
-        Instant::now()
     }
 
     /// Counts the sessions that fail an echo round trip.
-    pub(super) fn count_lost(&mut self) -> usize {
+    pub(super) fn count_lost(&self) -> usize {
         self.count_lost_except("")
     }
 
     /// Counts the sessions that fail an echo round trip, ignoring those on `member`.
-    pub(super) fn count_lost_except(&mut self, member: &str) -> usize {
-        let probed = self
-            .sessions
-            .iter_mut()
-            .zip(&self.members)
-            .filter(|(_, item)| *item != member);
+    pub(super) fn count_lost_except(&self, member: &str) -> usize {
+        let probed = self.sessions.iter().filter(|(_, id)| id != member);
         probed
-            .filter_map(|(session, _)| caller::round_trip(session, b"still there?").err())
+            .filter(|(socket, _)| caller::round_trip(&mut &*socket, b"still there?").is_err())
             .count()
     }
 }
@@ -265,26 +229,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_line_offsets_are_relative_to_timestamp() {
-        let since_midnight = Duration::from_secs(13 * 3_600 + 8 * 60 + 57);
-        let moment = Timestamp {
-            instant: Instant::now(),
-            since_midnight,
-        };
+    fn log_line_offsets_are_relative_to_time_of_day() {
+        let since = Duration::from_secs(13 * 3_600 + 8 * 60 + 57);
         let log = "2026-11-25T13:08:56.900000Z  INFO a: leads\n2026-11-25T13:08:57.250000Z  INFO a: leads\n\
                    2026-11-25T13:08:58.500000Z  INFO b: leads\nno time\n";
-        assert_eq!(moment.time_to_first_match(log, "leads").as_millis(), 250);
-        assert_eq!(moment.time_to_last_match(log, "leads").as_millis(), 1_500);
-        assert_eq!(moment.time_to_first_match(log, "follows"), Duration::ZERO);
-        let midnight = Timestamp {
-            since_midnight: DAY - Duration::from_millis(100),
-            ..moment
-        };
-        assert_eq!(
-            midnight
-                .time_to_first_match("2026-11-26T00:00:00.100000Z leads", "leads")
-                .as_millis(),
-            200
+        let times = times_to_matches(since, log, "leads");
+        assert_eq!(times.quantile(0.0).as_millis(), 250);
+        assert_eq!(times.max().as_millis(), 1_500);
+        assert_eq!(times_to_matches(since, log, "follows").count(), 0);
+        let before_midnight = DAY - Duration::from_millis(100);
+        let times = times_to_matches(
+            before_midnight,
+            "2026-11-26T00:00:00.100000Z leads",
+            "leads",
         );
+        assert_eq!(times.max().as_millis(), 200);
     }
 }

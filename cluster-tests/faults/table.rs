@@ -175,7 +175,7 @@ mod tests {
             needs: &[],
             test: |recorder| {
                 let elapsed = recorder.scale_duration(Duration::from_millis(5));
-                recorder.check_duration("open", elapsed, Duration::from_millis(20), Duration::MAX);
+                recorder.check_duration("open", elapsed, Duration::from_millis(20));
             },
         };
         let runs = [2, 6, 3].map(|factor| case.run(1, factor));

@@ -2,13 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use warren_testkit::{Site, caller, eventually, load::connect_load::ConnectLoad, target};
+use warren_testkit::{LaunchEnv, Site, caller, load::SessionLoad, target};
 
-use super::{
-    Recorder,
-    members::{count_failures, max_open_latency},
-    support::WAIT_TIMEOUT,
-};
+use super::{Recorder, support::wait_until};
+use crate::{cluster::Cluster, oracle::gateway_log::fetch_records};
 
 /// The agent's timeout for connecting to a target.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,14 +17,7 @@ pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
     let echo = site.create_resource("echo", target::echo());
     let refusing = site.create_resource("refusing", target::refusing());
     // A member that has not applied the config yet would reject a retry for another reason.
-    eventually("both members have the config", WAIT_TIMEOUT, || {
-        let status = site.status();
-        let members = status["members"].as_array()?;
-        members
-            .iter()
-            .all(|member| member["revision"] == status["revision"])
-            .then_some(())
-    });
+    site.wait_for_members(2);
     let mut slowest = Duration::ZERO;
     for _ in 0..20 {
         let start = Instant::now();
@@ -37,7 +27,7 @@ pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
         );
         slowest = slowest.max(start.elapsed());
     }
-    recorder.check_duration(
+    recorder.check_duration_below(
         "error returned to the caller",
         slowest,
         Duration::from_millis(100),
@@ -48,14 +38,10 @@ pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
         records.iter().all(|record| record["outcome"] == "refused"),
         "{records:?}"
     );
-    let (_, _) = eventually(
-        "both members carry sessions to another target",
-        WAIT_TIMEOUT,
-        || {
-            caller::open_echo(echo).expect("session to the healthy target");
-            (site.sessions_per_member("echo").len() == 2).then_some(())
-        },
-    );
+    wait_until("both members carry sessions to another target", || {
+        caller::open_echo(echo).expect("session to the healthy target");
+        site.sessions_per_member("echo").len() == 2
+    });
 }
 
 /// Fault 30: a target never completes the TCP handshake.
@@ -63,7 +49,7 @@ pub(super) fn target_does_not_respond(recorder: &mut Recorder) {
     let site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());
     let hole = site.create_resource("hole", target::black_hole());
-    let opens = ConnectLoad::start(echo, 2, OPEN_INTERVAL);
+    let opens = SessionLoad::opens(echo, 2, OPEN_INTERVAL);
     let start = Instant::now();
     assert!(
         caller::closes_without_data(hole),
@@ -76,76 +62,61 @@ pub(super) fn target_does_not_respond(recorder: &mut Recorder) {
         elapsed > DIAL_TIMEOUT / 2,
         "failed before the dial timeout: {elapsed:?}"
     );
-    recorder.check_duration(
+    recorder.check_duration_below(
         "error returned to the caller",
         elapsed,
         DIAL_TIMEOUT * 2 + Duration::from_millis(500),
         DIAL_TIMEOUT * 4,
     );
     let results = opens.finish();
-    recorder.check_duration(
+    recorder.check_duration_below(
         "slowest open to another target",
-        max_open_latency(&results),
+        results.latencies().max(),
         Duration::from_millis(100),
         DIAL_TIMEOUT,
     );
-    recorder.check_count(
-        "failed opens to another target",
-        count_failures(&results),
-        0,
-    );
+    recorder.check_sessions(&Cluster::new(site), &results);
 }
 
 /// Fault 33: a target has recovered, but every agent still reports it as down.
 pub(super) fn all_agents_report_target_down(recorder: &mut Recorder) {
     let mut site = Site::builder().start();
-    let file = site.path("agent.yaml");
+
     // The interval is long enough that no health check runs between the target's recovery and the
     // opens.
-    std::fs::write(&file, "health_check: {interval: 5s}\n")
-        .expect("the site's directory can be written");
-    let file = file.to_str().expect("a temporary path is text");
-    for name in ["agent-1", "agent-2", "agent-3"] {
-        site.add_agent(name, &["--config", file]);
-    }
-    site.wait_for_members(3);
+    let file = site.write_file("agent.yaml", "health_check: {interval: 5s}\n");
+    site.grow_to(3, &LaunchEnv::default(), &["--config", &file]);
     let echo = target::DeferredEcho::new();
     let port = site.create_resource("echo", echo.address);
-    eventually("all agents report the target down", WAIT_TIMEOUT, || {
-        (site.status()["message"]
+    wait_until("all agents report the target down", || {
+        site.status()["message"]
             .to_string()
-            .contains("resource is unavailable"))
-        .then_some(())
+            .contains("resource is unavailable")
     });
     echo.start();
-    let opens = ConnectLoad::start(port, 2, OPEN_INTERVAL);
-    eventually("sessions are opened", WAIT_TIMEOUT, || {
-        (opens.count() > 40).then_some(())
-    });
+    let opens = SessionLoad::opens(port, 2, OPEN_INTERVAL);
+    opens.wait_for_opens(40);
     let results = opens.finish();
-    let rules: Vec<_> = site
-        .sessions("echo")
-        .iter()
-        .filter_map(|session| Some(session["attempts"][0]["rule"].as_str()?.to_owned()))
+    let rules: Vec<_> = fetch_records(&site)
+        .into_iter()
+        .filter_map(|record| Some(record.attempts.first()?.rule.clone()))
         .collect();
     assert!(
         rules.iter().any(|rule| rule == "panic"),
         "panic mode was not used: {rules:?}"
     );
-    recorder.check_count("failed opens", count_failures(&results), 0);
-    recorder.check_duration(
+
+    recorder.check_duration_below(
         "slowest open",
-        max_open_latency(&results),
+        results.latencies().max(),
         Duration::from_millis(100),
         DIAL_TIMEOUT,
     );
-    assert!(
-        site.sessions_per_member("echo").len() > 1,
-        "spread over {:?}",
-        site.sessions_per_member("echo")
-    );
-    let (_, elapsed) = eventually("the group is healthy again", WAIT_TIMEOUT, || {
-        (site.status()["state"] == "healthy").then_some(())
+    let spread = site.sessions_per_member("echo");
+    assert!(spread.len() > 1, "spread over {spread:?}");
+    let elapsed = wait_until("the group is healthy again", || {
+        site.status()["state"] == "healthy"
     });
     recorder.record_duration("healthy again", elapsed);
+    recorder.check_sessions(&Cluster::new(site), &results);
 }

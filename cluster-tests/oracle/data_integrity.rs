@@ -1,29 +1,19 @@
 //! Bytes arrive once and in order, or the session ends with an error. There is never a gap, a
 //! repeat, or a missing end without an error.
 
+use warren_testkit::load::SessionError;
+
 use super::{Evidence, InvariantResult};
-use crate::chaos::callers::{CallerKind, CallerSession, SessionEnd};
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
-    let sessions = || {
-        evidence
-            .sessions
-            .iter()
-            .map(|(session, _)| session)
-            .filter(|session| session.kind != CallerKind::Forbidden)
-    };
-    let violations = sessions().filter_map(|session: &CallerSession| match &session.end {
-        SessionEnd::Corrupted(what) => Some(format!(
-            "{:?} that began at {:.1?}: {what}",
-            session.kind, session.started
-        )),
-        SessionEnd::Truncated(how) => Some(format!(
-            "{:?} ended at {:.1?} without an error: {how}",
-            session.kind, session.ended
-        )),
-        SessionEnd::Completed | SessionEnd::Lost(_) => None,
+    let damaged = evidence.sessions.iter().filter(|session| {
+        matches!(
+            session.outcome,
+            Err(SessionError::Corrupted(_) | SessionError::Truncated(_))
+        )
     });
-    let summary = format!("{} sessions, every byte", sessions().count());
+    let violations = damaged.map(ToString::to_string);
+    let summary = format!("{} sessions, every byte", evidence.sessions.len());
     InvariantResult::new(
         "bytes arrive once and in order, or the session ends with an error",
         summary,

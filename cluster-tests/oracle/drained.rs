@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Evidence, InvariantResult};
-use crate::cluster::fault::Fault;
+use crate::cluster::Fault;
 
 /// A member may be chosen just before the change and tried just after it.
 const TOLERANCE: Duration = Duration::from_millis(300);
@@ -12,8 +12,9 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let mut violations = Vec::new();
     let drains: Vec<_> = evidence
         .ledger
-        .entries()
-        .filter(|entry| matches!(entry.fault, Fault::Drain(_) | Fault::Disable(_)))
+        .entries
+        .iter()
+        .filter(|entry| matches!(entry.fault, Fault::Drain | Fault::Disable))
         .collect();
     let mut checked = 0;
     for entry in &drains {

@@ -2,22 +2,13 @@
 //! policy allow it.
 
 use super::{Evidence, InvariantResult};
-use crate::chaos::callers::{CallerKind, SessionEnd};
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
-    let attempts = || {
-        evidence
-            .sessions
-            .iter()
-            .map(|(session, _)| session)
-            .filter(|session| session.kind == CallerKind::Forbidden)
-    };
-    let mut violations: Vec<_> = attempts()
-        .filter_map(|session| match &session.end {
-            SessionEnd::Corrupted(what) => Some(format!("at {:.1?} {what}", session.started)),
-            SessionEnd::Completed | SessionEnd::Lost(_) | SessionEnd::Truncated(_) => None,
-        })
-        .collect();
+    let served = evidence
+        .denied_sessions
+        .iter()
+        .filter(|session| session.outcome.is_err());
+    let mut violations: Vec<_> = served.map(ToString::to_string).collect();
     if evidence.denied_connections > 0 {
         violations.push(format!(
             "{} connections reached a denied target",
@@ -26,7 +17,7 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     }
     InvariantResult::new(
         "nothing reaches what the config or the egress policy denies",
-        format!("{} tries", attempts().count()),
+        format!("{} tries", evidence.denied_sessions.len()),
         violations,
     )
 }

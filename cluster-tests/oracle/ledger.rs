@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::fault::{BlockedDirections, Fault};
+use crate::cluster::{BlockedDirections, Fault};
 
 /// Tolerance around a fault's recorded times, because injecting it is not instantaneous.
 const TOLERANCE: Duration = Duration::from_millis(200);
@@ -27,7 +27,7 @@ const MIN_FATAL_OUTAGE: Duration = Duration::from_secs(24);
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// An injected fault. Times are relative to the start of the run.
+/// An injected fault. Times are uptimes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LedgerEntry {
     pub(crate) fault: Fault,
@@ -36,19 +36,19 @@ pub(crate) struct LedgerEntry {
     pub(crate) from: Duration,
     /// `None` while it lasts.
     pub(crate) until: Option<Duration>,
+    /// From this time on, the fault must fail no new open. A fault case sets this to replace the
+    /// bounds for random faults.
+    pub(crate) noticed: Option<Duration>,
 }
 
 /// All faults so far.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct FaultLedger {
-    entries: Vec<LedgerEntry>,
+    pub(crate) entries: Vec<LedgerEntry>,
     pub(crate) revocations: Vec<Revocation>,
-    /// When each request to drain or disable an agent ended. One that failed may still have taken
-    /// effect.
-    pub(crate) admin_state_requests: Vec<Duration>,
 }
 
-/// An agent's revocation. Times are relative to the start of the run.
+/// An agent's revocation. Times are uptimes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Revocation {
     pub(crate) id: String,
@@ -71,12 +71,9 @@ impl FaultLedger {
             members,
             from: at,
             until: None,
+            noticed: None,
         });
         self.entries.len() - 1
-    }
-
-    pub(crate) fn record_end(&mut self, number: usize, at: Duration) {
-        self.entries[number].until = Some(at);
     }
 
     pub(crate) fn record_revocation_request(&mut self, id: &str, at: Duration) {
@@ -100,14 +97,6 @@ impl FaultLedger {
             .for_each(|revocation| revocation.acknowledged = Some(at));
     }
 
-    pub(crate) fn is_active(&self, number: usize) -> bool {
-        self.entries[number].until.is_none()
-    }
-
-    pub(crate) fn entries(&self) -> impl Iterator<Item = &LedgerEntry> {
-        self.entries.iter()
-    }
-
     /// Returns whether a fault explains a failure to open a session. `member` is the last one
     /// tried, if known.
     pub(crate) fn explains_failed_open(
@@ -124,13 +113,16 @@ impl FaultLedger {
         });
         revoked
             || self.entries.iter().any(|entry| match entry.fault {
+                _ if entry.noticed.is_some() => {
+                    entry.affects(member) && ended >= entry.from && Some(started) < entry.noticed
+                }
                 Fault::KillGateway
                 | Fault::TerminateGateway
                 | Fault::RestoreGateway
                 | Fault::KillAll
                 | Fault::RestoreAll => overlaps(entry.from, entry.end_time() + RECONNECT_TIME),
                 // The gateway may route to either process, and the clone is killed at the end.
-                Fault::Duplicate(_) => {
+                Fault::Duplicate => {
                     entry.affects(member) && overlaps(entry.from, entry.end_time() + TOLERANCE)
                 }
                 // Data was in flight when the member died. It may have reached the target, so the
@@ -140,16 +132,16 @@ impl FaultLedger {
                 }
                 // The open was in progress when the member was stopped, and was not finished within
                 // the drain time. The member refuses later opens.
-                Fault::Terminate(_) => {
+                Fault::Terminate => {
                     entry.affects(member)
                         && started <= entry.from + TOLERANCE
                         && overlaps(entry.from, entry.from + DRAIN_TIMEOUT + TOLERANCE)
                 }
                 // Opens can fail until the gateway detects the silence, including those already in
                 // progress.
-                Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Isolate(_) => {
+                Fault::Freeze | Fault::BlackHole(_) | Fault::Isolate => {
                     let one_way =
-                        matches!(entry.fault, Fault::BlackHole(_, BlockedDirections::ToAgent));
+                        matches!(entry.fault, Fault::BlackHole(BlockedDirections::ToAgent));
                     let noticed = entry.from
                         + if one_way {
                             DEAD_TUNNEL_TIMEOUT
@@ -160,7 +152,7 @@ impl FaultLedger {
                 }
                 // The response to an open in progress arrives only after the reconnect, which may
                 // be too late.
-                Fault::Refuse(_) => {
+                Fault::Refuse => {
                     entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
                 }
                 _ => false,
@@ -192,10 +184,10 @@ impl FaultLedger {
                 fault if fault.restarts_gateway() => {
                     within(entry.from, entry.from + DRAIN_TIMEOUT + SUSPECT_TIMEOUT)
                 }
-                Fault::Duplicate(_) => {
+                Fault::Duplicate => {
                     entry.affects(member) && within(entry.from, entry.end_time() + RESUME_TIMEOUT)
                 }
-                fault if fault.kills_members() || matches!(fault, Fault::Terminate(_)) => {
+                fault if fault.stops_members() => {
                     entry.affects(member) && within(entry.from, entry.from + RESUME_TIMEOUT)
                 }
                 _ => false,
@@ -211,7 +203,7 @@ impl FaultLedger {
             .entries
             .iter()
             .filter(|entry| match entry.fault {
-                Fault::Freeze(_) | Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => {
+                Fault::Freeze | Fault::BlackHole(_) | Fault::Refuse | Fault::Isolate => {
                     entry.affects(member)
                 }
                 Fault::FreezeGateway => true,
@@ -263,149 +255,98 @@ impl Revocation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::fault::Victim;
+    use crate::oracle::tests::{add_fault, ledger, secs};
 
-    const fn secs(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    const BLACK_HOLE: Fault = Fault::BlackHole(BlockedDirections::Both);
+
+    fn open(ledger: &FaultLedger, member: &str, started: u64, ended: u64) -> bool {
+        ledger.explains_failed_open(Some(member), secs(started), secs(ended))
     }
 
-    fn ledger(fault: Fault, from: u64, until: u64) -> FaultLedger {
-        let mut ledger = FaultLedger::default();
-        let number = ledger.record_start(fault, vec!["a".to_owned()], secs(from));
-        ledger.record_end(number, secs(until));
-        ledger
+    fn loss(ledger: &FaultLedger, member: &str, at: u64) -> bool {
+        ledger.explains_lost_session(Some(member), secs(at))
     }
 
     #[test]
     fn kill_explains_only_sessions_in_flight_on_victim() {
-        let ledger = ledger(Fault::Kill(Victim::Member(0)), 10, 15);
-        assert!(ledger.explains_failed_open(Some("a"), secs(9), secs(11)));
+        let ledger = &ledger(Fault::Kill, 10, 15);
+        assert!(open(ledger, "a", 9, 11));
         assert!(
-            !ledger.explains_failed_open(Some("a"), secs(11), secs(12)),
+            !open(ledger, "a", 11, 12),
             "it was known to be dead by then"
         );
-        assert!(!ledger.explains_failed_open(Some("b"), secs(9), secs(11)));
-        assert!(
-            ledger.explains_lost_session(Some("a"), secs(40))
-                && !ledger.explains_lost_session(Some("a"), secs(60))
-        );
-        assert!(
-            !ledger.explains_lost_session(Some("b"), secs(11))
-                && !ledger.explains_lost_session(Some("a"), secs(9))
-        );
+        assert!(!open(ledger, "b", 9, 11));
+        assert!(loss(ledger, "a", 40) && !loss(ledger, "a", 60));
+        assert!(!loss(ledger, "b", 11) && !loss(ledger, "a", 9));
+    }
+
+    #[test]
+    fn measured_detection_time_replaces_the_bounds() {
+        let ledger = &mut ledger(Fault::Kill, 10, 15);
+        ledger.entries[0].noticed = Some(secs(12));
+        assert!(open(ledger, "a", 9, 10) && !open(ledger, "b", 9, 10));
+        assert!(open(ledger, "a", 11, 16), "routed to the dead agent");
+        assert!(!open(ledger, "a", 12, 13), "opened after detection");
+        let just_before = secs(10) - Duration::from_millis(10);
+        assert!(!ledger.explains_failed_open(Some("a"), secs(9), just_before));
     }
 
     #[test]
     fn black_hole_explains_failed_opens_until_detected_but_no_lost_session() {
-        let ledger = ledger(
-            Fault::BlackHole(Victim::Member(0), BlockedDirections::Both),
-            10,
-            20,
-        );
-        assert!(ledger.explains_failed_open(Some("a"), secs(14), secs(22)));
-        assert!(
-            ledger.explains_failed_open(Some("a"), secs(9), secs(16)),
-            "it was under way"
-        );
-        assert!(
-            !ledger.explains_failed_open(Some("a"), secs(8), secs(9)),
-            "it had failed before"
-        );
-        assert!(!ledger.explains_failed_open(Some("a"), secs(16), secs(22)));
-        assert!(!ledger.explains_lost_session(Some("a"), secs(19)));
-        let one_way = self::ledger(
-            Fault::BlackHole(Victim::Member(0), BlockedDirections::ToAgent),
-            10,
-            22,
-        );
-        assert!(
-            one_way.explains_failed_open(Some("a"), secs(17), secs(22))
-                && !one_way.explains_failed_open(Some("a"), secs(20), secs(22))
-        );
+        let both_ways = &ledger(BLACK_HOLE, 10, 20);
+        assert!(open(both_ways, "a", 14, 22));
+        assert!(open(both_ways, "a", 9, 16), "it was under way");
+        assert!(!open(both_ways, "a", 8, 9), "it had failed before");
+        assert!(!open(both_ways, "a", 16, 22));
+        assert!(!loss(both_ways, "a", 19));
+        let one_way = &ledger(Fault::BlackHole(BlockedDirections::ToAgent), 10, 22);
+        assert!(open(one_way, "a", 17, 22) && !open(one_way, "a", 20, 22));
     }
 
     #[test]
     fn cumulative_outage_explains_lost_session() {
-        let mut ledger = ledger(
-            Fault::BlackHole(Victim::Member(0), BlockedDirections::Both),
-            10,
-            20,
-        );
-        let number = ledger.record_start(
-            Fault::Freeze(Victim::Member(0)),
-            vec!["a".to_owned()],
-            secs(25),
-        );
-        ledger.record_end(number, secs(30));
-        assert!(ledger.explains_lost_session(Some("a"), secs(38)));
-        assert!(!ledger.explains_lost_session(Some("b"), secs(38)));
+        let ledger = &mut ledger(BLACK_HOLE, 10, 20);
+        add_fault(ledger, Fault::Freeze, 25, 30);
+        assert!(loss(ledger, "a", 38) && !loss(ledger, "b", 38));
     }
 
     #[test]
     fn single_short_outage_explains_no_lost_session() {
-        let ledger = ledger(
-            Fault::BlackHole(Victim::Member(0), BlockedDirections::Both),
-            10,
-            22,
-        );
-        for at in 10..70 {
-            assert!(
-                !ledger.explains_lost_session(Some("a"), secs(at)),
-                "at {at}"
-            );
-        }
+        let ledger = &ledger(BLACK_HOLE, 10, 22);
+        assert_eq!((10..70).find(|at| loss(ledger, "a", *at)), None);
     }
 
     #[test]
     fn sigterm_explains_only_opens_in_flight() {
-        let ledger = ledger(Fault::Terminate(Victim::Member(0)), 10, 16);
+        let ledger = &ledger(Fault::Terminate, 10, 16);
+        assert!(open(ledger, "a", 9, 15) && !open(ledger, "b", 9, 15));
         assert!(
-            ledger.explains_failed_open(Some("a"), secs(9), secs(15))
-                && !ledger.explains_failed_open(Some("b"), secs(9), secs(15))
-        );
-        assert!(
-            !ledger.explains_failed_open(Some("a"), secs(11), secs(12)),
+            !open(ledger, "a", 11, 12),
             "a draining member rejects new opens"
         );
-        assert!(
-            !ledger.explains_failed_open(Some("a"), secs(8), secs(9)),
-            "it had failed before"
-        );
+        assert!(!open(ledger, "a", 8, 9), "it had failed before");
     }
 
     #[test]
     fn revocation_explains_failures_from_first_request() {
-        let mut ledger = FaultLedger::default();
+        let ledger = &mut FaultLedger::default();
         ledger.record_revocation_request("a", secs(10));
         assert!(
-            ledger.explains_failed_open(Some("a"), secs(11), secs(12)),
+            open(ledger, "a", 11, 12),
             "it may apply before it is acknowledged"
         );
         ledger.record_revocation_request("a", secs(14));
         ledger.record_revocation_ack("a", secs(16));
-        assert!(
-            ledger.explains_failed_open(Some("a"), secs(11), secs(12))
-                && !ledger.explains_failed_open(Some("a"), secs(8), secs(9))
-        );
-        assert!(
-            !ledger.explains_failed_open(Some("a"), secs(17), secs(18))
-                && !ledger.explains_failed_open(Some("b"), secs(11), secs(12))
-        );
-        assert!(
-            ledger.explains_lost_session(Some("a"), secs(25))
-                && !ledger.explains_lost_session(Some("a"), secs(27))
-        );
-        assert!(!ledger.explains_lost_session(Some("a"), secs(9)));
+        assert!(open(ledger, "a", 11, 12) && !open(ledger, "a", 8, 9));
+        assert!(!open(ledger, "a", 17, 18) && !open(ledger, "b", 11, 12));
+        assert!(loss(ledger, "a", 25) && !loss(ledger, "a", 27) && !loss(ledger, "a", 9));
     }
 
     #[test]
     fn gateway_kill_explains_failures_until_members_reconnect() {
-        let ledger = ledger(Fault::KillGateway, 10, 12);
-        assert!(
-            ledger.explains_failed_open(None, secs(20), secs(21))
-                && !ledger.explains_failed_open(None, secs(23), secs(24))
-        );
-        assert!(ledger.explains_lost_session(Some("b"), secs(10)));
-        assert!(!ledger.explains_lost_session(Some("b"), secs(30)));
+        let ledger = &ledger(Fault::KillGateway, 10, 12);
+        assert!(ledger.explains_failed_open(None, secs(20), secs(21)));
+        assert!(!ledger.explains_failed_open(None, secs(23), secs(24)));
+        assert!(loss(ledger, "b", 10) && !loss(ledger, "b", 30));
     }
 }

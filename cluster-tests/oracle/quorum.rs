@@ -4,12 +4,13 @@
 use warren_testkit::history::{CallOutcome, CallRecord};
 
 use super::{Evidence, InvariantResult};
-use crate::cluster::fault::Fault;
+use crate::cluster::Fault;
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let outages: Vec<_> = evidence
         .ledger
-        .entries()
+        .entries
+        .iter()
         .filter(|outage| {
             matches!(
                 outage.fault,

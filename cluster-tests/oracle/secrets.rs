@@ -6,7 +6,6 @@ use std::{
 };
 
 use super::{Evidence, InvariantResult};
-use crate::chaos::cluster::ChaosCluster;
 
 /// Shorter strings could match by chance.
 const MIN_SECRET_LEN: usize = 16;
@@ -18,15 +17,14 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     InvariantResult::new("no secret is ever logged", summary, evidence.leaks.clone())
 }
 
-/// Logs that contain a secret, with the kind of secret.
-pub(crate) fn find_leaks(cluster: &ChaosCluster) -> Vec<String> {
-    let mut secrets: Vec<(String, String)> = cluster
-        .tokens
+/// Returns the logs under `dir` that contain one of `tokens` or a secret from a file there.
+pub(crate) fn find_leaks(dir: &Path, tokens: &[String]) -> Vec<String> {
+    let mut secrets: Vec<(String, String)> = tokens
         .iter()
         .map(|token| ("a registration token".to_owned(), token.clone()))
         .collect();
     let mut logs = Vec::new();
-    let read = walk(&cluster.log_dir(), &mut |path| {
+    let read = walk(dir, &mut |path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name == "log" {
             logs.push(path.to_owned());

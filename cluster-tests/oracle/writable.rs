@@ -6,7 +6,7 @@ use std::time::Duration;
 use warren_testkit::history::CallOutcome;
 
 use super::{Evidence, InvariantResult};
-use crate::cluster::fault::Fault;
+use crate::cluster::Fault;
 
 /// Shorter faults may end before the group has reacted.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
@@ -14,8 +14,8 @@ const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
 const INJECTION_TIME: Duration = Duration::from_millis(500);
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
-    let faults = evidence.ledger.entries().filter(|entry| {
-        matches!(entry.fault, Fault::Expire(_) | Fault::PeerPartition)
+    let faults = evidence.ledger.entries.iter().filter(|entry| {
+        matches!(entry.fault, Fault::Expire | Fault::PeerPartition)
             && entry.end_time() - entry.from >= MIN_FAULT_DURATION
     });
     let mut delays = Vec::new();
@@ -29,7 +29,7 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         match edits.map(|call| call.returned - entry.from).min() {
             Some(delay) => delays.push(delay),
             None => violations.push(format!(
-                "no edit succeeded during `{}` at {:.1?}",
+                "no edit succeeded during {:?} at {:.1?}",
                 entry.fault, entry.from
             )),
         }

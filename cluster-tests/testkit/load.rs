@@ -1,24 +1,23 @@
 //! Load generators that verify every byte, to detect loss, duplication, reordering and mixed-up
 //! sessions.
 //!
-//! [`BulkSession`] transfers data in both directions at once. [`InteractiveLoad`] sends small
-//! requests at a steady rate. Both use one thread per session and in-process targets. A session's
-//! data is derived from its [`seed_from_env`].
+//! [`SessionLoad`] opens sessions, sends small requests and records the result of each session.
+//! [`BulkLoad`] transfers data in both directions at once. Both use one thread per session. A
+//! session's data is derived from its [`seed_from_env`].
 
 use std::{env, time::Duration};
 
 mod bulk;
-pub mod connect_load;
-mod conversation;
-mod interactive;
 mod pattern;
+mod results;
+mod sessions;
 mod slow_reader;
 mod stats;
 
 pub use bulk::{BulkLoad, BulkSession, BulkTarget, TransferSizes};
-pub use conversation::{Conversation, ConversationError};
-pub use interactive::{InteractiveLoad, InteractiveSummary, InteractiveTarget};
 pub use pattern::{BytePattern, SeededRng};
+pub use results::{CallerSession, LoadResults, SessionError};
+pub use sessions::{CallerProfile, Lifetime, SessionLoad};
 pub use slow_reader::{FloodTarget, SlowReader};
 pub use stats::{Latencies, median};
 

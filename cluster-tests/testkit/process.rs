@@ -115,6 +115,14 @@ impl Process {
         address.unwrap_or_else(|| panic!("no address `{name}` in {ready}"))
     }
 
+    /// Waits until an agent is ready, and returns its ID.
+    pub fn wait_for_id(&mut self) -> String {
+        self.wait_ready()["id"]
+            .as_str()
+            .expect("a ready agent has an ID")
+            .to_owned()
+    }
+
     /// The address at which `warren connect` listens for its resource with this index.
     pub fn endpoint(&mut self, index: usize) -> SocketAddr {
         let ready = self.wait_ready();

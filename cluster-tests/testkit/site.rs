@@ -232,7 +232,7 @@ impl Site {
     ) -> &mut AgentProcess {
         let token = self.create_token(&[]);
         let mut agent = self.start_agent_at(url, launch_env, name, &token, extra_args);
-        agent.id = string_field(&agent.process.wait_ready(), "id");
+        agent.id = agent.process.wait_for_id();
         self.agents.push(agent);
         self.agents.last_mut().expect("it was just pushed")
     }

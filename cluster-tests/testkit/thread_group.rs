@@ -57,6 +57,11 @@ impl<T: Send + 'static> ThreadGroup<T> {
             .count()
     }
 
+    /// Sets the stop flag without waiting.
+    pub fn stop(&self) {
+        self.stop.set();
+    }
+
     /// Sets the stop flag and joins all threads. Returns their results in spawn order.
     pub fn stop_and_join(self) -> Vec<thread::Result<T>> {
         self.stop.set();

@@ -1,7 +1,9 @@
 //! Waits for conditions by polling them until a deadline.
 
 use std::{
-    io, thread,
+    io,
+    sync::LazyLock,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -66,9 +68,44 @@ pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T
     }
 }
 
+/// Returns the instant from which [`uptime`] counts. The first call sets it.
+pub fn epoch() -> Instant {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    *EPOCH
+}
+
+/// Returns the time on the clock that session results and fault records share.
+pub fn uptime() -> Duration {
+    epoch().elapsed()
+}
+
 /// Sleeps until `due`, to pace a load or a relay. Tests use [`eventually`] instead.
 pub fn sleep_until(due: Instant) {
     sleep(due.saturating_duration_since(Instant::now()));
+}
+
+/// Paces a repeated action. After a stall, it continues at its rate and does not catch up.
+#[derive(Debug)]
+pub(crate) struct Pacer {
+    due: Instant,
+    interval: Duration,
+}
+
+impl Pacer {
+    /// The first action is due after `offset`.
+    pub(crate) fn new(offset: Duration, interval: Duration) -> Self {
+        Self {
+            due: Instant::now() + offset,
+            interval,
+        }
+    }
+
+    /// Sleeps until the next action is due.
+    pub(crate) fn wait(&mut self) {
+        self.due = self.due.max(Instant::now());
+        sleep_until(self.due);
+        self.due += self.interval;
+    }
 }
 
 /// Most probes start a process. Polling slows down if they are slow, and as a wait goes on, to

@@ -2,17 +2,30 @@
 //! the group must keep its quorum. A fault that deliberately breaks this must be the only one that
 //! affects members.
 
-use crate::cluster::fault::{Fault, Victim};
+use crate::cluster::Fault;
 
-/// Returns the indices of the initial members that the fault affects.
-pub(super) fn select_victims(fault: Fault, leader: usize, members: usize) -> Vec<usize> {
-    match (fault, fault.victim()) {
-        (_, Some(Victim::Member(index))) => vec![index],
-        (_, Some(Victim::Leader)) => vec![leader],
-        (Fault::KillAll | Fault::RestoreAll, None) => (0..members).collect(),
-        (Fault::LoseQuorum, None) => vec![leader, (leader + 1) % members],
-        (_, None) => Vec::new(),
-    }
+/// Returns the indices of the initial members that the fault affects, or `None` if that depends on
+/// the leader and there is none. `victim` is from the schedule.
+pub(super) fn select_victims(
+    fault: Fault,
+    victim: Option<usize>,
+    members: usize,
+    find_leader: impl FnOnce() -> Option<usize>,
+) -> Option<Vec<usize>> {
+    Some(match fault {
+        Fault::KillAll | Fault::RestoreAll => (0..members).collect(),
+        Fault::KillLeader => vec![find_leader()?],
+        Fault::LoseQuorum => {
+            let leader = find_leader()?;
+            vec![leader, (leader + 1) % members]
+        }
+        Fault::UpgradeGateway
+        | Fault::PeerPartition
+        | Fault::RotateTokens
+        | Fault::TemporaryAgent => Vec::new(),
+        fault if fault.targets_gateway() => Vec::new(),
+        _ => vec![victim.or_else(find_leader)?],
+    })
 }
 
 pub(super) fn can_start(
@@ -29,7 +42,7 @@ pub(super) fn can_start(
                 | Fault::RestoreAll
                 | Fault::RestoreGateway
                 | Fault::PeerPartition
-                | Fault::Isolate(_)
+                | Fault::Isolate
         )
     };
     let any = |predicate: &dyn Fn(Fault) -> bool| active.iter().any(|(other, _)| predicate(*other));
@@ -58,60 +71,59 @@ pub(super) fn can_start(
 
 #[cfg(test)]
 mod tests {
+    use warren_testkit::faults::relay::CloseMode;
+
     use super::*;
-    use crate::cluster::fault::BlockedDirections;
+    use crate::cluster::BlockedDirections;
+
+    type Active = (Fault, &'static [usize]);
+
+    /// Member 2 is the leader.
+    fn allowed(fault: Fault, victim: Option<usize>, active: &[Active]) -> bool {
+        let victims = select_victims(fault, victim, 3, || Some(2)).unwrap();
+        can_start(fault, &victims, active, 3)
+    }
 
     #[test]
     fn concurrent_faults_keep_quorum_and_one_serving_member() {
-        let first = Victim::Member(0);
-        let second = Victim::Member(1);
-        let third = Victim::Member(2);
-        let allowed = |fault: Fault, active: &[(Fault, &[usize])]| {
-            can_start(fault, &select_victims(fault, 2, 3), active, 3)
-        };
-        let killed: (Fault, &[usize]) = (Fault::Kill(first), &[0]);
+        let killed: Active = (Fault::Kill, &[0]);
+        let holed: Active = (Fault::BlackHole(BlockedDirections::Both), &[1]);
         assert!(
-            !allowed(Fault::Freeze(second), &[killed]),
+            !allowed(Fault::Freeze, Some(1), &[killed]),
             "two votes of three would be gone"
         );
-        assert!(allowed(
-            Fault::BlackHole(second, BlockedDirections::Both),
-            &[killed]
-        ));
-        let holed: (Fault, &[usize]) = (Fault::BlackHole(second, BlockedDirections::Both), &[1]);
+        assert!(allowed(holed.0, Some(1), &[killed]));
         assert!(
-            !allowed(Fault::Drain(third), &[killed, holed]),
+            !allowed(Fault::Drain, Some(2), &[killed, holed]),
             "no member would serve"
         );
-        assert!(!allowed(Fault::Drain(Victim::Leader), &[killed, holed]));
+        assert!(!allowed(Fault::Drain, None, &[killed, holed]));
         assert!(
-            !allowed(Fault::Reload(first), &[killed]),
+            !allowed(Fault::Reload, Some(0), &[killed]),
             "one fault at a time"
         );
-        assert!(allowed(Fault::KillGateway, &[killed, holed]));
-        assert!(!allowed(Fault::FreezeGateway, &[(Fault::KillGateway, &[])]));
+        assert!(allowed(Fault::KillGateway, None, &[killed, holed]));
+        assert!(!allowed(
+            Fault::FreezeGateway,
+            None,
+            &[(Fault::KillGateway, &[])]
+        ));
     }
 
     #[test]
     fn quorum_loss_excludes_other_member_faults() {
-        assert_eq!(select_victims(Fault::LoseQuorum, 2, 3), [2, 0]);
-        assert!(can_start(Fault::LoseQuorum, &[2, 0], &[], 3));
-        assert!(!can_start(
+        assert_eq!(
+            select_victims(Fault::LoseQuorum, None, 3, || Some(2)).unwrap(),
+            [2, 0]
+        );
+        assert!(allowed(Fault::LoseQuorum, None, &[]));
+        assert!(!allowed(
             Fault::LoseQuorum,
-            &[2, 0],
-            &[(Fault::TemporaryAgent, &[])],
-            3
+            None,
+            &[(Fault::TemporaryAgent, &[])]
         ));
-        let lost: (Fault, &[usize]) = (Fault::LoseQuorum, &[2, 0]);
-        assert!(!can_start(
-            Fault::Cut(
-                Victim::Member(1),
-                warren_testkit::faults::relay::CloseMode::Fin
-            ),
-            &[1],
-            &[lost],
-            3
-        ));
-        assert!(can_start(Fault::KillGateway, &[], &[lost], 3));
+        let lost: Active = (Fault::LoseQuorum, &[2, 0]);
+        assert!(!allowed(Fault::Cut(CloseMode::Fin), Some(1), &[lost]));
+        assert!(allowed(Fault::KillGateway, None, &[lost]));
     }
 }

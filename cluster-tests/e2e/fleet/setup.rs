@@ -4,10 +4,7 @@ use std::time::{Duration, Instant};
 
 use warren_testkit::{
     Site, eventually,
-    rpc::{
-        RpcClient,
-        admin::{CreateGroupRequest, CreateTokenRequest, CreateTokenResponse, EmptyResponse},
-    },
+    rpc::admin::{CreateGroupRequest, EmptyResponse},
     wait::sleep,
 };
 
@@ -37,22 +34,13 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
     );
     for number in 0..args.groups {
         let group = format!("site-{number}");
-        call_admin_api::<_, EmptyResponse>(
-            &admin,
-            "Groups/Create",
-            CreateGroupRequest {
-                name: group.clone(),
-            },
-        );
-        let created: CreateTokenResponse = call_admin_api(
-            &admin,
-            "Tokens/Create",
-            CreateTokenRequest {
-                group,
-                org_only: true,
-            },
-        );
-        tokens += &format!("{}\n", created.token).repeat(members);
+        let request = CreateGroupRequest {
+            name: group.clone(),
+        };
+        let EmptyResponse {} = admin
+            .call("Groups/Create", request, RPC_TIMEOUT)
+            .expect("a group");
+        tokens += &format!("{}\n", admin.create_token(&group).expect("a token")).repeat(members);
     }
     let file = site.write_file("tokens", &tokens);
     println!(
@@ -89,14 +77,4 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
         started.elapsed()
     );
     (site, herds)
-}
-
-fn call_admin_api<Q: prost::Message + 'static, A: prost::Message + Default + 'static>(
-    admin: &RpcClient,
-    method: &str,
-    request: Q,
-) -> A {
-    admin
-        .call(method, request, RPC_TIMEOUT)
-        .unwrap_or_else(|failure| panic!("{method}: {failure}"))
 }

@@ -8,12 +8,10 @@ use std::{
 };
 
 use serde_json::Value;
+use warren_cluster_tests::cluster::Fault;
 use warren_testkit::{
     AgentProcess, ExtraGateway, GROUP, caller, eventually,
-    faults::{
-        disk::{FsyncFault, SmallDisk},
-        relay::CloseMode,
-    },
+    faults::{disk::SmallDisk, relay::CloseMode},
     http,
     servers::http_app,
     target,
@@ -38,37 +36,41 @@ impl MonitoredSite {
     }
 
     pub(super) fn drain_agent(&self) {
-        self.site
+        self.cluster
+            .site
             .run(&["agents", "drain", "agent-2"])
             .assert_success();
         let draining = "warren_gateway_agents{status=\"draining\"} > 0";
         self.prometheus
             .wait_for("the drain is seen", draining, WAIT_TIMEOUT);
-        self.site
+        self.cluster
+            .site
             .run(&["agents", "enable", "agent-2"])
             .assert_success();
-        self.site.wait_for_members(3);
+        self.cluster.site.wait_for_members(3);
     }
 
     pub(super) fn create_resources(&self) {
         for number in 0..5 {
-            self.site
+            self.cluster
+                .site
                 .create_resource(&format!("edit-{number}"), target::echo());
         }
-        let shop = self
-            .site
-            .create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
+        let shop =
+            self.cluster
+                .site
+                .create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
         eventually("a request is counted", WAIT_TIMEOUT, || {
             http::get(shop, "/").ok().filter(|got| got.0 == 200)
         });
     }
 
-    pub(super) fn cut_tunnels(&self) {
+    pub(super) fn cut_tunnels(&mut self) {
         for _ in 0..3 {
-            self.relay.cut(CloseMode::Reset);
+            self.cluster.inject(Fault::Cut(CloseMode::Reset), &[0]);
             sleep(Duration::from_secs(3));
         }
-        self.site.wait_for_members(3);
+        self.cluster.site.wait_for_members(3);
     }
 
     pub(super) fn fail_targets(&mut self) {
@@ -76,29 +78,29 @@ impl MonitoredSite {
         // By default the ports would close once the targets are down, and no more sessions would
         // fail.
         let accept = ["--when-down", "accept"];
-        let refusing = self
-            .site
-            .create_resource_with("refusing", target::refusing(), &accept);
+        let refusing =
+            self.cluster
+                .site
+                .create_resource_with("refusing", target::refusing(), &accept);
         let denied = self
+            .cluster
             .site
             .create_resource_with("denied", "127.0.0.99:5432", &accept);
         eventually("opens are refused and denied", WAIT_TIMEOUT, || {
             assert!(caller::closes_without_data(refusing) && caller::closes_without_data(denied));
-            let found = self
-                .prometheus
-                .query(&firing_query("WarrenTargetErrors"))
-                .expect("the expression is valid");
-            (!found.is_empty()).then_some(())
+            self.matches(&firing_query("WarrenTargetErrors"))
+                .then_some(())
         });
         let alerts = ["WarrenTargetErrors", "WarrenResourceUnreachable"];
-        self.wait_until_all_firing(&alerts);
+        self.wait_until_firing(&alerts);
         self.last_change = Instant::now();
         for name in ["refusing", "denied"] {
-            self.site
+            self.cluster
+                .site
                 .run(&["resources", "delete", name, "--group", GROUP])
                 .assert_success();
         }
-        self.wait_until_all_resolved(&alerts);
+        self.wait_until_resolved(&alerts);
     }
 
     pub(super) fn kill_one_agent(&mut self) {
@@ -106,7 +108,7 @@ impl MonitoredSite {
         let held: Vec<_> = (0..9)
             .map(|_| caller::open_echo(self.echo).expect("the session opens"))
             .collect();
-        let open: Vec<_> = self.site.sessions("echo");
+        let open: Vec<_> = self.cluster.site.sessions("echo");
         let session_count = |agent: &AgentProcess| {
             let of_it = |session: &&Value| {
                 session["outcome"] == "open" && session["agent_id"] == agent.id.as_str()
@@ -114,59 +116,50 @@ impl MonitoredSite {
             open.iter().filter(of_it).count()
         };
         let busiest = (0..3)
-            .max_by_key(|index| session_count(&self.site.agents[*index]))
+            .max_by_key(|index| session_count(&self.cluster.site.agents[*index]))
             .expect("three members");
-        self.kill_agents(&[busiest]);
         let alerts = [
             "WarrenProcessDown",
             "WarrenAgentNotResponding",
             "WarrenGroupAtRisk",
         ];
-        self.wait_until_all_firing(&alerts);
-        self.restart_agents(&[busiest]);
-        self.wait_until_firing("WarrenSessionsInterrupted");
+        self.inject_until_firing(Fault::Kill, &[busiest], &alerts);
+        self.wait_until_firing(&["WarrenSessionsInterrupted"]);
         drop(held);
-        self.wait_until_all_resolved(&alerts);
-        self.wait_until_resolved("WarrenSessionsInterrupted");
+        self.wait_until_resolved(&alerts);
+        self.wait_until_resolved(&["WarrenSessionsInterrupted"]);
     }
 
-    pub(super) fn kill_two_agents(&mut self) {
-        let leader = self.site.leader_index();
-        let two = [leader, (leader + 1) % 3];
-        self.kill_agents(&two);
-        self.wait_until_firing("WarrenGroupNoQuorum");
-        self.restart_agents(&two);
-        self.wait_until_resolved("WarrenGroupNoQuorum");
-    }
-
-    pub(super) fn kill_all_agents(&mut self) {
-        self.kill_agents(&[0, 1, 2]);
-        let alerts = [
+    /// Kills two agents, then all agents, and then the gateway.
+    pub(super) fn kill_several_processes(&mut self) {
+        let leader = self.cluster.site.leader_index();
+        let group_down = [
             "WarrenGroupDown",
             "WarrenErrorBudgetFastBurn",
             "WarrenErrorBudgetSlowBurn",
         ];
-        self.wait_until_all_firing(&alerts);
-        self.restart_agents(&[0, 1, 2]);
-        self.wait_until_all_resolved(&alerts);
-    }
-
-    pub(super) fn kill_gateway(&mut self) {
-        self.last_change = Instant::now();
-        self.site.kill_gateway();
-        self.wait_until_firing("WarrenAgentDisconnected");
-        self.last_change = Instant::now();
-        self.site.restart_gateway();
-        self.site.wait_for_members(3);
-        self.update_scrape_targets();
-        self.wait_until_resolved("WarrenAgentDisconnected");
+        let cases: [(Fault, &[usize], &[&str]); 3] = [
+            (
+                Fault::LoseQuorum,
+                &[leader, (leader + 1) % 3],
+                &["WarrenGroupNoQuorum"],
+            ),
+            (Fault::KillAll, &[0, 1, 2], &group_down),
+            (Fault::KillGateway, &[], &["WarrenAgentDisconnected"]),
+        ];
+        for (fault, victims, alerts) in cases {
+            self.inject_until_firing(fault, victims, alerts);
+            self.wait_until_resolved(alerts);
+        }
     }
 
     /// Adds an agent with a small disk and fills that disk.
     pub(super) fn fill_disk(&mut self) {
-        let disk = SmallDisk::mount(&self.site.path("agent-4").join("data"), 16 << 10);
-        self.site.add_agent_in(&disk.launch_env(), "agent-4", &[]);
-        self.site.wait_for_members(4);
+        let disk = SmallDisk::mount(&self.cluster.site.path("agent-4").join("data"), 16 << 10);
+        self.cluster
+            .site
+            .add_agent_in(&disk.launch_env(), "agent-4", &[]);
+        self.cluster.site.wait_for_members(4);
         self.update_scrape_targets();
         self.prometheus
             .wait_for("all are scraped", "sum(up) == 5", WAIT_TIMEOUT);
@@ -176,36 +169,37 @@ impl MonitoredSite {
         let full = firing_query("WarrenRaftStopped");
         eventually("the Raft log fails on the full disk", WAIT_TIMEOUT, || {
             edits += 1;
-            self.site
+            self.cluster
+                .site
                 .create_resource(&format!("full-{edits}"), target::echo());
-            let found = self
-                .prometheus
-                .query(&full)
-                .expect("the expression is valid");
-            (!found.is_empty()).then_some(())
+            self.matches(&full).then_some(())
         });
         let alerts = ["WarrenRaftStopped", "WarrenDiskSpaceLow", "WarrenConfigLag"];
-        self.wait_until_all_firing(&alerts);
+        self.wait_until_firing(&alerts);
         self.last_change = Instant::now();
         disk.free_space();
-        self.wait_until_all_resolved(&alerts);
+        self.wait_until_resolved(&alerts);
         self.revoke_last_agent();
     }
 
     /// Opens misbehaving tunnels with credentials taken from an agent.
     pub(super) fn open_rogue_tunnels(&mut self) {
-        self.site
+        self.cluster
+            .site
             .run(&["groups", "create", "other"])
             .assert_success();
-        let mut donor =
-            self.site
-                .start_agent("lent", &self.site.create_token_for("other", &[]), &[]);
+        let mut donor = self.cluster.site.start_agent(
+            "lent",
+            &self.cluster.site.create_token_for("other", &[]),
+            &[],
+        );
         donor.process.wait_ready();
         donor.process.kill();
         let credentials = AgentCredentials::load(&donor.data_dir());
         self.send_invalid_frame(&credentials);
         self.fail_tunnel_verification(&credentials);
-        self.site
+        self.cluster
+            .site
             .run(&["groups", "delete", "other", "--force"])
             .assert_success();
     }
@@ -216,7 +210,7 @@ impl MonitoredSite {
             epoch: 1,
             slot: 0,
         };
-        let mut tunnel = RawTunnel::connect(self.site.listen_addr(), credentials, hello)
+        let mut tunnel = RawTunnel::connect(self.cluster.site.listen_addr(), credentials, hello)
             .expect("a tunnel comes up");
         // The gateway may close the tunnel before it has read everything.
         let _ = tunnel.send_raw(&tunnel::encode_websocket_frame(
@@ -233,7 +227,7 @@ impl MonitoredSite {
         self.last_change = Instant::now();
         let silent = firing_query("WarrenTunnelVerificationFailing");
         eventually("unverified tunnels are closed", WAIT_TIMEOUT, || {
-            let mut tunnel = RawTunnel::upgrade(self.site.listen_addr(), credentials)
+            let mut tunnel = RawTunnel::upgrade(self.cluster.site.listen_addr(), credentials)
                 .expect("the upgrade is accepted");
             tunnel
                 .send(
@@ -247,21 +241,17 @@ impl MonitoredSite {
                 .expect("the hello is sent");
             let closed = tunnel.wait_for_close();
             assert!(closed.is_ok(), "the gateway closes the tunnel: {closed:?}");
-            let found = self
-                .prometheus
-                .query(&silent)
-                .expect("the expression is valid");
-            (!found.is_empty()).then_some(())
+            self.matches(&silent).then_some(())
         });
-        self.wait_until_firing("WarrenTunnelVerificationFailing");
+        self.wait_until_firing(&["WarrenTunnelVerificationFailing"]);
         self.last_change = Instant::now();
-        self.wait_until_resolved("WarrenTunnelVerificationFailing");
+        self.wait_until_resolved(&["WarrenTunnelVerificationFailing"]);
     }
 
     /// Sends sessions through a second gateway that has no agent tunnels and must forward them.
     pub(super) fn forward_through_peer_gateway(&mut self) {
         self.second_gateway = Some(ExtraGateway::start(
-            &self.site,
+            &self.cluster.site,
             2,
             &as_strs(&self.gateway_args),
         ));
@@ -276,18 +266,14 @@ impl MonitoredSite {
         eventually("the metrics are scraped", WAIT_TIMEOUT, || {
             caller::open_echo(peer_address).expect("the session is forwarded");
             caller::round_trip(&mut held, b"it goes on").expect("the session is forwarded");
-            let found = self
-                .prometheus
-                .query(forwarding_query)
-                .expect("the expression is valid");
-            (!found.is_empty()).then_some(())
+            self.matches(forwarding_query).then_some(())
         });
     }
 
     /// Sends plaintext HTTP to the TLS ports of the gateway and of an agent.
     pub(super) fn send_plaintext_to_tls_ports(&mut self) {
-        let peer = self.site.agents[0].process.address("peer");
-        for address in [self.site.listen_addr(), peer] {
+        let peer = self.cluster.site.agents[0].process.address("peer");
+        for address in [self.cluster.site.listen_addr(), peer] {
             for _ in 0..10 {
                 let mut socket = caller::connect(address).expect("the port is open");
                 let _ = socket.write_all(b"GET / HTTP/1.1\r\n\r\n");
@@ -298,14 +284,14 @@ impl MonitoredSite {
 
     /// Drops all packets to one follower's peer port.
     pub(super) fn partition_follower(&mut self) {
-        let follower = (self.site.leader_index() + 1) % 3;
-        let peer = self.site.agents[follower].process.address("peer");
+        let follower = self.cluster.follower_index();
+        let peer = self.cluster.site.agents[follower].process.address("peer");
         self.last_change = Instant::now();
         self.firewall.drop_port(peer.port());
-        self.wait_until_firing("WarrenAgentPartitioned");
+        self.wait_until_firing(&["WarrenAgentPartitioned"]);
         self.last_change = Instant::now();
         self.firewall.clear();
-        self.wait_until_resolved("WarrenAgentPartitioned");
+        self.wait_until_resolved(&["WarrenAgentPartitioned"]);
     }
 
     /// Repeatedly freezes the leader to force elections.
@@ -317,51 +303,45 @@ impl MonitoredSite {
         self.last_change = Instant::now();
         let unsteady = firing_query("WarrenFrequentLeaderChanges");
         eventually("the leader change alert fires", WAIT_TIMEOUT * 2, || {
-            let leader = self.site.leader_index();
-            let leader = &self.site.agents[leader];
-            leader.process.freeze();
+            let leader = self.cluster.site.leader_index();
+            let freeze = self.cluster.inject(Fault::Freeze, &[leader]);
             let another = format!(
                 "max(warren_raft_is_leader{{instance!=\"{}\"}}) == 1",
-                leader.name
+                self.cluster.site.agents[leader].name
             );
             self.prometheus
                 .wait_for("another agent is elected", &another, WAIT_TIMEOUT);
-            leader.process.thaw();
-            let found = self
-                .prometheus
-                .query(&unsteady)
-                .expect("the expression is valid");
-            (!found.is_empty()).then_some(())
+            self.cluster.heal(freeze);
+            self.matches(&unsteady).then_some(())
         });
-        self.wait_until_firing("WarrenFrequentLeaderChanges");
+        self.wait_until_firing(&["WarrenFrequentLeaderChanges"]);
         self.last_change = Instant::now();
-        self.site.wait_for_members(3);
-        self.wait_until_resolved("WarrenFrequentLeaderChanges");
+        self.cluster.site.wait_for_members(3);
+        self.wait_until_resolved(&["WarrenFrequentLeaderChanges"]);
     }
 
     pub(super) fn slow_down_disk(&mut self) {
-        let slow = (self.site.leader_index() + 1) % 3;
-        let syncs =
-            FsyncFault::delayed(&self.site.agents[slow].process, Duration::from_millis(200));
+        let slow = self.cluster.follower_index();
+        let syncs = self
+            .cluster
+            .inject(Fault::SlowFsync(Duration::from_millis(200)), &[slow]);
         self.last_change = Instant::now();
         let mut edits = 0;
         let firing = firing_query("WarrenSlowDisk");
         eventually("the slow disk alert fires", WAIT_TIMEOUT, || {
             edits += 1;
-            self.site
+            self.cluster
+                .site
                 .create_resource(&format!("slow-{edits}"), target::echo());
-            let found = self
-                .prometheus
-                .query(&firing)
-                .expect("the expression is valid");
-            (!found.is_empty()).then_some(())
+            self.matches(&firing).then_some(())
         });
-        self.wait_until_firing("WarrenSlowDisk");
-        drop(syncs);
+        self.wait_until_firing(&["WarrenSlowDisk"]);
+        self.cluster.heal(syncs);
         self.last_change = Instant::now();
-        self.wait_until_resolved("WarrenSlowDisk");
+        self.wait_until_resolved(&["WarrenSlowDisk"]);
         for number in 1..=edits {
-            self.site
+            self.cluster
+                .site
                 .run(&[
                     "resources",
                     "delete",
@@ -377,27 +357,28 @@ impl MonitoredSite {
     /// half of that.
     pub(super) fn shorten_certificates(&mut self) {
         self.configure_gateway("certificate_lifetime: 1m\n");
-        self.site.add_agent("agent-5", &[]);
-        self.site.wait_for_members(4);
+        self.cluster.site.add_agent("agent-5", &[]);
+        self.cluster.site.wait_for_members(4);
         self.last_change = Instant::now();
         self.update_scrape_targets();
         let alerts = [
             "WarrenCertificateExpiringSoon",
             "WarrenCertificateExpiryImminent",
         ];
-        self.wait_until_all_firing(&alerts);
+        self.wait_until_firing(&alerts);
         self.last_change = Instant::now();
         self.configure_gateway("");
-        self.site.wait_for_members(4);
+        self.cluster.site.wait_for_members(4);
         self.update_scrape_targets();
-        self.wait_until_all_resolved(&alerts);
+        self.wait_until_resolved(&alerts);
         self.revoke_last_agent();
     }
 
     /// Revokes the member that joined last.
     fn revoke_last_agent(&mut self) {
-        let last = self.site.agents.pop().expect("it was just added");
-        self.site
+        let last = self.cluster.site.agents.pop().expect("it was just added");
+        self.cluster
+            .site
             .run(&["agents", "revoke", &last.id])
             .assert_success();
         drop(last);
@@ -405,21 +386,21 @@ impl MonitoredSite {
     }
 
     fn configure_gateway(&mut self, yaml: &str) {
-        self.site.write_file("gateway.yaml", yaml);
-        self.site.kill_gateway();
-        self.site.restart_gateway();
+        self.cluster.site.write_file("gateway.yaml", yaml);
+        self.cluster.site.kill_gateway();
+        self.cluster.site.restart_gateway();
     }
 
     /// Adds an agent of another version if `WARREN_OLD_BIN` is set.
     pub(super) fn mix_versions(&mut self) {
         let Some(place) = other_version() else { return };
         self.last_change = Instant::now();
-        self.site.add_agent_in(&place, "agent-6", &[]);
-        self.site.wait_for_members(4);
+        self.cluster.site.add_agent_in(&place, "agent-6", &[]);
+        self.cluster.site.wait_for_members(4);
         self.update_scrape_targets();
-        self.wait_until_firing("WarrenVersionSkew");
+        self.wait_until_firing(&["WarrenVersionSkew"]);
         self.last_change = Instant::now();
         self.revoke_last_agent();
-        self.wait_until_resolved("WarrenVersionSkew");
+        self.wait_until_resolved(&["WarrenVersionSkew"]);
     }
 }

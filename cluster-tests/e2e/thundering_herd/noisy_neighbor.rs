@@ -9,7 +9,7 @@ use std::{
 
 use warren_testkit::{
     Site, caller, eventually,
-    load::{Latencies, connect_load::ConnectLoad, median},
+    load::{Latencies, SessionLoad, median},
     rpc::admin::{EmptyResponse, UpdateResourceRequest},
     target,
     thread_group::ThreadGroup,
@@ -228,16 +228,15 @@ fn start_config_churn(site: &Site, group: &str) -> ThreadGroup<usize> {
 
 fn measure_opens(targets: &[SocketAddr]) -> OpenLatencies {
     let started = Instant::now();
-    let calls: Vec<ConnectLoad> = targets
+    let calls: Vec<SessionLoad> = targets
         .iter()
-        .map(|at| ConnectLoad::start(*at, CALLERS, Duration::ZERO))
+        .map(|at| SessionLoad::opens(*at, CALLERS, Duration::ZERO))
         .collect();
     sleep(MEASURE_DURATION);
-    let opens = calls.into_iter().flat_map(ConnectLoad::finish);
-    let latencies = opens
-        .map(|open| open.outcome.map(|()| open.elapsed).expect("no open fails"))
-        .collect();
-
+    let opens = calls
+        .into_iter()
+        .flat_map(|load| load.finish().assert_no_failures().0);
+    let latencies = opens.flat_map(|open| open.latencies).collect();
     OpenLatencies {
         latencies,
         elapsed: started.elapsed(),

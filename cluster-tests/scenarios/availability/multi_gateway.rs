@@ -12,7 +12,9 @@ use std::{
 use serde_json::Value;
 use warren_testkit::{
     AgentProcess, CliOutput, ExtraGateway, GROUP, Postgres, Process, Site, caller, eventually,
-    http, load::connect_load::ConnectLoad, target,
+    http,
+    load::{CallerProfile, SessionLoad},
+    target,
 };
 
 use crate::{
@@ -825,7 +827,12 @@ fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {
         "one of the gateways has no agent of its own"
     );
     // 100 new sessions per second.
-    let opens = ConnectLoad::start_with_failover(&addresses, 20, Duration::from_millis(200));
+    let profile = CallerProfile {
+        callers: 20,
+        open_interval: Duration::from_millis(200),
+        ..CallerProfile::default()
+    };
+    let opens = SessionLoad::start(&addresses, profile);
     cluster.site.gateway.terminate();
     cluster.site.gateway.wait(SHUTDOWN_TIMEOUT);
     cluster.site.restart_gateway();
@@ -853,11 +860,10 @@ fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {
         .iter()
         .filter(|opened| opened.addresses_tried > 1)
         .count();
-    let slowest = opens.iter().max_by_key(|opened| opened.elapsed).unwrap();
     println!(
         "{} opens, {moved} at another address than the first, slowest {:?}",
         opens.len(),
-        slowest.elapsed
+        opens.latencies().max()
     );
 }
 

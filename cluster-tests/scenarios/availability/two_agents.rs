@@ -13,8 +13,9 @@ use std::{
 use warren_testkit::{
     ExtraGateway, GROUP, Postgres, Relay, Site, assert_holds, caller, eventually,
     faults::relay::{self, CloseMode, Direction},
-    load::connect_load::ConnectLoad,
+    load::SessionLoad,
     target,
+    wait::uptime,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,7 +99,7 @@ fn fail_under_load(
     let echo = site.create_resource("echo", target::echo());
     let mut writer = ConfigWriter::default();
     writer.wait_until_writable(site);
-    let load = ConnectLoad::start(echo, CALLERS, Duration::from_millis(100));
+    let load = SessionLoad::opens(echo, CALLERS, Duration::from_millis(100));
     let failed_at = Instant::now();
     fail(site, victim);
     let id = &site.agents[victim].id;
@@ -106,7 +107,7 @@ fn fail_under_load(
     eventually("the gateway notices", TIMEOUT, || {
         (site.member_status(id) == "no_response").then_some(())
     });
-    let noticed_at = Instant::now();
+    let noticed_at = uptime();
     let (mut established, _) = caller::open_echo(echo).unwrap();
     writer.wait_until_writable(site);
     eprintln!(
@@ -114,16 +115,9 @@ fn fail_under_load(
         failed_at.elapsed()
     );
     caller::round_trip(&mut established, b"still there?").unwrap();
-    let failures: Vec<_> = load
-        .finish()
-        .into_iter()
-        .filter(|attempt| attempt.outcome.is_err())
-        .collect();
-    eprintln!("{} sessions failed", failures.len());
-    assert!(
-        failures.iter().all(|attempt| attempt.started < noticed_at),
-        "{failures:?}"
-    );
+    let sessions = load.finish();
+    eprintln!("{} sessions failed", sessions.failures().len());
+    sessions.since(noticed_at).assert_no_failures();
     (writer, echo)
 }
 
@@ -145,17 +139,13 @@ fn killed_follower_is_replaced_without_an_outage() {
     let mut site = Site::with_agents(2);
     let follower = 1 - site.leader_index();
     let (mut writer, echo) = fail_under_load(&mut site, follower, kill);
-    let load = ConnectLoad::start(echo, CALLERS, Duration::from_millis(100));
+    let load = SessionLoad::opens(echo, CALLERS, Duration::from_millis(100));
     site.add_agent("replacement", &[]);
     site.wait_for_members(2);
     let revoked = site.run_json(&["agents", "revoke", &site.agents[follower].id]);
     assert!(revoked["removal_error"].is_null(), "{revoked}");
     writer.assert_healed(&site, 2);
-    let failures: Vec<_> = load
-        .finish()
-        .into_iter()
-        .filter(|attempt| attempt.outcome.is_err())
-        .collect();
+    let failures = load.finish().failures();
     assert!(failures.is_empty(), "{failures:?}");
 }
 

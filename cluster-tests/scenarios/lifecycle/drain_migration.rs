@@ -12,7 +12,7 @@ use std::{
 use warren_testkit::{
     Postgres, Relay, Site, caller, eventually,
     faults::relay::CloseMode,
-    load::{self, InteractiveLoad, InteractiveTarget},
+    load::{self, SessionLoad},
     target,
 };
 
@@ -22,7 +22,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until the sessions have received more than 200 further responses.
-fn wait_for_progress(interactive: &InteractiveLoad) {
+fn wait_for_progress(interactive: &SessionLoad) {
     let before = interactive.response_count();
     eventually("sessions make progress", TIMEOUT, || {
         (interactive.response_count() > before + 200).then_some(())
@@ -62,9 +62,9 @@ fn reset_tunnel_during_gateway_shutdown(
     terminate: fn(&Site, SocketAddr),
 ) {
     let seed = load::seed_from_env(1);
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let answers = site.create_resource("answers", target::echo());
     let echo = site.create_resource("echo", target::echo());
-    let interactive = InteractiveLoad::start(answers, 20, REQUEST_INTERVAL, seed);
+    let interactive = SessionLoad::interactive(answers, 20, REQUEST_INTERVAL, seed);
     let tunnels = relay.connections();
     terminate(&site, echo);
     wait_for_progress(&interactive);
@@ -76,9 +76,9 @@ fn reset_tunnel_during_gateway_shutdown(
     );
     let summary = interactive.finish();
     assert!(
-        summary.failures.is_empty(),
+        summary.failures().is_empty(),
         "SEED={seed}: {:?}",
-        summary.failures
+        summary.failures()
     );
     assert_eq!(
         site.gateway.wait(TIMEOUT).code(),
@@ -138,8 +138,8 @@ fn detached_session_is_reset_when_agent_stops() {
 fn sessions_survive_tunnel_reset_during_agent_drain() {
     let seed = load::seed_from_env(2);
     let (mut site, relay) = Site::builder().start_behind_relay(2, "drain_timeout: 2m\n");
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
-    let interactive = InteractiveLoad::start(answers, 20, REQUEST_INTERVAL, seed);
+    let answers = site.create_resource("answers", target::echo());
+    let interactive = SessionLoad::interactive(answers, 20, REQUEST_INTERVAL, seed);
     let drained = site.agents[0].id.clone();
     let tunnels = relay.connections();
     site.add_agent("agent-2", &[]);
@@ -165,9 +165,9 @@ fn sessions_survive_tunnel_reset_during_agent_drain() {
     );
     let summary = interactive.finish();
     assert!(
-        summary.failures.is_empty(),
+        summary.failures().is_empty(),
         "SEED={seed}: {:?}",
-        summary.failures
+        summary.failures()
     );
     let agent = &mut site.agents[0].process;
     assert_eq!(agent.wait(TIMEOUT).code(), Some(0), "{}", agent.log());

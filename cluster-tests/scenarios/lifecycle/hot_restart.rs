@@ -19,7 +19,7 @@ use std::{
 use rustix::process::Signal;
 use warren_testkit::{
     GROUP, LaunchEnv, Postgres, Process, Site, caller, eventually, faults::relay::CloseMode, http,
-    load::connect_load::ConnectLoad, servers::http_app, target, warren_binary,
+    load::SessionLoad, servers::http_app, target, warren_binary,
 };
 
 use crate::{access::connect::ConnectJob, availability::multi_gateway::GatewayCluster};
@@ -49,16 +49,12 @@ pub(crate) fn upgrade(process: &Process) -> u32 {
 }
 
 #[track_caller]
-pub(crate) fn assert_no_failure(load: ConnectLoad) {
+pub(crate) fn assert_no_failure(load: SessionLoad) {
     let before = load.count();
     eventually("new sessions reach the new process", TIMEOUT, || {
         (load.count() > before + 2).then_some(())
     });
-    let failed: Vec<_> = load
-        .finish()
-        .into_iter()
-        .filter(|attempt| attempt.outcome.is_err())
-        .collect();
+    let failed = load.finish().failures();
     assert!(failed.is_empty(), "{failed:?}");
 }
 
@@ -157,7 +153,7 @@ fn group_and_its_only_gateway_are_upgraded_without_a_failed_session() {
     sessions.extend(open_sessions(client.port(0), 1));
     let ids = open_session_ids(&site, "held");
     let loads =
-        [fresh, client.port(1)].map(|address| ConnectLoad::start(address, 1, LOAD_INTERVAL));
+        [fresh, client.port(1)].map(|address| SessionLoad::opens(address, 1, LOAD_INTERVAL));
     // The old gateway process needs this agent for its last requests, although the agent has handed
     // over too.
     let last_agent = site.agents[2].name.clone();
@@ -326,7 +322,7 @@ fn failed_upgrade_changes_nothing() {
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
     let mut sessions = open_sessions(echo, 2);
-    let load = ConnectLoad::start(echo, 1, LOAD_INTERVAL);
+    let load = SessionLoad::opens(echo, 1, LOAD_INTERVAL);
     let processes = [&site.agents[0].process, &site.gateway];
     let assert_fails = |process: &Process, reason: &str| {
         let error = process.upgrade().unwrap_err();
@@ -480,7 +476,7 @@ fn two_gateways_are_upgraded_with_forwarded_sessions() {
     eventually("the second gateway forwards", TIMEOUT, || {
         caller::open_echo(forwarded).ok()
     });
-    let loads = [direct, forwarded].map(|address| ConnectLoad::start(address, 1, LOAD_INTERVAL));
+    let loads = [direct, forwarded].map(|address| SessionLoad::opens(address, 1, LOAD_INTERVAL));
     let mut sessions = Vec::new();
     for process in [&site.gateway, other, &site.agents[0].process] {
         sessions.extend(

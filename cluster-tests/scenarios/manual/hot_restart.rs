@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use warren_testkit::{GROUP, Process, Site, caller, load::connect_load::ConnectLoad, target};
+use warren_testkit::{GROUP, Process, Site, caller, load::SessionLoad, target};
 
 use crate::lifecycle::hot_restart::{
     STEPS, assert_no_failure, assert_no_identity_event, assert_working, kill_during_upgrade,
@@ -29,7 +29,7 @@ fn fifty_upgrades_in_a_row_leak_nothing() {
         upgrade(process);
         let before = measure(process);
         let mut sessions = open_sessions(echo, 8);
-        let load = ConnectLoad::start(echo, 1, Duration::from_millis(100));
+        let load = SessionLoad::opens(echo, 1, Duration::from_millis(100));
         for _ in 0..50 {
             upgrade(process);
         }

@@ -5,9 +5,7 @@
 
 use std::{env, time::Duration};
 
-use warren_testkit::{
-    GROUP, LaunchEnv, Site, caller, eventually, load::connect_load::ConnectLoad, target,
-};
+use warren_testkit::{GROUP, LaunchEnv, Site, caller, eventually, load::SessionLoad, target};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than an agent needs to drain and exit.
@@ -71,7 +69,7 @@ fn rolling_upgrade_and_downgrade_lose_no_session_or_config() {
         caller::open_echo(echo).ok()
     });
 
-    let opens = ConnectLoad::start(echo, 4, Duration::from_millis(40));
+    let opens = SessionLoad::opens(echo, 4, Duration::from_millis(40));
     for index in [0, 1] {
         restart_agent_with_version(&mut site, index, &new, &mut edits);
     }

@@ -6,11 +6,12 @@ use std::time::Duration;
 use warren_testkit::{
     Relay, Site, eventually,
     faults::relay::{Direction, RelayConnection},
-    load::{self, InteractiveLoad, InteractiveTarget},
+    load::{self, SessionLoad},
+    target,
 };
 
 /// Returns the tunnel that currently carries the most data.
-fn busiest_tunnel(relay: &Relay, interactive: &InteractiveLoad) -> RelayConnection {
+fn busiest_tunnel(relay: &Relay, interactive: &SessionLoad) -> RelayConnection {
     let traffic = || {
         relay
             .connections()
@@ -39,8 +40,8 @@ fn total_bytes(connection: &RelayConnection) -> u64 {
 fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
     let seed = load::seed_from_env(1);
     let (site, relay) = Site::builder().start_behind_relay(2, "");
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
-    let interactive = InteractiveLoad::start(answers, 20, Duration::from_millis(50), seed);
+    let answers = site.create_resource("answers", target::echo());
+    let interactive = SessionLoad::interactive(answers, 20, Duration::from_millis(50), seed);
     let blackholed = busiest_tunnel(&relay, &interactive);
     blackholed.black_hole(directions);
     eventually("the tunnel is replaced", Duration::from_secs(15), || {
@@ -57,11 +58,11 @@ fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
     });
     let summary = interactive.finish();
     assert!(
-        summary.failures.is_empty(),
+        summary.failures().is_empty(),
         "SEED={seed}: {:?}",
-        summary.failures
+        summary.failures()
     );
-    let stall = summary.longest_stall();
+    let stall = summary.latencies().max();
     assert!(
         stall > Duration::from_secs(1),
         "the blackhole caused no stall: {stall:?}"
@@ -97,8 +98,8 @@ fn sessions_migrate_from_tunnel_blackholed_toward_agent() {
 fn sessions_survive_brief_blackhole_of_all_tunnels() {
     let seed = load::seed_from_env(2);
     let (site, relay) = Site::builder().start_behind_relay(2, "");
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
-    let interactive = InteractiveLoad::start(answers, 20, Duration::from_millis(50), seed);
+    let answers = site.create_resource("answers", target::echo());
+    let interactive = SessionLoad::interactive(answers, 20, Duration::from_millis(50), seed);
     let id = site.agents[0].id.clone();
     relay.black_hole(&Direction::BOTH);
     eventually("the gateway notices", Duration::from_secs(8), || {
@@ -114,8 +115,8 @@ fn sessions_survive_brief_blackhole_of_all_tunnels() {
     });
     let summary = interactive.finish();
     assert!(
-        summary.failures.is_empty(),
+        summary.failures().is_empty(),
         "SEED={seed}: {:?}",
-        summary.failures
+        summary.failures()
     );
 }

@@ -5,9 +5,7 @@ use std::{fs, io::Write, net::TcpListener, time::Duration};
 
 use warren_testkit::{
     AgentProcess, Site, caller, eventually, http,
-    load::{
-        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes,
-    },
+    load::{self, BulkLoad, BulkSession, BulkTarget, SessionLoad, TransferSizes},
     servers::proxy::{PASSWORD, PASSWORD_IN_URL, Proxy, ProxyKind, USER},
     target,
 };
@@ -347,12 +345,12 @@ fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
     let bytes = 16 << 20;
     let exchange = BulkTarget::start(rate);
     let bulk = site.create_resource("bulk", exchange.address);
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let answers = site.create_resource("answers", target::echo());
     let sizes = TransferSizes {
         up: bytes,
         down: bytes,
     };
-    let interactive = InteractiveLoad::start(answers, 8, Duration::from_millis(20), seed);
+    let interactive = SessionLoad::interactive(answers, 8, Duration::from_millis(20), seed);
     let metrics = agent.process.address("metrics");
     for round in 0..2 {
         eventually("both tunnels are up", TIMEOUT, || {
@@ -378,7 +376,7 @@ fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
         });
     }
     let summary = interactive.finish();
-    assert!(summary.failures.is_empty(), "SEED={seed}: {summary:?}");
+    assert!(summary.failures().is_empty(), "SEED={seed}: {summary:?}");
     let reconnects =
         http::sum_samples(&http::metrics(metrics), "warren_agent_reconnects_total", "");
     assert!(

@@ -7,10 +7,8 @@ use warren_testkit::{
     Site, caller, eventually,
     faults::relay::{CloseMode, CutScope},
     http,
-    load::{
-        self, BulkLoad, BulkSession, BulkTarget, InteractiveLoad, InteractiveTarget, TransferSizes,
-    },
-    target::CountingEcho,
+    load::{self, BulkLoad, BulkSession, BulkTarget, SessionLoad, TransferSizes},
+    target::{self, CountingEcho},
 };
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
@@ -22,7 +20,7 @@ const MIB: u64 = 1 << 20;
 struct Load {
     exchange: BulkTarget,
     bulks: BulkLoad,
-    interactive: InteractiveLoad,
+    interactive: SessionLoad,
 }
 
 /// Starts 20 interactive sessions, and 4 bulk sessions that transfer up to `mib` MiB each way in
@@ -31,7 +29,7 @@ fn start_load(site: &Site, mib: u64, seed: u64) -> Load {
     let rate = mib * MIB / 8;
     let exchange = BulkTarget::start(rate);
     let bulk = site.create_resource("bulk", exchange.address);
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let answers = site.create_resource("answers", target::echo());
     // In some sessions one direction finishes early, so that half-closed sessions are migrated too.
     let sizes = |number| match number {
         0 => TransferSizes {
@@ -53,7 +51,7 @@ fn start_load(site: &Site, mib: u64, seed: u64) -> Load {
         rate,
     });
     let bulks = BulkLoad::start(bulk, sessions);
-    let interactive = InteractiveLoad::start(answers, 20, REQUEST_INTERVAL, seed);
+    let interactive = SessionLoad::interactive(answers, 20, REQUEST_INTERVAL, seed);
     Load {
         exchange,
         bulks,
@@ -67,7 +65,7 @@ impl Load {
         let lost = self.bulks.finish(&self.exchange);
         let summary = self.interactive.finish();
         assert!(
-            lost.is_empty() && summary.failures.is_empty(),
+            lost.is_empty() && summary.failures().is_empty(),
             "SEED={seed}: {lost:?} {summary:?}"
         );
         for resource in ["bulk", "answers"] {

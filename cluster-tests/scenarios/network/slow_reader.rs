@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use warren_testkit::{
     Site, eventually,
-    load::{
-        self, BulkLoad, BulkSession, BulkTarget, FloodTarget, InteractiveLoad, InteractiveTarget,
-        TransferSizes,
-    },
+    load::{self, BulkLoad, BulkSession, BulkTarget, FloodTarget, SessionLoad, TransferSizes},
+    target,
 };
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -20,14 +18,14 @@ const MAX_BUFFERED_BYTES: u64 = 48 * MIB;
 fn slow_reader_does_not_delay_other_sessions_on_same_tunnel() {
     let seed = load::seed_from_env(1);
     let (site, _relay) = Site::builder().start_behind_relay(1, "");
-    let answers = site.create_resource("answers", InteractiveTarget::new().address);
+    let answers = site.create_resource("answers", target::echo());
     let exchange = BulkTarget::start(u64::MAX);
     let bulk = site.create_resource("bulk", exchange.address);
     let flood = FloodTarget::start(seed);
     let flood_port = site.create_resource("slowly", flood.address);
     let processes = [&site.gateway, &site.agents[0].process];
 
-    let interactive = InteractiveLoad::start(answers, 20, REQUEST_INTERVAL, seed);
+    let interactive = SessionLoad::interactive(answers, 20, REQUEST_INTERVAL, seed);
     let before = processes.map(|process| process.resident_bytes());
     let slow = flood.start_slow_reader(flood_port, 10_000);
     let mut last_sent = 0;
@@ -72,9 +70,9 @@ fn slow_reader_does_not_delay_other_sessions_on_same_tunnel() {
     }
     let summary = interactive.finish();
     assert!(
-        summary.failures.is_empty(),
+        summary.failures().is_empty(),
         "SEED={seed}: {:?}",
-        summary.failures
+        summary.failures()
     );
     assert!(
         slow.bytes_read() < flood.bytes_sent(),

@@ -12,8 +12,8 @@ use std::{
 use serde_json::Value;
 use warren_api::v1;
 use warren_testkit::{
-    AgentProcess, GROUP, Site, assert_holds, caller, eventually, load::connect_load::ConnectLoad,
-    poll_until, ports, target,
+    AgentProcess, GROUP, Site, assert_holds, caller, eventually, load::SessionLoad, poll_until,
+    ports, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -304,7 +304,7 @@ fn closed_port_admits_nobody_after_the_store_is_restored() {
     site.kill_gateway();
     copy_dir(&backup, &site.path("gateway/data"));
 
-    let load = ConnectLoad::start(port, 4, Duration::from_millis(10));
+    let load = SessionLoad::opens(port, 4, Duration::from_millis(10));
     site.restart_gateway();
     wait_until_in_sync(&site, closed);
     assert!(load.finish().iter().all(|attempt| attempt.outcome.is_err()));
@@ -336,7 +336,7 @@ fn agent_that_returns_with_a_later_config_gets_no_sessions_under_the_old_rule() 
     });
 
     restore_agents(&mut site, &[(0, &newest)]);
-    let callers = ConnectLoad::start(port, 4, Duration::from_millis(10));
+    let callers = SessionLoad::opens(port, 4, Duration::from_millis(10));
     wait_until_in_sync(&site, 2);
     callers.finish();
     // Health checks connect too, but send nothing.

@@ -17,19 +17,14 @@ use crate::{
     load::SeededRng,
     rpc::{
         RpcClient, RpcError,
-        admin::{
-            ConfigDocument, GetConfigRequest, GetHistoryRequest, GetHistoryResponse,
-            RevisionResponse, SetConfigRequest,
-        },
+        admin::{CALL_TIMEOUT, GetHistoryRequest, GetHistoryResponse, RevisionResponse},
     },
-    thread_group::{StopFlag, ThreadGroup},
-    wait,
+    thread_group::ThreadGroup,
+    wait::Pacer,
 };
 
 /// Name of the resource whose description holds the document ID.
 const MARKER_RESOURCE: &str = "mark";
-/// Longer than the gateway's own timeout for requests to the group.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A revision that no group reaches. A write that expects it is always rejected, and the error
 /// reports the current revision.
 const IMPOSSIBLE_REVISION: Revision = 1 << 60;
@@ -69,17 +64,13 @@ impl ConfigEditors {
         site.create_resource(MARKER_RESOURCE, &target);
         let admin = site.admin_client();
         let template = DocumentTemplate::from_config(
-            &get_config(&admin)
+            &admin
+                .get_config()
                 .expect("get config of a healthy group")
                 .document,
         );
-        let request = SetConfigRequest {
-            group: GROUP.to_owned(),
-            document: template.render(0),
-            expected_revision: None,
-        };
-        let initial: RevisionResponse = admin
-            .call("Config/Set", request, CALL_TIMEOUT)
+        let initial = admin
+            .set_config(template.render(0), None)
             .expect("edit config of a healthy group");
         let history = Arc::new(HistoryRecorder::new(start));
         let next_document = Arc::new(AtomicU64::new(1));
@@ -96,7 +87,12 @@ impl ConfigEditors {
             let admin = site.admin_client();
             let template = template.clone();
             clients.spawn(move |stop| {
-                load.run_at_interval(number, stop, || client.call_gateway(&admin, &template));
+                let offset = load.interval.mul_f64(number as f64 / load.clients as f64);
+                let mut pacer = Pacer::new(offset, load.interval);
+                while !stop.is_set() {
+                    pacer.wait();
+                    client.call_gateway(&admin, &template);
+                }
             });
         }
         let initial = (initial.revision, 0);
@@ -150,18 +146,6 @@ impl ConfigEditors {
     }
 }
 
-impl EditorLoad {
-    /// Runs `call` at the interval until stopped. Start times are staggered across clients.
-    fn run_at_interval(self, number: usize, stop: &StopFlag, mut call: impl FnMut()) {
-        let mut due = Instant::now() + self.interval.mul_f64(number as f64 / self.clients as f64);
-        while !stop.is_set() {
-            wait::sleep_until(due);
-            call();
-            due = (due + self.interval).max(Instant::now());
-        }
-    }
-}
-
 /// The state of one client.
 struct EditorClient {
     number: usize,
@@ -210,18 +194,9 @@ impl EditorClient {
     }
 }
 
-fn get_config(admin: &RpcClient) -> Result<ConfigDocument, RpcError> {
-    admin.call(
-        "Config/Get",
-        GetConfigRequest {
-            group: GROUP.to_owned(),
-        },
-        CALL_TIMEOUT,
-    )
-}
-
 fn read_config(admin: &RpcClient) -> CallOutcome {
-    let seen = get_config(admin)
+    let seen = admin
+        .get_config()
         .ok()
         .and_then(|response| Some((response.revision, parse_document_id(&response.document)?)));
     seen.map_or(CallOutcome::ReadFailed, |(revision, document)| {
@@ -234,12 +209,7 @@ fn set_config(
     document: String,
     expected_revision: Option<Revision>,
 ) -> CallOutcome {
-    let request = SetConfigRequest {
-        group: GROUP.to_owned(),
-        document,
-        expected_revision,
-    };
-    match admin.call("Config/Set", request, CALL_TIMEOUT) {
+    match admin.set_config(document, expected_revision) {
         Ok(RevisionResponse { revision }) => CallOutcome::Written { revision },
         Err(failure) => classify_failure(&failure),
     }

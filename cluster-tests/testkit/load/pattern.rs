@@ -98,6 +98,11 @@ impl SeededRng {
         splitmix64(self.0)
     }
 
+    /// Returns a number in `[0, 1)`.
+    pub fn fraction(&mut self) -> f64 {
+        self.below(1 << 32) as f64 / (1_u64 << 32) as f64
+    }
+
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound.max(1)
     }

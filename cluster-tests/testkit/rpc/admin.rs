@@ -4,15 +4,51 @@ use prost::{Enumeration, Message};
 use prost_types::{Duration, Timestamp};
 
 use super::{RpcClient, RpcError};
+use crate::GROUP;
 
+/// Longer than the gateway's own timeout for requests to a group.
+pub const CALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 const CALLER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
+/// The calls that several tests make. Each fails as [`Self::call`] does.
 impl RpcClient {
+    /// Calls `Config/Get` for the site's group.
+    pub fn get_config(&self) -> Result<ConfigDocument, RpcError> {
+        let group = GROUP.to_owned();
+        self.call("Config/Get", GetConfigRequest { group }, CALL_TIMEOUT)
+    }
+
+    /// Calls `Config/Set` for the site's group.
+    pub fn set_config(
+        &self,
+        document: String,
+        expected_revision: Option<u64>,
+    ) -> Result<RevisionResponse, RpcError> {
+        let request = SetConfigRequest {
+            group: GROUP.to_owned(),
+            document,
+            expected_revision,
+        };
+        self.call("Config/Set", request, CALL_TIMEOUT)
+    }
+
+    /// Calls `Groups/GetStatus` for the site's group.
+    pub fn group_status(&self) -> Result<GetStatusResponse, RpcError> {
+        let group = GROUP.to_owned();
+        self.call("Groups/GetStatus", GetStatusRequest { group }, CALL_TIMEOUT)
+    }
+
+    /// Calls `Tokens/Create`, and returns the registration token.
+    pub fn create_token(&self, group: &str) -> Result<String, RpcError> {
+        let request = CreateTokenRequest {
+            group: group.to_owned(),
+            org_only: true,
+        };
+        let response: CreateTokenResponse = self.call("Tokens/Create", request, CALL_TIMEOUT)?;
+        Ok(response.token)
+    }
+
     /// Calls `Callers/Create`.
-    ///
-    /// # Errors
-    ///
-    /// Fails as [`Self::call`] does.
     pub fn create_caller(
         &self,
         name: &str,
@@ -30,10 +66,6 @@ impl RpcClient {
     }
 
     /// Calls `Callers/Delete`.
-    ///
-    /// # Errors
-    ///
-    /// Fails as [`Self::call`] does.
     pub fn delete_caller(&self, name: &str) -> Result<EmptyResponse, RpcError> {
         let caller = name.to_owned();
         self.call(
@@ -242,12 +274,16 @@ pub struct ListSessionsRequest {
     pub all: bool,
     #[prost(uint32, tag = "5")]
     pub limit: u32,
+    #[prost(string, tag = "6")]
+    pub page_token: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ListSessionsResponse {
     #[prost(message, repeated, tag = "1")]
     pub sessions: Vec<Session>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: String,
     #[prost(uint64, tag = "3")]
     pub total_open: u64,
 }
@@ -278,6 +314,10 @@ pub struct Session {
 pub struct Attempt {
     #[prost(string, tag = "1")]
     pub chosen: String,
+    #[prost(string, tag = "3")]
+    pub rule: String,
+    #[prost(string, tag = "4")]
+    pub result: String,
     #[prost(message, optional, tag = "6")]
     pub duration: Option<Duration>,
     /// Time from the caller's connection to the start of this attempt.
