@@ -29,7 +29,12 @@ pub(crate) fn run_benchmark() {
         let mut lan = Lan::new();
         let cloud = lan.add_host();
         cloud.limit_bandwidth(MEGABITS);
-        let mut site = Site::builder().gateway_in(cloud.launch_env()).start();
+        // The relay in front of the gateway listens at the bridge's address.
+        let config = format!("aliases: [{}]\n", netns::local_ip());
+        let mut site = Site::builder()
+            .gateway_in(cloud.launch_env())
+            .gateway_config(&config)
+            .start();
         site.grow_to(1, &cloud.launch_env(), &[]);
         let ports = [
             site.create_resource("echo", target::echo()),
