@@ -87,7 +87,8 @@ pub(super) fn all_agents_report_target_down(recorder: &mut Recorder) {
     let file = site.write_file("agent.yaml", "health_check: {interval: 5s}\n");
     site.grow_to(3, &LaunchEnv::default(), &["--config", &file]);
     let echo = target::DeferredEcho::new();
-    let port = site.create_resource("echo", echo.address);
+    // By default, the port would close while the target is down.
+    let port = site.create_resource_with("echo", echo.address, &["--when-down", "accept"]);
     wait_until("all agents report the target down", || {
         site.status()["message"]
             .to_string()
