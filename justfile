@@ -25,7 +25,6 @@ generate-proto:
 [group("build")]
 generate-docs:
     UPDATE=1 cargo test -p warren
-    UPDATE=1 cargo test -p warren-cluster-tests --lib faults
     UPDATE=1 cargo test -p warren-admin sdk_document
 
 # Build the release artifacts in target/dist

@@ -77,7 +77,7 @@ pub(crate) fn run_command(args: &FleetArgs) -> ExitCode {
     let (_holders, held) = hold_sessions(&site, args);
     let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
     let group = text(&site.run_json(&["groups", "show", &format!("site-{}", args.called)])["id"]);
-    let session = text(&site.run_json(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
+    let session = text(&site.run_list(&["sessions", "list", "--limit", "1"])[0]["trace_id"]);
     let viewer = text(
         &site.run_json(&[
             "users", "create", "ann", "--role", "viewer", "--group", &group,

@@ -125,14 +125,10 @@ fn kill_agent_and_verify(cluster: &mut Cluster, index: usize, address: SocketAdd
 
 /// Formats the number of failed sessions by outcome and agent, from the gateway's session records.
 fn format_failed_sessions(site: &Site) -> String {
-    let records = site.run_json(&[
+    let records = site.run_list(&[
         "sessions", "list", "--group", GROUP, "--all", "--limit", "100000",
     ]);
-    let records = records
-        .as_array()
-        .or_else(|| records["sessions"].as_array())
-        .cloned()
-        .unwrap_or_default();
+    let records = records.as_array().cloned().unwrap_or_default();
     let mut counts = BTreeMap::new();
     for record in records
         .iter()
@@ -160,11 +156,7 @@ fn count_sessions(site: &Site, member: &str, all: bool) -> usize {
         "sessions", "list", "--group", GROUP, "--agent", member, "--limit", "100000",
     ];
     args.extend(all.then_some("--all"));
-    let sessions = site.run_json(&args);
-    sessions
-        .as_array()
-        .or_else(|| sessions["sessions"].as_array())
-        .map_or(0, Vec::len)
+    site.run_list(&args).as_array().map_or(0, Vec::len)
 }
 
 fn summarize_pgbench(output: &str) -> String {

@@ -200,7 +200,7 @@ pub(super) fn target_unreachable_from_one_agent(recorder: &mut Recorder) {
         let affected = candidates
             .into_iter()
             .find(|candidate| candidate["agent_id"] == affected_id.as_str())?;
-        affected["exclusion_reason"].is_null().then_some(())
+        (affected["exclusion_reason"] == "").then_some(())
     });
     recorder.check_duration_below(
         "eligible again after healing",

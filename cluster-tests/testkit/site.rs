@@ -457,7 +457,7 @@ impl Site {
             "--limit",
             "10000",
         ];
-        let listed = self.run_json(&list);
+        let listed = self.run_list(&list);
         let records = listed
             .as_array()
             .unwrap_or_else(|| panic!("no list: {listed}"));
@@ -472,7 +472,7 @@ impl Site {
     pub fn sessions_per_member(&self, resource: &str) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
         for session in self.sessions(resource) {
-            if let Some(member) = session["agent_id"].as_str() {
+            if let Some(member) = session["agent_id"].as_str().filter(|id| !id.is_empty()) {
                 *counts.entry(member.to_owned()).or_default() += 1;
             }
         }
@@ -616,6 +616,14 @@ impl Site {
             .unwrap_or_else(|| panic!("{args:?} printed no JSON: {output:?}"))
     }
 
+    /// Runs a command that prints a list, and returns the array of its items.
+    pub fn run_list(&self, args: &[&str]) -> Value {
+        let output = self.run(args).assert_success();
+        output
+            .try_list()
+            .unwrap_or_else(|| panic!("{args:?} printed no list: {output:?}"))
+    }
+
     /// The admin API without the CLI, for tests with many calls.
     pub fn admin_client(&self) -> RpcClient {
         let token = self.admin_token();
@@ -701,6 +709,16 @@ impl CliOutput {
 
     pub fn try_json(&self) -> Option<Value> {
         serde_json::from_str(&self.stdout).ok()
+    }
+
+    /// Returns the array of items in the JSON of a list, such as `agents`.
+    pub fn try_list(&self) -> Option<Value> {
+        const PAGE_SUMMARIES: [&str; 3] = ["counts", "site_keys", "unreachable"];
+        let json = self.try_json()?;
+        let mut fields = json.as_object()?.iter();
+        let (_, items) = fields
+            .find(|(name, value)| value.is_array() && !PAGE_SUMMARIES.contains(&name.as_str()))?;
+        Some(items.clone())
     }
 }
 

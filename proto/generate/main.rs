@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use protox::prost::Message as _;
 
 const FILES: [&str; 4] = ["control.proto", "peer.proto", "enroll.proto", "admin.proto"];
 
@@ -15,7 +16,9 @@ fn main() -> anyhow::Result<()> {
     let kept = proto.join("../src/common/api/v1.rs");
     fs::write(&kept, generate(&proto)?).with_context(|| format!("writing {}", kept.display()))?;
     let kept = proto.join("../src/gateway/admin/rest/admin.desc");
-    fs::write(&kept, describe(&proto)?).with_context(|| format!("writing {}", kept.display()))
+    fs::write(&kept, describe(&proto)?).with_context(|| format!("writing {}", kept.display()))?;
+    let kept = proto.join("../src/common/api/messages.desc");
+    fs::write(&kept, describe_messages(&proto)?).with_context(|| format!("writing {}", kept.display()))
 }
 
 /// This crate's folder. The program may have been built for another checkout.
@@ -28,6 +31,20 @@ fn describe(proto: &Path) -> anyhow::Result<Vec<u8>> {
     let mut compiler = protox::Compiler::new([proto])?;
     compiler.include_imports(true).include_source_info(true).open_files(["admin.proto"])?;
     Ok(compiler.encode_file_descriptor_set())
+}
+
+/// Only the admin API's messages. The CLI decodes them in every run that prints JSON.
+fn describe_messages(proto: &Path) -> anyhow::Result<Vec<u8>> {
+    let defines_options = |name: &str| name.starts_with("google/api/") || name.ends_with("/descriptor.proto");
+    let mut set = protox::compile(["admin.proto"], [proto])?;
+    set.file.retain(|file| !defines_options(file.name()));
+    for file in &mut set.file {
+        file.dependency.retain(|name| !defines_options(name));
+        file.options = None;
+        file.source_code_info = None;
+        file.service.clear();
+    }
+    Ok(set.encode_to_vec())
 }
 
 fn generate(proto: &Path) -> anyhow::Result<String> {

@@ -36,13 +36,14 @@ pub(crate) enum OutputFormat {
     Yaml,
 }
 
-/// A command's result, which can be serialized or rendered as human-readable text.
+/// A command's result, which can be serialized or rendered as human-readable text. An API response
+/// serializes as the REST API's JSON.
 pub(crate) trait View: Serialize {
     fn render(&self, page: &mut TextPage);
 }
 
 /// An item that can be shown as one row of a table.
-pub(crate) trait TableRow: Serialize {
+pub(crate) trait TableRow {
     const COLUMNS: &'static [&'static str];
     fn cells(&self) -> Vec<String>;
 
@@ -50,21 +51,15 @@ pub(crate) trait TableRow: Serialize {
     fn render_notes(&self, _page: &mut TextPage) {}
 }
 
-/// A list of results, printed as a JSON array or a table.
-#[derive(Debug, Serialize)]
-#[serde(transparent)]
-pub(crate) struct RowList<T>(pub(crate) Vec<T>);
-
-impl<T: TableRow> View for RowList<T> {
-    fn render(&self, page: &mut TextPage) {
-        page.table(T::COLUMNS, self.0.iter().map(TableRow::cells));
-        self.0.iter().for_each(|row| row.render_notes(page));
-    }
+/// Builds the cells of a row from values that implement `Display`.
+macro_rules! cells {
+    ($($cell:expr),+ $(,)?) => { vec![$($cell.to_string()),+] };
 }
+pub(crate) use cells;
 
-impl<T> FromIterator<T> for RowList<T> {
-    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
-        Self(items.into_iter().collect())
+impl<T: TableRow + Serialize> View for Vec<T> {
+    fn render(&self, page: &mut TextPage) {
+        page.rows(self);
     }
 }
 
@@ -213,7 +208,7 @@ mod tests {
 
     #[test]
     fn list_renders_as_json_array_or_table() {
-        let list = RowList(vec![Item { name: "db" }]);
+        let list = vec![Item { name: "db" }];
         assert_eq!(serde_json::to_string(&list).unwrap(), r#"[{"name":"db"}]"#);
         let mut page = TextPage::new(false);
         list.render(&mut page);

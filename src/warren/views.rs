@@ -1,63 +1,90 @@
-//! The types that commands print, converted from the API's responses.
-//!
-//! They are deliberately separate from the protobuf messages: scripts depend on their JSON form, so
-//! fields may only be added.
+//! Renders the API's responses as tables and text. Their JSON form is that of the REST API; see
+//! [`warren_api::json`].
 
-use serde::Serialize;
+use std::collections::{BTreeMap, HashMap};
 
+use warren_api::v1;
+
+use crate::output::{TextPage, View};
+
+mod access;
 mod agent;
-mod caller;
 mod condition;
 mod config;
-mod customer_user_audit;
 mod group;
 mod group_recovery;
 mod member;
-mod metadata;
-mod receiver;
+mod monitoring;
 mod recovery;
 mod resource;
-mod resource_test;
 mod secret;
 mod session;
 #[cfg(test)]
 mod tests;
 mod timestamp;
-mod token;
-mod tunnel;
-mod webhook;
 
-pub(crate) use agent::AgentView;
-pub(crate) use caller::{CallerView, NewCallerView};
-pub(crate) use condition::{ConditionView, is_agent_online};
-pub(crate) use config::{ConfigDiffView, ConfigDocumentView, HistoryEntryView};
-pub(crate) use customer_user_audit::{AuditEntryView, CustomerView, NewUserView, UserView};
-pub(crate) use group::{GroupStatusView, GroupView};
-pub(crate) use group_recovery::GroupRecoveryView;
-pub(crate) use receiver::{AlertReceiverView, TestNotificationOutput};
+pub(crate) use access::{describe_max_uses, describe_port, describe_user};
+pub(crate) use condition::{describe_condition, is_agent_online};
+pub(crate) use config::{ConfigDiffView, ConfigDocumentView};
+pub(crate) use group_recovery::explain_recovery;
 pub(crate) use recovery::RecoveryView;
-pub(crate) use resource::ResourceDetails;
-pub(crate) use resource_test::ProbeResultView;
-pub(crate) use secret::SecretView;
-pub(crate) use session::{SessionView, format_bytes};
-pub(crate) use timestamp::{DisplayTime, ceil_millis};
-pub(crate) use token::{InstallCommandsView, InstallPlatform, NewTokenView, RegistrationTokenView};
-pub(crate) use webhook::{DeliveryView, EventView, WebhookSecretView, WebhookView};
+pub(crate) use resource::no_auth_warning;
+pub(crate) use session::format_bytes;
+pub(crate) use timestamp::{DisplayTime, ceil_millis, long_time, short_time};
 
-/// The result of a change: the ID of the changed object, and the resulting config revision.
-#[derive(Debug, Serialize)]
-pub(crate) struct ChangeOutput<'a> {
-    pub(crate) id: &'a str,
-    pub(crate) revision: u64,
+/// Renders each response as a table of the items in one of its fields.
+macro_rules! lists {
+    ($($response:ident.$items:ident,)+) => {
+        $(impl View for v1::$response {
+            fn render(&self, page: &mut TextPage) {
+                page.rows(&self.$items);
+            }
+        })+
+    };
 }
 
-/// The result of a deletion.
-#[derive(Debug, Serialize)]
-pub(crate) struct DeleteOutput<'a> {
-    pub(crate) deleted: &'a str,
+lists! {
+    ConfigHistory.entries,
+    ListAgentsResponse.agents,
+    ListAuditResponse.entries,
+    ListCallersResponse.callers,
+    ListCustomersResponse.customers,
+    ListDeliveriesResponse.deliveries,
+    ListGroupsResponse.groups,
+    ListLifecycleEventsResponse.events,
+    ListLocksResponse.locks,
+    ListReceiversResponse.receivers,
+    ListResourcesResponse.resources,
+    ListSecretsResponse.secrets,
+    ListSessionsResponse.sessions,
+    ListTokensResponse.tokens,
+    ListUsersResponse.users,
+    ListWebhooksResponse.webhooks,
+    TestResourceResponse.results,
 }
 
-/// Converts protobuf's empty string to `None`.
-pub(crate) fn non_empty(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
+/// Returns `text`, or `default` if it is empty.
+fn or<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
+}
+
+/// Formats labels as `KEY=VALUE,...`, sorted by key.
+fn format_labels(labels: &HashMap<String, String>) -> String {
+    let sorted = BTreeMap::from_iter(labels);
+    let pairs: Vec<_> = sorted
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    pairs.join(",")
+}
+
+fn render_metadata(
+    page: &mut TextPage,
+    display_name: &str,
+    external_id: &str,
+    labels: &HashMap<String, String>,
+) {
+    page.field("display name", display_name);
+    page.field("external ID", external_id);
+    page.field("labels", format_labels(labels));
 }

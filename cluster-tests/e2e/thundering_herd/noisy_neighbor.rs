@@ -186,7 +186,7 @@ fn create_max_resources(site: &Site, group: &str) -> SocketAddr {
     let (port, _) = eventually("all have ports", Duration::from_secs(120), || {
         let listed = site
             .run(&["resources", "list", "--group", group])
-            .try_json()?;
+            .try_list()?;
         let listed = listed
             .as_array()?
             .iter()

@@ -64,7 +64,7 @@ fn caller_reaches_only_allowed_resources_by_name() {
     // The data and the half-close may both arrive before the target is connected.
     (0..50).for_each(|length| caller::verify_echo(address, length).unwrap());
     let (mut session, _) = caller::open_echo(address).unwrap();
-    let details = site.run_json(&["sessions", "list", "--caller", "etl"]);
+    let details = site.run_list(&["sessions", "list", "--caller", "etl"]);
     assert_eq!(
         (
             details[0]["caller_name"].as_str(),
@@ -74,7 +74,7 @@ fn caller_reaches_only_allowed_resources_by_name() {
     );
 
     let (mut to_terminate, _) = caller::open_echo(address).unwrap();
-    let newest = || site.run_json(&["sessions", "list", "--all", "--since", "1m"])[0].clone();
+    let newest = || site.run_list(&["sessions", "list", "--all", "--since", "1m"])[0].clone();
     let id = newest()["id"].as_str().unwrap().to_owned();
     site.run(&["sessions", "terminate", &id]).assert_success();
     caller::wait_for_close(&mut to_terminate, TIMEOUT).unwrap();
@@ -191,7 +191,7 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
             connected.log()
         );
     }
-    let audit = site.run_json(&["audit", "list"]).to_string();
+    let audit = site.run_list(&["audit", "list"]).to_string();
     assert!(
         ["callers.create", "callers.rotate", "callers.delete"]
             .iter()
@@ -224,11 +224,11 @@ fn resource_port_enforces_allowed_callers() {
     eventually("a caller from another network is denied", TIMEOUT, || {
         let socket = caller::connect(address).ok()?;
         caller::expect_reset(socket, TIMEOUT);
-        Some(site.run_json(&["sessions", "list", "--failed"])[0]["outcome"] == "caller_denied")
+        Some(site.run_list(&["sessions", "list", "--failed"])[0]["outcome"] == "caller_denied")
             .filter(|denied| *denied)
     });
     let is_listed =
-        |filter: &[&str]| site.run_json(&[&["sessions", "list"], filter].concat())[0].is_object();
+        |filter: &[&str]| site.run_list(&[&["sessions", "list"], filter].concat())[0].is_object();
     assert!(is_listed(&[
         "--outcome",
         "caller_denied",

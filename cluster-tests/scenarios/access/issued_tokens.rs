@@ -29,7 +29,7 @@ fn deleting_a_user_lists_and_revokes_the_tokens_that_the_user_issued() {
     }
     as_ann(&["callers", "create", "by-ann", "--allow", "site/*"]);
     as_ann(&["callers", "rotate", "rotated-by-ann"]);
-    let token = as_ann(&["tokens", "create", "--group", GROUP])["id"].clone();
+    let token = as_ann(&["tokens", "create", "--group", GROUP])["info"]["id"].clone();
     let bob = as_ann(&[
         "users", "create", "bob", "--role", "admin", "--group", GROUP,
     ]);
@@ -40,7 +40,7 @@ fn deleting_a_user_lists_and_revokes_the_tokens_that_the_user_issued() {
         .try_json()
         .unwrap();
     assert_eq!(
-        column(&site.run_json(&["callers", "list"]), "created_by"),
+        column(&site.run_list(&["callers", "list"]), "created_by"),
         json!(["admin", "ann", "ann"])
     );
 
@@ -62,10 +62,10 @@ fn deleting_a_user_lists_and_revokes_the_tokens_that_the_user_issued() {
     );
     assert_eq!(site.run_json(&revoke)["callers"], deleted["callers"]);
     assert_eq!(
-        column(&site.run_json(&["callers", "list"]), "name"),
+        column(&site.run_list(&["callers", "list"]), "name"),
         json!(["by-admin"])
     );
-    let tokens = site.run_json(&["tokens", "list"]);
+    let tokens = site.run_list(&["tokens", "list"]);
     assert_eq!(column(&tokens, "state"), json!(["revoked"]));
 }
 
@@ -91,7 +91,7 @@ fn maximum_caller_lifetime_applies_to_create_rotate_and_update() {
         site.run_json(args);
     }
     site.run_json(&["callers", "update", "updated", "--allow", "site/*"]);
-    let expiries = column(&site.run_json(&["callers", "list"]), "expires");
+    let expiries = column(&site.run_list(&["callers", "list"]), "expire_time");
     assert!(
         expiries.as_array().unwrap().iter().all(Value::is_string),
         "{expiries}"

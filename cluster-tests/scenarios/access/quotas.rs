@@ -134,7 +134,7 @@ fn agents_are_subject_to_quotas() {
             .then_some(())
     });
     assert_eq!(
-        site.run_json(&["resources", "list"])
+        site.run_list(&["resources", "list"])
             .as_array()
             .unwrap()
             .len(),
@@ -220,7 +220,7 @@ fn gateway_copies_its_audit_log_to_a_file() {
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    let stored = site.run_json(&["audit", "list"]);
+    let stored = site.run_list(&["audit", "list"]);
     let summarize = |entry: &Value| {
         ["actor", "action", "subject", "outcome", "changes"].map(|key| entry[key].to_string())
     };

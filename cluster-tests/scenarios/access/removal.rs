@@ -268,7 +268,7 @@ fn lock_needs_no_quorum_and_outlasts_a_restart() {
         caller::open_echo(echo).ok()
     });
     assert!(
-        site.run_json(&["audit", "list", "--action", "locks"])
+        site.run_list(&["audit", "list", "--action", "locks"])
             .to_string()
             .contains("incident")
     );

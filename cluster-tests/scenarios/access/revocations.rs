@@ -134,7 +134,7 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
             !can_open_session(&site, url, &locked) && can_open_session(&site, url, &kept.caller)
         );
     }
-    assert_eq!(site.run_json(&["lock", "list"])[0]["target"], "locked");
+    assert_eq!(site.run_list(&["lock", "list"])[0]["target"], "locked");
 
     // Only the peer has the revocations now, and only on its disk.
     site.kill_gateway();
@@ -148,7 +148,7 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     }
     wait_for_condition(&mut peer.process, "store_rolled_back");
     assert!(
-        site.run_json(&["audit", "list"])
+        site.run_list(&["audit", "list"])
             .to_string()
             .contains("revocations.reapply")
     );
@@ -255,7 +255,7 @@ fn revocations_survive_a_restore() {
     assert_only_kept_is_accepted(&site, &site.url(), &kept, &revoked);
     assert!(
         !site
-            .run_json(&["callers", "list"])
+            .run_list(&["callers", "list"])
             .to_string()
             .contains("deleted")
     );

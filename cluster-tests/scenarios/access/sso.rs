@@ -71,12 +71,12 @@ fn run_sso_script(mut command: Command) {
         let site: &Site = site.as_ref().expect("the script prints the issuer first");
         match line.as_str() {
             "end the session" => {
-                let users = site.run_json(&["users", "list"]).to_string();
+                let users = site.run_list(&["users", "list"]).to_string();
                 assert!(
                     users.contains(":ann@example.com") && !users.contains(":bob@"),
                     "{users}"
                 );
-                let audit = site.run_json(&["audit", "list"]);
+                let audit = site.run_list(&["audit", "list"]);
                 let is_caller_creation =
                     |entry: &&serde_json::Value| entry["action"] == "callers.create";
                 let entry = audit.as_array().unwrap().iter().find(is_caller_creation);

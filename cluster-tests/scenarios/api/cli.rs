@@ -1,8 +1,12 @@
 //! The CLI's contract: output fields, exit codes, and optimistic concurrency for config edits.
 
-use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt, time::Duration};
+use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt, process::Command, time::Duration};
 
-use warren_testkit::{CliOutput, GROUP, Site, caller, eventually, target, warren, warren_binary};
+use warren_testkit::{
+    CliOutput, GROUP, Site, caller, eventually,
+    requirements::{Requirement, require},
+    target, warren, warren_binary,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,7 +49,7 @@ fn status_and_resource_output_have_documented_fields() {
         "tunnels",
         "sessions",
         "weight",
-        "certificate_expires",
+        "certificate_expire_time",
     ] {
         assert!(!status["members"][0][key].is_null(), "{key} in {status}");
     }
@@ -95,7 +99,7 @@ fn stale_config_edit_is_rejected_and_history_supports_rollback() {
         "1",
     ])
     .assert_success();
-    let history = site.run_json(&["config", "history", "--group", GROUP]);
+    let history = site.run_list(&["config", "history", "--group", GROUP]);
     let history = history.as_array().unwrap();
     assert_eq!(history.len(), 2, "{history:?}");
     assert!(
@@ -185,7 +189,7 @@ fn bash_completes_names_from_gateway() {
     let mut site = Site::with_agents(1);
     site.create_resource("db", target::echo());
     let complete = |site: &Site, line: &str| {
-        let mut bash = std::process::Command::new("bash");
+        let mut bash = Command::new("bash");
         bash.args(["-c", COMPLETION_SCRIPT])
             .env("WARREN", warren_binary())
             .env("LINE_TYPED", line);
@@ -287,17 +291,14 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
         0o600
     );
     let me = run(&["whoami"]).assert_success().try_json().unwrap();
+    assert_eq!(me["user"], user["user"]);
     assert_eq!(
-        [
-            &me["user"],
-            &me["role"],
-            &me["group"],
-            &me["gateway"]["url"]
-        ],
-        ["ann", "viewer", GROUP, &url]
+        [&me["user"]["role"], &me["user"]["group"]],
+        ["viewer", GROUP]
     );
     assert!(
-        me["token_expires"].is_string() && me["token_expires"] == user["expires"],
+        me["token_expire_time"].is_string()
+            && me["token_expire_time"] == user["user"]["expire_time"],
         "{me}"
     );
 
@@ -305,12 +306,15 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
     let renewed = site.run_json(&[
         "users",
         "renew",
-        user["id"].as_str().unwrap(),
+        user["user"]["id"].as_str().unwrap(),
         "--overlap",
         "10m",
     ]);
     let me = run(&["whoami"]).assert_success().try_json().unwrap();
-    assert_eq!(me["token_expires"], renewed["previous_token_expires"]);
+    assert_eq!(
+        me["token_expire_time"],
+        renewed["user"]["previous_token_expire_time"]
+    );
 
     assert_eq!(
         run(&["logout"]).assert_success().try_json().unwrap()["token_removed"],
@@ -328,7 +332,9 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
         .try_json()
         .unwrap();
     assert!(
-        admin["role"] == "admin" && admin["group"].is_null() && admin["token_expires"].is_null(),
+        admin["user"]["role"] == "admin"
+            && admin["user"]["group"] == ""
+            && admin["token_expire_time"].is_null(),
         "{admin}"
     );
 }
@@ -414,7 +420,7 @@ fn status_and_top_show_groups_with_their_customer() {
         },
     );
     assert_eq!(
-        site.run_json(&["sessions", "list"])[0]["group"],
+        site.run_list(&["sessions", "list"])[0]["group"],
         "acme/plant"
     );
 
@@ -464,14 +470,74 @@ fn drain_waits_until_the_agent_has_no_sessions() {
         busy.stderr.contains("1 open session").then_some(())
     });
     drop(session);
-    assert_eq!(
-        drain("1m").assert_success().try_json().unwrap()["drained"],
-        true
-    );
-    assert_eq!(
-        site.run(&["agents", "drain", "agent-1", "--timeout", "1s"])
-            .code,
-        2,
-        "--timeout requires --wait"
-    );
+    assert!(drain("1m").assert_success().try_json().unwrap()["revision"].is_u64());
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn json_output_is_the_response_of_the_rest_api() {
+    require(&[Requirement::Program("curl")]);
+    let site = Site::builder().start();
+    for command in [
+        "customers create acme --label tier=gold",
+        "resources create web --group site --target web.corp:443 --http on --max-sessions 3",
+        "tokens create --group site",
+        "users create ann --expires 1h",
+        "lock customer acme --reason test",
+    ] {
+        site.run_json(&command.split(' ').collect::<Vec<_>>());
+    }
+    let caller = site.run_json(&[
+        "callers",
+        "create",
+        "etl",
+        "--allow",
+        "site/web",
+        "--expires",
+        "1h",
+    ]);
+    assert_eq!(caller["name"], "etl");
+    assert!(caller["expires"].is_string() && caller["expires"] == caller["caller"]["expire_time"]);
+    assert_eq!(caller["endpoints"][0]["password"], caller["token"]);
+
+    for (command, path) in [
+        ("customers list", "customers"),
+        ("customers show acme", "customers/acme"),
+        ("groups list", "groups"),
+        ("groups show site", "groups/site"),
+        ("groups status site", "groups/site/status"),
+        ("agents list", "agents"),
+        ("resources list", "resources"),
+        ("resources show web", "groups/site/resources/web"),
+        ("config history --group site", "groups/site/config/history"),
+        ("tokens list", "tokens"),
+        ("users list", "users"),
+        ("whoami", "whoami"),
+        ("callers list", "callers"),
+        ("callers show etl", "callers/etl"),
+        ("lock list", "locks"),
+        ("secrets list --group site", "groups/site/secrets"),
+        ("sessions list", "sessions"),
+        ("webhooks list", "webhooks"),
+        ("audit list", "audit"),
+    ] {
+        // Background work, such as writing the audit log, can come between the two requests.
+        eventually(&format!("`{command}` prints /v1/{path}"), TIMEOUT, || {
+            let printed = site.run_json(&command.split(' ').collect::<Vec<_>>());
+            (printed == get_rest(&site, path)).then_some(())
+        });
+    }
+}
+
+fn get_rest(site: &Site, path: &str) -> serde_json::Value {
+    let output = Command::new("curl")
+        .args(["--silent", "--fail", "--noproxy", "*"])
+        .args(["--cacert", &site.ca_path()])
+        .args(["--oauth2-bearer", &site.admin_token()])
+        .arg(format!("{}/v1/{path}", site.url()))
+        .output();
+    CliOutput::from(output.unwrap())
+        .assert_success()
+        .try_json()
+        .unwrap()
 }

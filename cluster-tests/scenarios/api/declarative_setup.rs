@@ -37,7 +37,7 @@ fn list_changes(output: CliOutput) -> Vec<String> {
 }
 
 fn list_names(site: &Site, kind: &str) -> Vec<String> {
-    let all = site.run_json(&[kind, "list"]);
+    let all = site.run_list(&[kind, "list"]);
     all.as_array()
         .unwrap()
         .iter()
@@ -46,7 +46,7 @@ fn list_names(site: &Site, kind: &str) -> Vec<String> {
 }
 
 fn find_listen_address(site: &Site, resource: &str) -> Option<SocketAddr> {
-    let all = site.run(&["resources", "list"]).try_json()?;
+    let all = site.run(&["resources", "list"]).try_list()?;
     all.as_array()?.iter().find(|one| one["name"] == resource)?["listen"]
         .as_str()?
         .parse()

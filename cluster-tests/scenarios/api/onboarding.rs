@@ -131,7 +131,7 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
 
     // An agent cannot set the labels that lists filter by, and those labels select no agent.
     let listed = |flags: &[&str]| {
-        site.run_json(&[&["agents", "list"], flags].concat())
+        site.run_list(&[&["agents", "list"], flags].concat())
             .as_array()
             .unwrap()
             .len()

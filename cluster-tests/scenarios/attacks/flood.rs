@@ -173,7 +173,7 @@ fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
             .contains("403")
     );
     let failed = || {
-        site.run_json(&["sessions", "list", "--failed"])
+        site.run_list(&["sessions", "list", "--failed"])
             .as_array()
             .unwrap()
             .clone()
@@ -218,11 +218,11 @@ fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
     assert_eq!(
         list(user["token"].as_str().unwrap())
             .assert_success()
-            .try_json(),
+            .try_list(),
         Some(Value::Array(Vec::new()))
     );
     assert!(list("wrn_wrong").stderr.contains("invalid token"));
-    let audit = site.run_json(&["audit", "list", "--failed"]).to_string();
+    let audit = site.run_list(&["audit", "list", "--failed"]).to_string();
     assert!(
         audit.contains("users.sign-in") && audit.contains("invalid token"),
         "{audit}"

@@ -228,7 +228,7 @@ fn hostile_customer_cannot_affect_another() {
         config_before
     );
     assert!(
-        site.run_json(&["sessions", "list", "--group", "evil/plant", "--all"])
+        site.run_list(&["sessions", "list", "--group", "evil/plant", "--all"])
             .to_string()
             .contains("quota")
     );

@@ -45,6 +45,7 @@ fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
     eventually("the group has a leader", TIMEOUT, || {
         site.run(&["groups", "status", &group]).try_json()?["leader"]
             .as_str()
+            .filter(|leader| !leader.is_empty())
             .map(drop)
     });
     agent
@@ -180,7 +181,7 @@ fn customer_cannot_claim_or_disable_a_host_name() {
     );
     assert!(response.contains("GET /tunneled HTTP/1.1"), "{response}");
     eventually("the session is recorded for acme", TIMEOUT, || {
-        let sessions = site.run_json(&["sessions", "list", "--group", "acme/plant", "--all"]);
+        let sessions = site.run_list(&["sessions", "list", "--group", "acme/plant", "--all"]);
         sessions.to_string().contains("GET /tunneled").then_some(())
     });
 

@@ -73,7 +73,7 @@ impl Victims {
     }
 
     fn assert_resources(&self, group: &str, expected: &[(&str, SocketAddr)]) {
-        let listed = self.site.run_json(&["resources", "list", "--group", group]);
+        let listed = self.site.run_list(&["resources", "list", "--group", group]);
         let listed = listed.as_array().unwrap().iter();
         let listed: Vec<_> = listed
             .map(|resource| {
@@ -120,7 +120,7 @@ fn false_reports_from_non_member_agent_have_no_effect() {
     // Admins' edits still reach the real members.
     let late = site.create_resource("late", target::echo());
     caller::open_echo(late).unwrap();
-    let audit = site.run_json(&["audit", "list"]).to_string();
+    let audit = site.run_list(&["audit", "list"]).to_string();
     assert!(!audit.contains(&format!("agent {}", rogue.id)), "{audit}");
 }
 

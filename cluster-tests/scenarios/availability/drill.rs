@@ -74,7 +74,7 @@ fn disconnect_drill_causes_no_failed_or_interrupted_sessions() {
     open_sessions
         .iter_mut()
         .for_each(|session| caller::round_trip(session, b"still here").unwrap());
-    let audit = site.run_json(&["audit", "list", "--action", "agents.drill"]);
+    let audit = site.run_list(&["audit", "list", "--action", "agents.drill"]);
     assert_eq!(audit.as_array().map(Vec::len), Some(3), "{audit}");
 }
 

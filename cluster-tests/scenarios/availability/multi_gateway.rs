@@ -469,11 +469,11 @@ fn changes_propagate_between_gateways() {
     let listed = cluster
         .run_at_second_gateway(&["sessions", "list", "--resource", "second"])
         .assert_success()
-        .try_json()
+        .try_list()
         .unwrap();
     let first = cluster
         .site
-        .run_json(&["sessions", "list", "--resource", "second"])[0]
+        .run_list(&["sessions", "list", "--resource", "second"])[0]
         .clone();
     assert_eq!(
         (&listed[0]["id"], &listed[0]["trace_id"]),
@@ -684,7 +684,7 @@ fn agent_connected_to_one_gateway_is_reachable_through_all() {
     let (mut session, _) = caller::open_echo(address_at_second_gateway(echo)).unwrap();
     let details = cluster
         .run_at_second_gateway(&["sessions", "list"])
-        .try_json()
+        .try_list()
         .unwrap();
     assert!(details.to_string().contains("via gwy-"), "{details}");
 
@@ -772,7 +772,7 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
     let probes = cluster
         .run_at_second_gateway(&["resources", "test", "echo", "--group", GROUP])
         .assert_success()
-        .try_json()
+        .try_list()
         .unwrap();
     assert!(
         probes
@@ -892,7 +892,7 @@ fn copy_of_an_agent_at_another_gateway_is_detected() {
     ];
     let _copy = site.launch_agent("copy", vec!["agent".to_owned()], &env);
     eventually("the clone is detected", TIMEOUT, || {
-        site.run_json(&["agents", "show", &id])["clone_detected"]
+        site.run_json(&["agents", "show", &id])["clone_detect_time"]
             .is_string()
             .then_some(())
     });

@@ -106,7 +106,7 @@ fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
     wait_until_converged(&cluster);
     let listed = cluster
         .site
-        .run_json(&["resources", "list", "--group", GROUP]);
+        .run_list(&["resources", "list", "--group", GROUP]);
     let ports = listed.as_array().unwrap().iter().map(|resource| {
         (
             resource["name"].as_str().unwrap(),
@@ -219,20 +219,20 @@ fn run_client(
         } else {
             let name = format!("r{client}-{number}");
             own.push(name.clone());
-            let request = v1::CreateResourceRequest {
+            let request = v1::Resource {
                 group: GROUP.into(),
                 name: name.clone(),
-                target: target.clone(),
+                target: Some(target.clone()),
                 ..Default::default()
             };
             let created =
-                gateway.call::<_, v1::ResourceView>("Resources/Create", request, CALL_TIMEOUT);
+                gateway.call::<_, v1::Resource>("Resources/Create", request, CALL_TIMEOUT);
             (
                 name,
                 created.map(|created| {
                     (
                         created.revision,
-                        Some(created.listen.parse::<SocketAddr>().unwrap().port()),
+                        Some(created.listen().parse::<SocketAddr>().unwrap().port()),
                     )
                 }),
             )

@@ -143,7 +143,7 @@ fn killed_follower_is_replaced_without_an_outage() {
     site.add_agent("replacement", &[]);
     site.wait_for_members(2);
     let revoked = site.run_json(&["agents", "revoke", &site.agents[follower].id]);
-    assert!(revoked["removal_error"].is_null(), "{revoked}");
+    assert_eq!(revoked["removal_error"], "");
     writer.assert_healed(&site, 2);
     let failures = load.finish().failures();
     assert!(failures.is_empty(), "{failures:?}");

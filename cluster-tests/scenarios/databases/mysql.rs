@@ -233,7 +233,7 @@ fn agent_authenticates_with_ed25519() {
             .unwrap(),
         "app"
     );
-    let probes = fixture.site.run_json(&["resources", "test", "shop"]);
+    let probes = fixture.site.run_list(&["resources", "test", "shop"]);
     assert_eq!(
         probes[0]["result"], "ok",
         "the probe logs in, too: {probes}"

@@ -276,7 +276,7 @@ fn agent_with_wrong_password_becomes_unhealthy() {
         message.contains("agent-1") && message.contains("rejected the login for user `app`"),
         "{message}"
     );
-    let probes = fixture.site.run_json(&["resources", "test", "shop"]);
+    let probes = fixture.site.run_list(&["resources", "test", "shop"]);
     let results = [0, 1].map(|number| probes[number]["result"].as_str().unwrap());
     assert!(
         results.contains(&"ok") && results.contains(&"login_failed"),
@@ -437,8 +437,8 @@ fn postgres_login_is_routed_by_hostname() {
             .unwrap_err()
             .contains("`site/plain` does not accept database logins")
     );
-    let failed = fixture.site.run_json(&["sessions", "list", "--failed"]);
-    let is_rejection = |record: &serde_json::Value| record["agent_id"].is_null();
+    let failed = fixture.site.run_list(&["sessions", "list", "--failed"]);
+    let is_rejection = |record: &serde_json::Value| record["agent_id"] == "";
     assert!(
         failed.as_array().unwrap().iter().all(is_rejection),
         "no session reached an agent: {failed}"
@@ -582,7 +582,7 @@ fn sealed_secret_is_usable_only_by_agents_with_site_key() {
 
     let listed = fixture
         .site
-        .run_json(&["secrets", "list", "--group", "site"]);
+        .run_list(&["secrets", "list", "--group", "site"]);
     assert_eq!(
         (&listed[0]["name"], &listed[0]["site_key_fingerprint"]),
         (&"vaulted".into(), &fingerprint.into())

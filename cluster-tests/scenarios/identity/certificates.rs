@@ -15,7 +15,12 @@ fn certificate_expiries(status: &Value) -> Vec<String> {
     let members = status["members"].as_array().unwrap();
     members
         .iter()
-        .map(|member| member["certificate_expires"].as_str().unwrap().to_owned())
+        .map(|member| {
+            member["certificate_expire_time"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        })
         .collect()
 }
 

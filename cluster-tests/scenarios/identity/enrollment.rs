@@ -35,7 +35,7 @@ fn each_invalid_token_is_rejected_with_specific_reason() {
     let short = site.create_token(&["--expires", "1s"]);
     eventually("the token expires", TIMEOUT, || {
         let tokens = site
-            .run_json(&["tokens", "list", "--group", GROUP])
+            .run_list(&["tokens", "list", "--group", GROUP])
             .to_string();
         tokens.contains("expired").then_some(())
     });
@@ -109,6 +109,6 @@ fn agent_with_certificate_from_other_ca_is_rejected() {
             .then_some(())
     });
     assert!(!agent.process.is_ready());
-    let agents = other_site.run_json(&["agents", "list"]).to_string();
+    let agents = other_site.run_list(&["agents", "list"]).to_string();
     assert!(!agents.contains("agt-"), "{agents}");
 }

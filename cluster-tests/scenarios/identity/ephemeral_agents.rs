@@ -104,7 +104,7 @@ fn swept_agent_enrolls_again_but_revoked_one_does_not() {
             .then_some(())
     });
     assert_eq!(
-        site.run_json(&["agents", "list"]).as_array().unwrap().len(),
+        site.run_list(&["agents", "list"]).as_array().unwrap().len(),
         4
     );
 }
@@ -121,7 +121,7 @@ fn outage_of_the_whole_site_removes_nobody() {
     site.agents.iter_mut().for_each(AgentProcess::restart);
     wait_until_only_members(&mut site);
     assert_eq!(
-        site.run_json(&["agents", "list"]).as_array().unwrap().len(),
+        site.run_list(&["agents", "list"]).as_array().unwrap().len(),
         2
     );
 }

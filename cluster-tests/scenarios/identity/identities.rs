@@ -236,7 +236,7 @@ fn agent_restored_with_an_expired_certificate_is_not_a_clone() {
     site.agents[0].restart();
     wait_for_audit(&site, "agents.restore-detected");
     wait_for_status(&site, &id, "active");
-    assert!(show(&site, &id)["restore_detected"].is_string());
+    assert!(show(&site, &id)["restore_detect_time"].is_string());
     assert_serves_without_clone(&site, echo);
 }
 
@@ -265,7 +265,7 @@ fn flagged_agent_that_is_restored_renews_without_an_admin() {
         caller::open_echo(echo).ok()
     });
     assert!(
-        show(&site, &id)["clone_detected"].is_string(),
+        show(&site, &id)["clone_detect_time"].is_string(),
         "the flag stays for an admin to see"
     );
 }
@@ -279,8 +279,8 @@ fn running_copy_is_refused_and_the_flag_can_be_cleared() {
     let mut sessions: Vec<_> = (0..6).map(|_| caller::open_echo(echo).unwrap().0).collect();
     let mut copy = site.copy_agent(follower, "copy");
     eventually("status shows the clone", TIMEOUT, || {
-        site.member(&id)
-            .to_string()
+        site.run_text(&["agents", "show", &id])
+            .stdout
             .contains("warren agents clear-clone")
             .then_some(())
     });
@@ -310,7 +310,7 @@ fn running_copy_is_refused_and_the_flag_can_be_cleared() {
     site.agents[follower].restart();
     site.agents[follower].process.wait_ready();
     site.wait_for_members(2);
-    assert!(show(&site, &id)["clone_detected"].is_null());
+    assert!(show(&site, &id)["clone_detect_time"].is_null());
     wait_for_audit(&site, "agents.clear-clone");
 }
 
@@ -366,7 +366,7 @@ fn copies_that_take_turns_are_a_clone() {
     copy_dir(&old, &data);
     run(&mut site);
     wait_for_audit(&site, "agents.restore-detected");
-    assert!(show(&site, &id)["clone_detected"].is_null());
+    assert!(show(&site, &id)["clone_detect_time"].is_null());
     copy_dir(&new, &data);
     run(&mut site);
     wait_for_audit(&site, "agents.clone-detected");
@@ -382,7 +382,7 @@ fn ambiguous_name_says_which_agent_is_offline() {
     for scope in [&[][..], &["--group", GROUP][..]] {
         let args = [&["agents", "revoke", "agent-1"][..], scope].concat();
         eventually("both agents are listed", TIMEOUT, || {
-            let has_namesake = site.run_json(&["agents", "list"]).as_array()?.len() == 2;
+            let has_namesake = site.run_list(&["agents", "list"]).as_array()?.len() == 2;
             let error = has_namesake.then(|| site.run(&args).stderr)?;
             (error.contains(&format!("{old} (offline, last seen ")) && error.contains("(online"))
                 .then_some(())
@@ -486,7 +486,7 @@ fn wait_for_status(site: &Site, id: &str, status: &str) {
 }
 
 fn audit_log(site: &Site) -> String {
-    site.run_json(&["audit", "list"]).to_string()
+    site.run_list(&["audit", "list"]).to_string()
 }
 
 fn wait_for_audit(site: &Site, action: &str) {

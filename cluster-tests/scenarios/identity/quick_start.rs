@@ -32,7 +32,7 @@ fn environment_variables_alone_publish_one_resource() {
         // The agent is ready shortly before the gateway receives the group's state.
         let resource = site
             .run(&["resources", "list", "--group", GROUP])
-            .try_json()?[0]
+            .try_list()?[0]
             .clone();
         (!resource["listen"].as_str()?.is_empty()).then_some(resource)
     });
@@ -54,7 +54,7 @@ fn environment_variables_alone_publish_one_resource() {
     eventually("the port serves again", TIMEOUT, || {
         caller::open_echo(listen).ok()
     });
-    let history = site.run_json(&["config", "history", "--group", GROUP]);
+    let history = site.run_list(&["config", "history", "--group", GROUP]);
     assert_eq!(history.as_array().map(Vec::len), Some(1), "{history}");
 
     let other = site.create_resource("other", target::echo());

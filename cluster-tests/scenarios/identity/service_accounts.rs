@@ -121,7 +121,7 @@ fn only_the_declared_account_enrolls_and_replaces_its_predecessor() {
             "{reason}: exit code {code:?}, {log}"
         );
     }
-    let audit = site.run_json(&["audit", "list", "--action", "agents.enroll", "--failed"]);
+    let audit = site.run_list(&["audit", "list", "--action", "agents.enroll", "--failed"]);
     assert_eq!(audit.as_array().unwrap().len(), refused.len(), "{audit:#}");
 
     let token = key.sign(&json!({}));

@@ -142,7 +142,7 @@ fn open_on_first_agent(fixture: &PostgresFixture, address: SocketAddr) -> SqlShe
         let shell = SqlShell::psql(fixture, address);
         let elsewhere = fixture
             .site
-            .run_json(&["sessions", "list", "--agent", "agent-1"]);
+            .run_list(&["sessions", "list", "--agent", "agent-1"]);
         elsewhere.as_array().unwrap().is_empty().then_some(shell)
     };
     eventually("the session is on the first agent", TIMEOUT, open).0
@@ -271,7 +271,7 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
     let site = &fixture.site;
     let addresses = [fixture.address, address_at_gateway(2, fixture.address)];
     let count_on = |agent| {
-        site.run_json(&["sessions", "list", "--agent", agent])
+        site.run_list(&["sessions", "list", "--agent", agent])
             .as_array()
             .unwrap()
             .len()
@@ -310,7 +310,7 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
         (count_on("agent-1") == 2).then_some(())
     });
     assert_contains(
-        &site.run_json(&["audit", "list"]).to_string(),
+        &site.run_list(&["audit", "list"]).to_string(),
         "groups.rebalance",
     );
 
@@ -350,7 +350,7 @@ fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
         assert_eq!(shell.run("SELECT 2"), "2");
     }
     let open_count = || {
-        site.run_json(&["sessions", "list"])
+        site.run_list(&["sessions", "list"])
             .as_array()
             .unwrap()
             .len()

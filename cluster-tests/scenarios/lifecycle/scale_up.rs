@@ -42,7 +42,7 @@ fn single_agent_restarts_into_same_group() {
         caller::open_echo(echo).ok()
     });
     assert_eq!(
-        site.run_json(&["config", "history", "--group", GROUP])
+        site.run_list(&["config", "history", "--group", GROUP])
             .as_array()
             .map(Vec::len),
         Some(1)

@@ -92,7 +92,7 @@ fn rolling_upgrade_and_downgrade_lose_no_session_or_config() {
         results.len()
     );
 
-    let listed = site.run_json(&["resources", "list", "--group", GROUP]);
+    let listed = site.run_list(&["resources", "list", "--group", GROUP]);
     for name in &edits {
         let known = listed
             .as_array()

@@ -83,18 +83,13 @@ fn status_metrics_and_doctor_describe_a_lossy_link() {
         eventually("both directions show retransmissions", TIMEOUT, || {
             let member = site.member(&site.agents[0].id);
             let has_loss = |direction: &str| {
-                let all = member["tunnel_stats"]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .map(|tunnel| &tunnel[direction]);
+                let all = member[direction].as_array().unwrap().iter();
                 all.filter(|stats| {
-                    stats["congestion_control"] == "cubic"
-                        && stats["rtt_us"].as_u64() >= Some(10_000)
+                    stats["congestion_control"] == "cubic" && seconds(&stats["rtt"]) >= Some(0.01)
                 })
                 .any(|stats| stats["segments_retransmitted"].as_u64() > Some(0))
             };
-            (has_loss("outbound") && has_loss("inbound")).then_some(())
+            (has_loss("outbound_tcp") && has_loss("inbound_tcp")).then_some(())
         });
         let text = site.run_text(&["groups", "status", GROUP]).stdout;
         assert!(
@@ -140,4 +135,9 @@ fn doctor_measures_throughput_and_finds_an_mtu_black_hole() {
             assert_check(&run_doctor(&site, &wan, &[flag]), "mtu", "failed", found);
         }
     });
+}
+
+/// Reads a duration such as `0.012s`.
+fn seconds(duration: &Value) -> Option<f64> {
+    duration.as_str()?.strip_suffix('s')?.parse().ok()
 }

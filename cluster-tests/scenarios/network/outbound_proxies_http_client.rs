@@ -157,7 +157,11 @@ fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
     };
     let send_test = |site: &Site, url: &str| {
         let created = site.run_json(&["webhooks", "create", url]);
-        site.run(&["webhooks", "test", created["id"].as_str().unwrap()])
+        site.run(&[
+            "webhooks",
+            "test",
+            created["webhook"]["id"].as_str().unwrap(),
+        ])
     };
     let assert_fails =
         |output: CliOutput, text: &str| assert!(output.stderr.contains(text), "{output:?}");

@@ -87,7 +87,7 @@ fn wait_for_path(site: &mut Site, path: &str) {
             let is_in_status = site
                 .agents
                 .iter()
-                .all(|agent| site.member(&agent.id)["peer_path"] == path);
+                .all(|agent| peer_path(&site.member(&agent.id)) == path);
             (is_in_status && total(site, "warren_agent_peers", &format!("path=\"{path}\"")) == 6.0)
                 .then_some(())
         },
@@ -140,7 +140,7 @@ fn agents_that_reach_only_the_gateway_form_a_group_and_survive_the_leader() {
             (site.status()["state"] == "healthy").then_some(())
         });
         assert_eq!(
-            site.run_json(&["sessions", "list", "--all"]),
+            site.run_list(&["sessions", "list", "--all"]),
             Value::Array(Vec::new())
         );
         assert_eq!(total(&mut site, "warren_agent_sessions", ""), 0.0);
@@ -231,7 +231,7 @@ fn agent_elsewhere_with_a_default_token_gets_nothing_until_approved() {
         add_when_ready(&mut site, thief);
         eventually("the approved agent uses the relay", TIMEOUT, || {
             let now = site.member(id);
-            (now["peer_path"] == "relay" && condition(&now, "relay_approval_required").is_none())
+            (peer_path(&now) == "relay" && condition(&now, "relay_approval_required").is_none())
                 .then_some(())
         });
     });
@@ -262,7 +262,7 @@ fn members_fall_back_to_the_relay_and_return_without_an_election() {
             .iter()
             .for_each(|offset| hosts[leader].partition_from(&hosts[(leader + offset) % 3]));
         eventually("the leader uses the relay", TIMEOUT, || {
-            (site.member(&site.agents[leader].id)["peer_path"] == "relay").then_some(())
+            (peer_path(&site.member(&site.agents[leader].id)) == "relay").then_some(())
         });
         hosts[(leader + 1) % 3].drop_packets_from(&hosts[(leader + 2) % 3]);
         wait_for_path(&mut site, "relay");
@@ -431,4 +431,15 @@ fn relay_connects_agents_on_different_gateways() {
         (total(&mut site, "warren_agent_peers", "path=\"relay\"") == 6.0).then_some(())
     });
     write_config(&site, "echo");
+}
+
+/// Returns how a member sends to its peers, as the `PEER PATH` column shows it.
+fn peer_path(member: &Value) -> &'static str {
+    if condition(member, "peer_relayed").is_some() {
+        "relay"
+    } else if member["tunnels"].as_u64() > Some(0) && member["reachable_from"].as_u64() > Some(0) {
+        "direct"
+    } else {
+        ""
+    }
 }

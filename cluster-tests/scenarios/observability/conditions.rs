@@ -28,7 +28,7 @@ fn wait_for_resource_condition(site: &Site, resource: &str, code: &str) -> Value
     let found = eventually(&format!("{resource} has {code}"), TIMEOUT, || {
         let list = site
             .run(&["resources", "list", "--group", GROUP])
-            .try_json()?;
+            .try_list()?;
         condition(
             list.as_array()?
                 .iter()
@@ -106,9 +106,13 @@ fn port_held_by_another_process_is_reported_and_retried() {
         "warren_gateway_resource_condition",
         "condition=\"port_unavailable\"",
     );
-    assert_eq!(
-        wait_for_alert(&hook, "port_unavailable")["advice"],
-        found["advice"]
+    let alert = wait_for_alert(&hook, "port_unavailable");
+    assert!(
+        alert["advice"]
+            .as_str()
+            .unwrap()
+            .starts_with(found["advice"].as_str().unwrap()),
+        "{alert}"
     );
 
     drop(other_process);
@@ -271,12 +275,10 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
 
     let replaced =
         condition(&site.member(&old), "replaced").unwrap_or_else(|| panic!("{}", site.status()));
+    let text = site.run_text(&["groups", "status", GROUP]).stdout;
     assert!(
-        replaced["advice"]
-            .as_str()
-            .unwrap()
-            .contains(&format!("warren agents revoke {old}")),
-        "{replaced}"
+        text.contains(&format!("warren agents revoke {old}")),
+        "{replaced}: {text}"
     );
     let gateway = site.gateway.address("metrics");
     wait_for_series(
@@ -298,11 +300,10 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
         condition(&member, "replacement_approval_required")
             .filter(|_| condition(&member, "not_joined").is_none())
     });
+    let text = site.run_text(&["agents", "list"]).stdout;
     assert!(
-        approval["advice"]
-            .to_string()
-            .contains(&format!("warren agents approve {id}")),
-        "{approval}"
+        text.contains(&format!("warren agents approve {id}")),
+        "{approval}: {text}"
     );
     site.run(&["agents", "approve", &id]).assert_success();
     new.process.wait_ready();
@@ -364,7 +365,7 @@ fn advice_stays_true_while_a_group_loses_its_agents() {
         is_offline.then_some(status)
     });
     expect(
-        status["quorum"] == false && status["leader"].is_null(),
+        status["quorum"] == false && status["leader"] == "",
         &status.to_string(),
     );
     assert!(untruths.is_empty(), "{}", untruths.join("\n\n"));

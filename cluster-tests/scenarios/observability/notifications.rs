@@ -119,7 +119,7 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
         "{ids:?}"
     );
 
-    let listed = site.run_json(&["notifications", "list"]);
+    let listed = site.run_list(&["notifications", "list"]);
     let channel = |name: &str| {
         listed
             .as_array()
@@ -168,8 +168,8 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
         (ops.requests().len(), mailbox.emails().len()) == (2, 2)
     });
 
-    let tested = site.run(&["notifications", "test", "ops"]).assert_success();
-    assert!(tested.stdout.contains("ops"), "{}", tested.stdout);
+    let tested = site.run_json(&["notifications", "test", "ops"]);
+    assert_eq!(tested["warning"], "");
     assert_eq!(
         wait_for_webhook(&ops, 3, TIMEOUT).json()["type"],
         "warren.test"

@@ -111,12 +111,12 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
     ];
     ports.extend(local);
     let logs = || [&site.gateway, &site.agents[0].process, &connect].map(Process::log);
-    let audit = site.run_json(&["audit", "list"]);
+    let audit = site.run_list(&["audit", "list"]);
     let before = logs();
     let settle = || {
         caller::open_echo(tcp).unwrap();
         eventually("every check has ended", TIMEOUT, || {
-            (site.run_json(&["sessions", "list", "--group", GROUP]) == json!([])).then_some(())
+            (site.run_list(&["sessions", "list", "--group", GROUP]) == json!([])).then_some(())
         });
     };
 
@@ -167,12 +167,12 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
         );
     }
     traces.extend(
-        site.run_json(&["sessions", "list", "--failed"])
+        site.run_list(&["sessions", "list", "--failed"])
             .as_array()
             .unwrap()
             .iter()
             .map(Value::to_string),
     );
     assert!(traces.is_empty(), "{}", traces.join("\n"));
-    assert_eq!(site.run_json(&["audit", "list"]), audit);
+    assert_eq!(site.run_list(&["audit", "list"]), audit);
 }

@@ -15,7 +15,7 @@ const CONFIG: &str = "webhooks: {allowed_networks: [127.0.0.0/8]}\n";
 /// Returns the webhook's ID.
 fn create_webhook(site: &Site, url: &str, args: &[&str]) -> String {
     let created = site.run_json(&[&["webhooks", "create", url], args].concat());
-    created["id"].as_str().unwrap().to_owned()
+    created["webhook"]["id"].as_str().unwrap().to_owned()
 }
 
 /// Returns the events that were received, without repeated deliveries, which must be identical.
@@ -117,7 +117,7 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
     let id = deleted["id"].as_str().unwrap();
     eventually("the delivery is listed", TIMEOUT, || {
         let delivered =
-            site.run_json(&["webhooks", "deliveries", &webhook, "--state", "delivered"]);
+            site.run_list(&["webhooks", "deliveries", &webhook, "--state", "delivered"]);
         delivered
             .as_array()
             .unwrap()

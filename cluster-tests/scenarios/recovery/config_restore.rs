@@ -91,7 +91,7 @@ fn agent_restored_from_when_it_was_alone_does_not_count_as_a_quorum() {
     wait_until_restored(&site, &acknowledged, &[port]);
     // It elects itself in the old epoch. The gateway does not count that, and gives it a new one.
     let has_new_epoch = || {
-        site.run_json(&["audit", "list"])
+        site.run_list(&["audit", "list"])
             .to_string()
             .contains("groups.start-epoch")
     };
@@ -148,7 +148,7 @@ fn restored_store_gets_the_config_and_ports_back_from_an_agent() {
         "the group has lost nothing"
     );
     eventually("the recovery is audited", TIMEOUT, || {
-        site.run_json(&["audit", "list"])
+        site.run_list(&["audit", "list"])
             .to_string()
             .contains("config.recover")
             .then_some(())
@@ -241,14 +241,14 @@ fn merge_has_no_window_and_reports_its_conflicts() {
     let admin = site.admin_client();
     // More revisions than the history or the head of a config lists.
     for number in 0..120 {
-        let request = v1::CreateResourceRequest {
+        let request = v1::Resource {
             group: GROUP.into(),
             name: format!("old-{number}"),
-            target: "db:1".into(),
+            target: Some("db:1".into()),
             ..Default::default()
         };
         admin
-            .call::<_, v1::ResourceView>("Resources/Create", request, TIMEOUT)
+            .call::<_, v1::Resource>("Resources/Create", request, TIMEOUT)
             .unwrap();
     }
     describe(&site, "shared", "before the restore");
@@ -274,7 +274,7 @@ fn merge_has_no_window_and_reports_its_conflicts() {
         caller::open_echo(port).ok()
     });
     let audit = site
-        .run_json(&["audit", "list", "--action", "config.conflict"])
+        .run_list(&["audit", "list", "--action", "config.conflict"])
         .to_string();
     assert!(audit.contains("before the restore"), "{audit}");
     describe(&site, "shared", "after the restore");
@@ -446,7 +446,7 @@ fn revision(config: &Value) -> u64 {
 }
 
 pub(crate) fn count_restores(site: &Site) -> usize {
-    site.run_json(&["audit", "list"])
+    site.run_list(&["audit", "list"])
         .to_string()
         .matches("config.restore")
         .count()
@@ -508,7 +508,7 @@ fn assert_writable(site: &Site, name: &str) {
     let port = site.create_resource(name, target::echo());
     describe(site, name, "edited");
     let listed = site
-        .run_json(&["resources", "list", "--group", GROUP])
+        .run_list(&["resources", "list", "--group", GROUP])
         .to_string();
     assert!(listed.contains(name), "{listed}");
     caller::open_echo(port).unwrap();

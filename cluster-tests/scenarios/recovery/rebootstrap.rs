@@ -59,7 +59,7 @@ fn config_and_ports_are_restored_after_only_agent_loses_its_disk() {
     let status = site.run_json(&["groups", "status", GROUP]);
     assert_eq!(status["members"].as_array().unwrap().len(), 1, "{status}");
     eventually("the restore is audited", TIMEOUT, || {
-        site.run_json(&["audit", "list"])
+        site.run_list(&["audit", "list"])
             .to_string()
             .contains("config.restore")
             .then_some(())
@@ -137,7 +137,7 @@ fn secret_is_restored_after_all_agents_are_replaced() {
     });
     site.wait_for_members(2);
     let listed = site
-        .run_json(&["secrets", "list", "--group", GROUP])
+        .run_list(&["secrets", "list", "--group", GROUP])
         .to_string();
     assert!(listed.contains("erp"), "{listed}");
 }

@@ -263,7 +263,7 @@ fn names_and_labels_select_agents() {
         });
         assert_eq!(show(&site, "pacs")["total_agents"], sources.len());
         assert_eq!(
-            site.run_json(&["resources", "test", "pacs"])
+            site.run_list(&["resources", "test", "pacs"])
                 .as_array()
                 .unwrap()
                 .len(),

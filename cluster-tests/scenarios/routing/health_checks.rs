@@ -69,7 +69,7 @@ fn single_slot_device_stays_up_while_in_use() {
     eventually("the session counts for all agents", TIMEOUT, || {
         (resource(&site)["healthy_agents"] == 3).then_some(())
     });
-    let tested = site.run_json(&["resources", "test", "plc"]);
+    let tested = site.run_list(&["resources", "test", "plc"]);
     assert!(
         tested
             .as_array()
@@ -185,7 +185,7 @@ fn device_port_gets_a_warning_unless_checks_are_off() {
 /// Returns the result and the message of the first agent's check.
 fn test_resource(site: &Site, name: &str) -> String {
     let output = site.run(&["resources", "test", name]);
-    let results: Value = serde_json::from_str(&output.stdout).unwrap();
+    let results = output.try_list().unwrap();
     format!(
         "{}: {}",
         results[0]["result"].as_str().unwrap(),

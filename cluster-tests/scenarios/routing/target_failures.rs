@@ -51,7 +51,7 @@ fn each_target_failure_has_distinct_outcome() {
         let session = last_closed_session(&site, name);
         assert_eq!(session["outcome"], result, "{name}: {session}");
         let tested = site.run(&["resources", "test", name]);
-        let probe = &tested.try_json().unwrap()[0];
+        let probe = &tested.try_list().unwrap()[0];
         assert_eq!(
             (
                 tested.code,
@@ -72,7 +72,7 @@ fn each_target_failure_has_distinct_outcome() {
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
     assert_eq!(
-        site.run_json(&["resources", "test", "echo"])[0]["result"],
+        site.run_list(&["resources", "test", "echo"])[0]["result"],
         "ok"
     );
 }

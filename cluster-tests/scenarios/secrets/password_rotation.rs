@@ -75,7 +75,7 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
         stdout_or_stderr(&psql.output().unwrap())
     };
     let errors: Vec<_> = (0..10).map(|_| query("postgres").unwrap_err()).collect();
-    let probe = site.run(&["resources", "test", "shop"]).try_json().unwrap();
+    let probe = site.run(&["resources", "test", "shop"]).try_list().unwrap();
     let failed_logins = || {
         pooler
             .log()

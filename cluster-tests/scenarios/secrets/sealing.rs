@@ -336,7 +336,7 @@ fn current_key(site: &Site) -> SiteKey {
 }
 
 fn list_secrets(site: &Site) -> Vec<Value> {
-    site.run_json(&["secrets", "list", "--group", GROUP])
+    site.run_list(&["secrets", "list", "--group", GROUP])
         .as_array()
         .unwrap()
         .clone()

@@ -96,7 +96,7 @@ impl VaultFixture {
     /// Waits until `count` agents can log in.
     fn wait_for_successful_probes(&self, count: usize) {
         eventually("every member logs in", TIMEOUT, || {
-            let probes = self.site.run(&["resources", "test", "shop"]).try_json()?;
+            let probes = self.site.run(&["resources", "test", "shop"]).try_list()?;
             let is_ok = |probe: &&serde_json::Value| probe["result"] == "ok";
             (probes.as_array()?.iter().filter(is_ok).count() == count).then_some(())
         });
@@ -195,7 +195,7 @@ fn static_password_can_rotate_and_survives_vault_outage() {
     assert!(
         !fixture
             .site
-            .run_json(&["resources", "test", "shop"])
+            .run_list(&["resources", "test", "shop"])
             .to_string()
             .contains("login_failed")
     );
@@ -319,7 +319,7 @@ fn dynamic_users_work_with_mariadb() {
     );
     // A check has one second, which may not be enough for Vault to create the user.
     eventually("the agent logs in", TIMEOUT, || {
-        (site.run(&["resources", "test", "shop"]).try_json()?[0]["result"] == "ok").then_some(())
+        (site.run(&["resources", "test", "shop"]).try_list()?[0]["result"] == "ok").then_some(())
     });
     let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
     let query = &mysql_shell_command(&["--skip-ssl", "-e", "SELECT USER()"]);

@@ -28,9 +28,7 @@ pub use conditions::{
     conditions_to_proto, reported_conditions_from_proto, reported_conditions_to_proto,
 };
 pub use group_view_snapshot::{MAX_MEMBERS, Snapshot, snapshot_from_proto, snapshot_to_proto};
-pub use resources::{
-    ResourceMessage, auth, callers, policy, read_type, resource_type, tls_mode, when_down,
-};
+pub use resources::{auth, resource_type};
 pub use secret_metadata::secret_policy_to_proto;
 pub use tcp_stats::tcp_stats_to_proto;
 pub use usage::{set_usage, usage_from_proto, usage_to_proto};
@@ -49,6 +47,8 @@ pub enum ConvertError {
     Name(#[from] NameError),
     #[error(transparent)]
     Resource(#[from] SpecError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
     #[error(transparent)]
     Destination(#[from] DestinationError),
     #[error(transparent)]

@@ -47,6 +47,7 @@ api_enums!(
     AdminState,
     AgentStatus,
     Auth,
+    BalancingPolicy,
     ChangeAction,
     DeliveryState,
     GroupState,

@@ -3424,8 +3424,8 @@ pub struct SecretRef {
 pub struct TlsSettings {
     /// Defaults to `verify` when `ca` or `pin` is set. `prefer` and `require` apply only to databases and do not verify the
     /// certificate. With `verify`, databases need `ca` or `pin`, and HTTP falls back to the agent's system CA certificates.
-    #[prost(enumeration = "TlsMode", optional, tag = "1")]
-    pub mode: ::core::option::Option<i32>,
+    #[prost(enumeration = "TlsMode", tag = "1")]
+    pub mode: i32,
     /// The secret that holds the trusted CA certificates, in PEM format.
     #[prost(message, optional, tag = "2")]
     pub ca: ::core::option::Option<SecretRef>,
@@ -3615,342 +3615,143 @@ pub struct FailingTarget {
     pub message: ::prost::alloc::string::String,
 }
 /// A resource's settings and current health.
+///
+/// In an update, omitted fields keep their values. A settings object replaces all previous settings and sets the type.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ResourceView {
-    /// The resource name, unique within its group.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The resource's group, as `GROUP` or `CUSTOMER/GROUP`.
-    #[prost(string, tag = "2")]
-    pub group: ::prost::alloc::string::String,
-    /// The kind of service that the resource exposes.
-    #[prost(enumeration = "ResourceType", tag = "3")]
-    pub r#type: i32,
-    /// The HOST:PORT that agents connect to. Empty for folders and commands.
-    #[prost(string, tag = "4")]
-    pub target: ::prost::alloc::string::String,
-    /// A free-form description.
-    #[prost(string, tag = "5")]
-    pub description: ::prost::alloc::string::String,
-    /// The address of the resource's port on the gateway.
-    #[prost(string, tag = "6")]
-    pub listen: ::prost::alloc::string::String,
-    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
-    #[prost(string, tag = "7")]
-    pub host: ::prost::alloc::string::String,
-    /// How the resource's port is protected. `token` means that a caller token is required. Databases, folders, commands,
-    /// and HTTP applications with stored credentials always require one. Other resources require one only if `callers` is
-    /// `token`. Without a token, this is `source_network` if `allowed_networks` is set, and `none` otherwise.
-    #[prost(enumeration = "Auth", tag = "8")]
-    pub auth: i32,
-    /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
-    /// `allowed_networks` (`networks`). With `auto`, a port that needs no token is open only on a loopback address.
-    #[prost(enumeration = "CallerAccess", tag = "9")]
-    pub callers: i32,
-    /// The CIDR ranges from which callers can connect, at every entry point. Empty if there is no restriction.
-    #[prost(string, repeated, tag = "10")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The load balancing policy.
-    #[prost(enumeration = "BalancingPolicy", tag = "11")]
-    pub policy: i32,
-    /// Health check settings. Omitted when the defaults apply.
-    #[prost(message, optional, tag = "12")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
-    #[prost(enumeration = "WhenDown", tag = "13")]
-    pub when_down: i32,
-    /// Whether agents send the client address to the target in a PROXY protocol v2 header.
-    #[prost(bool, tag = "14")]
-    pub proxy_protocol: bool,
-    /// The number of serving agents that can reach the resource.
-    #[prost(uint32, tag = "15")]
-    pub healthy_agents: u32,
-    /// The number of agents in the group that the resource selects.
-    #[prost(uint32, tag = "16")]
-    pub total_agents: u32,
-    /// The number of serving agents that have not checked the resource since it last changed.
-    #[prost(uint32, tag = "17")]
-    pub pending_agents: u32,
-    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
-    #[prost(string, repeated, tag = "18")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The config revision in which the resource last changed.
-    #[prost(uint64, tag = "19")]
-    pub revision: u64,
-    /// The current revision of the group's config, for use as `expected_revision`.
-    #[prost(uint64, tag = "20")]
-    pub config_revision: u64,
-    /// Why callers cannot use the resource, including a group that has no serving agent.
-    #[prost(message, repeated, tag = "50")]
-    pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// The targets that agents use while `target` fails, in order of preference.
-    #[prost(string, repeated, tag = "40")]
-    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Which targets fail from which serving agent. Empty unless the resource has fallback targets and health checks.
-    #[prost(message, repeated, tag = "46")]
-    pub failing_targets: ::prost::alloc::vec::Vec<FailingTarget>,
-    /// The agents that serve the resource. Omitted if all agents do.
-    #[prost(message, optional, tag = "41")]
-    pub agents: ::core::option::Option<AgentSelector>,
-    /// How long a session waits for a new tunnel after its own broke, such as `0s`. Omitted if the default applies.
-    #[prost(string, optional, tag = "42")]
-    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    /// The maximum number of concurrent sessions in the whole group. Omitted if there is no limit.
-    #[prost(uint32, optional, tag = "43")]
-    pub max_sessions: ::core::option::Option<u32>,
-    /// The age from which a database session is closed between transactions, such as `30m`. Omitted if there is no limit.
-    #[prost(string, optional, tag = "61")]
-    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
-    /// The bandwidth limit of the resource in the whole group, such as `90Mbit`. Omitted if there is no limit.
-    #[prost(string, optional, tag = "60")]
-    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
-    #[prost(string, repeated, tag = "44")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The IDs of the agents that the resource selects, most preferred first.
-    #[prost(string, repeated, tag = "45")]
-    pub selected_agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// A name to show to users. Empty if there is none.
-    #[prost(string, tag = "70")]
-    pub display_name: ::prost::alloc::string::String,
-    /// The ID of this object in your own system. Empty if there is none.
-    #[prost(string, tag = "71")]
-    pub external_id: ::prost::alloc::string::String,
-    /// Your own key-value pairs. They never affect routing.
-    #[prost(map = "string, string", tag = "72")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The number of open sessions that still use an earlier target or account, if this request has changed one. They
-    /// continue until they close or are terminated.
-    #[prost(uint32, tag = "28")]
-    pub outdated_sessions: u32,
-    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
-    pub settings: ::core::option::Option<resource_view::Settings>,
-}
-/// Nested message and enum types in `ResourceView`.
-pub mod resource_view {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "21")]
-        Postgres(super::LoginSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "22")]
-        Mysql(super::LoginSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "23")]
-        Sqlserver(super::LoginSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "24")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "25")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "26")]
-        Commands(super::CommandsSettings),
-        /// Settings for type `ldap`.
-        #[prost(message, tag = "27")]
-        Ldap(super::LoginSettings),
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CreateResourceRequest {
-    /// The ID or name of the group.
+pub struct Resource {
+    /// The resource's group: its ID, `GROUP` or `CUSTOMER/GROUP`.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// The resource name: 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
+    /// The resource name, unique within its group: 1 to 63 lowercase letters, digits, hyphens, underscores or periods,
+    /// starting with a letter or digit.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to. Not allowed for folders and commands, and required for all other types.
-    #[prost(string, tag = "3")]
-    pub target: ::prost::alloc::string::String,
-    /// The kind of service to expose. Defaults to the type of the settings provided, or to `tcp` if there are none.
+    /// The HOST:PORT that agents connect to. Folders and commands have none, and all other types require one. An update that
+    /// sets it also replaces `fallback_targets`.
+    #[prost(string, optional, tag = "3")]
+    pub target: ::core::option::Option<::prost::alloc::string::String>,
+    /// The kind of service. Defaults to the type of the settings provided, or to `tcp` if there are none. Changing it discards
+    /// the settings of the previous type, and the target too if the new type has none.
     #[prost(enumeration = "ResourceType", tag = "4")]
     pub r#type: i32,
     /// A free-form description.
-    #[prost(string, tag = "5")]
-    pub description: ::prost::alloc::string::String,
-    /// The address to listen on at the gateway, as PORT or IP:PORT. If it is omitted or the port is 0, the gateway assigns a
-    /// free port and keeps it.
-    #[prost(string, tag = "6")]
-    pub listen: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "5")]
+    pub description: ::core::option::Option<::prost::alloc::string::String>,
+    /// The address of the resource's port on the gateway, as PORT or IP:PORT. If a new resource has none, or port 0, the
+    /// gateway assigns a free port and keeps it. Changing it does not interrupt open sessions.
+    #[prost(string, optional, tag = "6")]
+    pub listen: ::core::option::Option<::prost::alloc::string::String>,
     /// Reject the request unless the group's config is at this revision.
     #[prost(uint64, optional, tag = "7")]
     pub expected_revision: ::core::option::Option<u64>,
     /// The load balancing policy. Defaults to `active_standby` for a folder, and otherwise to `p2c`.
     #[prost(enumeration = "BalancingPolicy", tag = "8")]
     pub policy: i32,
-    /// Health check settings. By default, each agent uses the interval in its config file.
+    /// Health check settings. By default, each agent uses the interval in its config file. An empty object restores the
+    /// defaults.
     #[prost(message, optional, tag = "9")]
     pub health_check: ::core::option::Option<HealthCheck>,
     /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target. Defaults to `refuse`.
     #[prost(enumeration = "WhenDown", tag = "10")]
     pub when_down: i32,
-    /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
-    #[prost(bool, tag = "11")]
-    pub proxy_protocol: bool,
-    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `auto` otherwise.
-    /// A port that needs no token and is not on a loopback address requires another value than `auto`.
-    /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
-    #[prost(enumeration = "CallerAccess", tag = "12")]
-    pub callers: i32,
-    /// The IP addresses or CIDR ranges that can connect to the resource's port. Over REST, an empty list is an error unless
-    /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
-    #[prost(string, repeated, tag = "13")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Up to 7 more HOST:PORT addresses that agents use while `target` fails, in order of preference.
-    #[prost(string, repeated, tag = "21")]
-    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The agents that serve the resource. Defaults to all agents.
-    #[prost(message, optional, tag = "22")]
-    pub agents: ::core::option::Option<AgentSelector>,
-    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`. Defaults to the gateway's setting.
-    #[prost(string, optional, tag = "23")]
-    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    /// The maximum number of concurrent sessions in the whole group. A limit implies the policy `active_standby`. Defaults to
-    /// 0, which means no limit.
-    #[prost(uint32, optional, tag = "24")]
-    pub max_sessions: ::core::option::Option<u32>,
-    /// The age from which a PostgreSQL or MySQL session is closed between transactions, from `1s` to `30d`. Defaults to `none`.
-    #[prost(string, optional, tag = "61")]
-    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
-    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
-    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. Defaults to `none`.
-    #[prost(string, optional, tag = "60")]
-    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// A name to show to users, up to 128 characters.
-    #[prost(string, tag = "70")]
-    pub display_name: ::prost::alloc::string::String,
-    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
-    #[prost(string, tag = "71")]
-    pub external_id: ::prost::alloc::string::String,
-    /// Up to 32 key-value pairs of your own. They never affect routing.
-    #[prost(map = "string, string", tag = "72")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(
-        oneof = "create_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19, 20"
-    )]
-    pub settings: ::core::option::Option<create_resource_request::Settings>,
-}
-/// Nested message and enum types in `CreateResourceRequest`.
-pub mod create_resource_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "14")]
-        Postgres(super::LoginSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "15")]
-        Mysql(super::LoginSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "16")]
-        Sqlserver(super::LoginSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "17")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "18")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "19")]
-        Commands(super::CommandsSettings),
-        /// Settings for type `ldap`.
-        #[prost(message, tag = "20")]
-        Ldap(super::LoginSettings),
-    }
-}
-/// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UpdateResourceRequest {
-    /// The ID or name of the group.
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// The resource name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to. Setting it also replaces `fallback_targets`.
-    #[prost(string, optional, tag = "3")]
-    pub target: ::core::option::Option<::prost::alloc::string::String>,
-    /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
-    #[prost(enumeration = "ResourceType", tag = "4")]
-    pub r#type: i32,
-    /// A free-form description.
-    #[prost(string, optional, tag = "5")]
-    pub description: ::core::option::Option<::prost::alloc::string::String>,
-    /// The new address to listen on at the gateway, as PORT or IP:PORT. Open sessions are not interrupted.
-    #[prost(string, optional, tag = "6")]
-    pub listen: ::core::option::Option<::prost::alloc::string::String>,
-    /// Reject the request unless the group's config is at this revision.
-    #[prost(uint64, optional, tag = "7")]
-    pub expected_revision: ::core::option::Option<u64>,
-    /// The load balancing policy.
-    #[prost(enumeration = "BalancingPolicy", tag = "8")]
-    pub policy: i32,
-    /// Health check settings. An empty object restores the defaults.
-    #[prost(message, optional, tag = "9")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
-    #[prost(enumeration = "WhenDown", tag = "10")]
-    pub when_down: i32,
-    /// Send the client address to the target in a PROXY protocol v2 header.
+    /// Whether agents send the client address to the target in a PROXY protocol v2 header. The target must expect it.
     #[prost(bool, optional, tag = "11")]
     pub proxy_protocol: ::core::option::Option<bool>,
-    /// Who can connect to the resource's port. Setting `auto`, `open` or `token` clears `allowed_networks`, unless
-    /// the request has `token` and new networks.
+    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `auto` otherwise.
+    /// A port that needs no token and is not on a loopback address requires another value than `auto`. For a TCP resource,
+    /// `token` closes the port, and callers connect through the gateway's main port instead. An update that sets this field
+    /// or `allowed_networks` replaces both.
     #[prost(enumeration = "CallerAccess", tag = "12")]
     pub callers: i32,
-    /// Replaces the allowed networks, and sets `callers` to `networks` unless the request sets it to `token`.
-    /// Over REST, an empty list is an error unless
-    /// `callers` is set. Over gRPC, it changes nothing.
+    /// The IP addresses or CIDR ranges from which callers can connect, at every entry point. Empty if there is no restriction.
+    /// In a REST request, an empty list is an error unless `callers` is set. Over gRPC, an empty list is the same as none, so
+    /// set `callers` to `networks` to rule out an open port.
     #[prost(string, repeated, tag = "13")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Replaces the targets that agents use while `target` fails. To remove them all, set only `target`.
+    /// Up to 7 more HOST:PORT addresses that agents use while `target` fails, in order of preference. To remove them all, set
+    /// only `target`.
     #[prost(string, repeated, tag = "21")]
     pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Replaces the agents that serve the resource. An empty object selects all agents.
+    /// The agents that serve the resource. Defaults to all agents, which an empty object also selects.
     #[prost(message, optional, tag = "22")]
     pub agents: ::core::option::Option<AgentSelector>,
-    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`, or `default`.
+    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`. `default` restores the gateway's
+    /// setting.
     #[prost(string, optional, tag = "23")]
     pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    /// The maximum number of concurrent sessions in the whole group. 0 removes the limit.
+    /// The maximum number of concurrent sessions in the whole group. A limit implies the policy `active_standby`. 0 removes
+    /// the limit.
     #[prost(uint32, optional, tag = "24")]
     pub max_sessions: ::core::option::Option<u32>,
-    /// The age from which a PostgreSQL or MySQL session is closed between transactions, from `1s` to `30d`, or `none`.
-    #[prost(string, optional, tag = "61")]
-    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
     /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
     /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// A name to show to users, up to 128 characters. An empty string removes it.
+    /// The age from which a PostgreSQL or MySQL session is closed between transactions, from `1s` to `30d`. `none` removes the
+    /// limit.
+    #[prost(string, optional, tag = "61")]
+    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
+    /// A name to show to users, up to 128 characters. Empty if there is none.
     #[prost(string, optional, tag = "70")]
     pub display_name: ::core::option::Option<::prost::alloc::string::String>,
-    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
-    /// An empty string removes it.
+    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group. Empty if there is
+    /// none.
     #[prost(string, optional, tag = "71")]
     pub external_id: ::core::option::Option<::prost::alloc::string::String>,
-    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
+    /// Up to 32 key-value pairs of your own. They never affect routing. In an update, an empty value removes the label, and
+    /// omitted labels are kept.
     #[prost(map = "string, string", tag = "72")]
     pub labels: ::std::collections::HashMap<
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    #[prost(
-        oneof = "update_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19, 20"
-    )]
-    pub settings: ::core::option::Option<update_resource_request::Settings>,
+    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
+    #[prost(string, tag = "100")]
+    pub host: ::prost::alloc::string::String,
+    /// How the resource's port is protected. `token` means that a caller token is required. Databases, folders, commands,
+    /// and HTTP applications with stored credentials always require one. Other resources require one only if `callers` is
+    /// `token`. Without a token, this is `source_network` if `allowed_networks` is set, and `none` otherwise.
+    #[prost(enumeration = "Auth", tag = "101")]
+    pub auth: i32,
+    /// The number of serving agents that can reach the resource.
+    #[prost(uint32, tag = "102")]
+    pub healthy_agents: u32,
+    /// The number of agents in the group that the resource selects.
+    #[prost(uint32, tag = "103")]
+    pub total_agents: u32,
+    /// The number of serving agents that have not checked the resource since it last changed.
+    #[prost(uint32, tag = "104")]
+    pub pending_agents: u32,
+    /// The IDs of the agents that the resource selects, most preferred first.
+    #[prost(string, repeated, tag = "105")]
+    pub selected_agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
+    #[prost(string, repeated, tag = "106")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why callers cannot use the resource, including a group that has no serving agent.
+    #[prost(message, repeated, tag = "107")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// Which targets fail from which serving agent. Empty unless the resource has fallback targets and health checks.
+    #[prost(message, repeated, tag = "108")]
+    pub failing_targets: ::prost::alloc::vec::Vec<FailingTarget>,
+    /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
+    #[prost(string, repeated, tag = "109")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The config revision in which the resource last changed.
+    #[prost(uint64, tag = "110")]
+    pub revision: u64,
+    /// The current revision of the group's config, for use as `expected_revision`.
+    #[prost(uint64, tag = "111")]
+    pub config_revision: u64,
+    /// The number of open sessions that still use an earlier target or account, if this request has changed one. They
+    /// continue until they close or are terminated.
+    #[prost(uint32, tag = "112")]
+    pub outdated_sessions: u32,
+    #[prost(oneof = "resource::Settings", tags = "14, 15, 16, 17, 18, 19, 20")]
+    pub settings: ::core::option::Option<resource::Settings>,
 }
-/// Nested message and enum types in `UpdateResourceRequest`.
-pub mod update_resource_request {
+/// Nested message and enum types in `Resource`.
+pub mod resource {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Settings {
         /// Settings for type `postgres`.
@@ -4585,7 +4386,7 @@ pub struct GroupStatus {
     pub members: ::prost::alloc::vec::Vec<GroupMember>,
     /// The group's resources, sorted by name.
     #[prost(message, repeated, tag = "12")]
-    pub resources: ::prost::alloc::vec::Vec<ResourceView>,
+    pub resources: ::prost::alloc::vec::Vec<Resource>,
     /// The bandwidth limit of all agents together, such as `90Mbit`. It is set with the `bandwidth` key of the group's
     /// config. Omitted if there is no limit.
     #[prost(string, optional, tag = "60")]
@@ -5000,7 +4801,7 @@ pub struct ListResourcesRequest {
 pub struct ListResourcesResponse {
     /// Sorted by group, then by name.
     #[prost(message, repeated, tag = "1")]
-    pub resources: ::prost::alloc::vec::Vec<ResourceView>,
+    pub resources: ::prost::alloc::vec::Vec<Resource>,
     /// Pass this as `page_token` to get the next page. Empty on the last page.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
@@ -6242,9 +6043,12 @@ pub struct Endpoint {
     /// deleting the caller does not block access.
     #[prost(enumeration = "Auth", tag = "5")]
     pub auth: i32,
-    /// User name to log in with. The password is the caller's token. Empty for plain TCP.
+    /// User name to log in with. Empty for plain TCP.
     #[prost(string, tag = "6")]
     pub user: ::prost::alloc::string::String,
+    /// Password to log in with, which is the caller's token. Empty for plain TCP.
+    #[prost(string, tag = "9")]
+    pub password: ::prost::alloc::string::String,
     /// Default database. Empty if there is none.
     #[prost(string, tag = "7")]
     pub database: ::prost::alloc::string::String,
@@ -10163,8 +9967,8 @@ pub mod resources_client {
         /// for the first health checks.
         pub async fn create(
             &mut self,
-            request: impl tonic::IntoRequest<super::CreateResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResourceView>, tonic::Status> {
+            request: impl tonic::IntoRequest<super::Resource>,
+        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -10212,7 +10016,7 @@ pub mod resources_client {
         pub async fn get(
             &mut self,
             request: impl tonic::IntoRequest<super::GetResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResourceView>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -10232,8 +10036,8 @@ pub mod resources_client {
         /// Changes the fields that are present in the request. Omitted fields keep their values.
         pub async fn update(
             &mut self,
-            request: impl tonic::IntoRequest<super::UpdateResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResourceView>, tonic::Status> {
+            request: impl tonic::IntoRequest<super::Resource>,
+        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -10321,8 +10125,8 @@ pub mod resources_server {
         /// for the first health checks.
         async fn create(
             &self,
-            request: tonic::Request<super::CreateResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResourceView>, tonic::Status>;
+            request: tonic::Request<super::Resource>,
+        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status>;
         /// List resources
         ///
         /// Returns the resources in your scope, each with its address and health.
@@ -10339,14 +10143,14 @@ pub mod resources_server {
         async fn get(
             &self,
             request: tonic::Request<super::GetResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResourceView>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status>;
         /// Update a resource
         ///
         /// Changes the fields that are present in the request. Omitted fields keep their values.
         async fn update(
             &self,
-            request: tonic::Request<super::UpdateResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResourceView>, tonic::Status>;
+            request: tonic::Request<super::Resource>,
+        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status>;
         /// Delete a resource
         ///
         /// Removes a resource from the group's config and closes its listener. Open sessions are not interrupted.
@@ -10446,18 +10250,16 @@ pub mod resources_server {
                 "/warren.v1.Resources/Create" => {
                     #[allow(non_camel_case_types)]
                     struct CreateSvc<T: Resources>(pub Arc<T>);
-                    impl<
-                        T: Resources,
-                    > tonic::server::UnaryService<super::CreateResourceRequest>
+                    impl<T: Resources> tonic::server::UnaryService<super::Resource>
                     for CreateSvc<T> {
-                        type Response = super::ResourceView;
+                        type Response = super::Resource;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::CreateResourceRequest>,
+                            request: tonic::Request<super::Resource>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -10540,7 +10342,7 @@ pub mod resources_server {
                         T: Resources,
                     > tonic::server::UnaryService<super::GetResourceRequest>
                     for GetSvc<T> {
-                        type Response = super::ResourceView;
+                        type Response = super::Resource;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
@@ -10581,18 +10383,16 @@ pub mod resources_server {
                 "/warren.v1.Resources/Update" => {
                     #[allow(non_camel_case_types)]
                     struct UpdateSvc<T: Resources>(pub Arc<T>);
-                    impl<
-                        T: Resources,
-                    > tonic::server::UnaryService<super::UpdateResourceRequest>
+                    impl<T: Resources> tonic::server::UnaryService<super::Resource>
                     for UpdateSvc<T> {
-                        type Response = super::ResourceView;
+                        type Response = super::Resource;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::UpdateResourceRequest>,
+                            request: tonic::Request<super::Resource>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {

@@ -1,21 +1,15 @@
 //! The configuration that the members of a group share: resources, allowed destinations and
 //! bandwidth.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    net::IpAddr,
-    num::NonZeroU32,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
     bandwidth::BandwidthLimit,
     id::Name,
-    net::destination::{EgressRules, Target},
+    net::destination::EgressRules,
     settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
 };
 
@@ -29,6 +23,7 @@ mod keyword_enum;
 mod login;
 mod login_protocol;
 mod oauth;
+mod resource;
 mod resource_kind;
 mod source_acl;
 pub mod spec;
@@ -52,17 +47,16 @@ pub(crate) use login::parse_sha256_hex;
 pub use login::{LoginConfig, SecretRef, TargetTls};
 pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo, resource_in_user};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
+pub use resource::{MAX_RESUME_TIMEOUT, Resource, ResourceSpec};
 pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
 pub use source_acl::{SourceAcl, SourceAclError, parse_network};
 pub(crate) use source_acl::{canonical_network, network_contains};
-use spec::{ResourceSpec, SpecError};
+use spec::{Spec, SpecError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.
 pub const MAX_RESOURCES: usize = 1_000;
 /// Maximum number of targets of one resource, including the first.
 pub const MAX_TARGETS: usize = 8;
-/// The longest resume timeout that a resource may set.
-pub const MAX_RESUME_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The replicated configuration of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,38 +70,6 @@ pub struct GroupConfig {
     pub destinations: EgressRules,
     /// The limit on the sessions of all agents together.
     #[serde(default, skip_serializing_if = "BandwidthLimit::is_unlimited")]
-    pub bandwidth: BandwidthLimit,
-}
-
-/// A named service behind the firewall. [`ResourceSpec`] is its serialized form.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
-#[serde(try_from = "ResourceSpec")]
-pub struct Resource {
-    pub kind: ResourceKind,
-    pub policy: Policy,
-    pub description: String,
-    pub probe: HealthCheckMode,
-    /// What health checks require of a target. With `None`, it only has to accept a connection or a
-    /// login.
-    pub application_check: Option<ApplicationCheck>,
-    pub when_down: WhenDown,
-    /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target
-    /// must expect.
-    pub proxy_protocol: bool,
-    /// Who may connect to the resource.
-    pub callers: SourceAcl,
-    /// The agents that serve the resource.
-    pub agents: AgentSelector,
-    /// The targets that agents use while the one in `kind` fails, in order of preference.
-    pub fallback_targets: Vec<Target>,
-    /// How long a session waits for a new tunnel after its own broke, in whole seconds. `None` uses
-    /// the gateway's and the agent's own settings.
-    pub resume_timeout: Option<Duration>,
-    /// Maximum number of concurrent sessions in the whole group.
-    pub max_sessions: Option<NonZeroU32>,
-    /// The age from which a database session is closed between transactions, in whole seconds.
-    pub max_session_age: Option<Duration>,
-    /// The limit on the resource's sessions in the whole group.
     pub bandwidth: BandwidthLimit,
 }
 
@@ -198,154 +160,6 @@ impl GroupConfig {
     }
 }
 
-impl Resource {
-    /// A TCP resource with the default settings.
-    pub fn new(target: Target) -> Self {
-        Self {
-            kind: ResourceKind::Tcp(target),
-            policy: Policy::default(),
-            description: String::new(),
-            probe: HealthCheckMode::default(),
-            application_check: None,
-            when_down: WhenDown::default(),
-            proxy_protocol: false,
-            callers: SourceAcl::default(),
-            agents: AgentSelector::default(),
-            fallback_targets: Vec::new(),
-            resume_timeout: None,
-            max_sessions: None,
-            max_session_age: None,
-            bandwidth: BandwidthLimit::default(),
-        }
-    }
-
-    pub fn resource_type(&self) -> ResourceType {
-        self.kind.resource_type()
-    }
-
-    /// The address that agents prefer to connect to. `None` for folders and commands.
-    pub fn target(&self) -> Option<&Target> {
-        self.kind.target()
-    }
-
-    /// All addresses that agents may connect to, in order of preference.
-    pub fn targets(&self) -> impl Iterator<Item = &Target> {
-        self.target().into_iter().chain(&self.fallback_targets)
-    }
-
-    /// Describes each place that a session can lead to, such as `db.corp:5432` or
-    /// `folder invoices`. For a login, that includes the account, as in `app@db.corp:5432`.
-    pub fn target_names(&self) -> Vec<String> {
-        let account = self
-            .login_target()
-            .map(|server| format!("{}@", server.login.user.as_str()))
-            .unwrap_or_default();
-        let fallbacks = self.fallback_targets.iter().map(ToString::to_string);
-        std::iter::once(self.kind.to_string())
-            .chain(fallbacks)
-            .map(|target| format!("{account}{target}"))
-            .collect()
-    }
-
-    /// The same resource with `target` as its only target.
-    #[must_use]
-    pub fn with_only_target(&self, target: &Target) -> Self {
-        let kind = self
-            .kind
-            .with_target(target.clone())
-            .unwrap_or_else(|| self.kind.clone());
-        Self {
-            kind,
-            fallback_targets: Vec::new(),
-            ..self.clone()
-        }
-    }
-
-    /// The policy by which sessions are routed. A resource with a session limit uses one agent at a
-    /// time, because only that agent can count the sessions of all gateways.
-    pub const fn effective_policy(&self) -> Policy {
-        if self.max_sessions.is_some() {
-            Policy::ActiveStandby
-        } else {
-            self.policy
-        }
-    }
-
-    /// The target and the site's account, if the resource uses a login protocol.
-    pub fn login_target(&self) -> Option<&LoginTarget> {
-        if let ResourceKind::Login(target) = &self.kind {
-            Some(target)
-        } else {
-            None
-        }
-    }
-
-    /// The protocol between callers and the gateway, or `None` if bytes are forwarded without
-    /// inspection.
-    pub fn protocol(&self) -> Option<Protocol> {
-        self.resource_type().protocol()
-    }
-
-    /// Whether every caller needs a token. This is always true if the resource uses the site's
-    /// credentials, files or commands.
-    pub fn requires_token(&self) -> bool {
-        self.uses_site_privileges() || self.callers.requires_token()
-    }
-
-    /// Returns whether the resource uses the site's credentials, files or commands.
-    pub fn uses_site_privileges(&self) -> bool {
-        match &self.kind {
-            ResourceKind::Tcp(_) => false,
-            ResourceKind::Http(_, http) => http.secret_names().next().is_some(),
-            ResourceKind::Login(_) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => true,
-        }
-    }
-
-    /// Whether a port on `listen` would expose the resource to the network without protection,
-    /// although nobody has chosen that. Such a port stays closed.
-    pub fn needs_access_choice(&self, listen: IpAddr) -> bool {
-        self.callers.is_auto() && !self.requires_token() && !listen.to_canonical().is_loopback()
-    }
-
-    /// Whether the resource's port refuses all connections, whatever its address.
-    pub fn is_port_closed(&self) -> bool {
-        self.callers.requires_token() && self.protocol().is_none()
-    }
-
-    /// Whether the resource uses a setting added in feature level 3: health checks, `when_down` or
-    /// the PROXY protocol.
-    pub fn uses_level_3_options(&self) -> bool {
-        !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol
-    }
-}
-
-impl Serialize for Resource {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        ResourceSpec::from(self).serialize(serializer)
-    }
-}
-
-impl fmt::Display for Resource {
-    /// One line in the style of a YAML flow mapping: `{type: tcp, target: db:5432, policy: p2c}`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Unlike `Value`, JSON text keeps the order of the fields.
-        let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
-        let mut rest = json.as_str();
-        while let Some((structure, string)) = rest.find('"').map(|at| rest.split_at(at)) {
-            f.write_str(&structure.replace(':', ": ").replace(',', ", "))?;
-            let mut strings = serde_json::Deserializer::from_str(string).into_iter::<String>();
-            let text = strings.next().and_then(Result::ok).ok_or(fmt::Error)?;
-            let quoted;
-            (quoted, rest) = string.split_at(strings.byte_offset());
-            let is_plain = text
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte));
-            f.write_str(if is_plain { &text } else { quoted })?;
-        }
-        f.write_str(&rest.replace(':', ": "))
-    }
-}
-
 /// Where a config document comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DocumentSource {
@@ -432,11 +246,12 @@ fn read_resource(
         .parse::<Name>()
         .map_err(|error| problems.report(path, error))
         .ok();
-    let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {
-        errors
-            .iter()
-            .for_each(|error| fields.report(&error.field, &error.message));
-    });
+    let resource =
+        Resource::try_from(ResourceSpec::read(&mut fields)).map_err(|SpecError(errors)| {
+            errors
+                .iter()
+                .for_each(|error| fields.report(&error.field, &error.message));
+        });
     if let (Some(name), Some(listen)) = (&name, listen) {
         listen.extend(
             fields

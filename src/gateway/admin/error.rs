@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use warren_api::convert::ConvertError;
+use warren_core::config::spec::SpecError;
 use warren_core::{
     id::NameError,
     limits::quota::QuotaExceeded,
@@ -281,12 +282,22 @@ impl From<MetadataError> for Problem {
     }
 }
 
+impl From<SpecError> for Problem {
+    fn from(error: SpecError) -> Self {
+        Self {
+            field: error.0.first().map(|first| first.field.as_str().into()),
+            ..Self::invalid(error)
+        }
+    }
+}
+
 impl From<ConvertError> for Problem {
     fn from(error: ConvertError) -> Self {
         match error {
             ConvertError::UnknownEnumValue { field, value } => {
                 Self::invalid_field(field, format!("unknown enum value {value}"))
             }
+            ConvertError::Resource(error) => error.into(),
             other => Self::invalid(other),
         }
     }

@@ -1,8 +1,8 @@
 //! Transcodes REST requests with JSON bodies to gRPC.
 //!
 //! ```text
-//! PATCH /v1/groups/site/resources/db  {"target": …} ─▶ UpdateResourceRequest ─▶ auth, forward, services
-//!                                200  {"name": …}   ◀─ ResourceView          ◀──────────┘
+//! PATCH /v1/groups/site/resources/db  {"target": …} ─▶ Resource ─▶ auth, forward, services
+//!                                200  {"name": …}   ◀─ Resource ◀──────────┘
 //! ```
 //! Each request becomes the gRPC method that declares its path in `proto/admin.proto`, so both APIs
 //! have the same permissions, audit entries and errors. The body is read only after the user is
@@ -34,6 +34,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value};
 use tonic::{Code, Status};
 use tower::ServiceExt;
+use warren_api::json::Json;
 use warren_core::settings::duplicate_keys;
 
 use crate::{
@@ -407,7 +408,7 @@ fn frame_to_json(
     let revision = ETAG_FIELDS
         .iter()
         .find_map(|name| message.get_field_by_name(name)?.as_u64());
-    let json = json::encode_response(&message);
+    let json = serde_json::to_vec(&Json(&message));
     Ok((
         revision,
         json.map_err(|error| Status::internal(error.to_string()))?,

@@ -5,13 +5,12 @@ use warren_api::{
     time,
     v1::{
         AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
-        CreateResourceRequest, CreateTokenRequest, CreateUserRequest, DeleteGroupRequest,
-        DeleteResourceRequest, DeleteUserRequest, DrillAgentRequest, GetConfigRequest,
-        GetGroupStatusRequest, GroupState, ListAgentsRequest, ListAuditRequest, ListGroupsRequest,
-        ListResourcesRequest, ListTokensRequest, ListUsersRequest, MemberRole, RevokeAgentRequest,
+        CreateTokenRequest, CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest,
+        DeleteUserRequest, DrillAgentRequest, GetConfigRequest, GetGroupStatusRequest, GroupState,
+        ListAgentsRequest, ListAuditRequest, ListGroupsRequest, ListResourcesRequest,
+        ListTokensRequest, ListUsersRequest, MemberRole, Resource, RevokeAgentRequest,
         RevokeTokenRequest, RollbackConfigRequest, RotateTokensRequest, SetAgentAdminStateRequest,
-        SetAgentTierRequest, SetAgentWeightRequest, SetConfigRequest, TokenState,
-        UpdateResourceRequest, UserRole,
+        SetAgentTierRequest, SetAgentWeightRequest, SetConfigRequest, TokenState, UserRole,
     },
 };
 use warren_control::runtime::RevokedMemberRemover;
@@ -51,12 +50,12 @@ fn code_and_reason(status: &Status) -> (Code, &str) {
     )
 }
 
-fn create_resource_request(listen: &str) -> CreateResourceRequest {
-    CreateResourceRequest {
+fn create_resource_request(listen: &str) -> Resource {
+    Resource {
         group: "site".into(),
         name: "db".into(),
-        target: "db.corp:5432".into(),
-        listen: listen.into(),
+        target: Some("db.corp:5432".into()),
+        listen: Some(listen.into()),
         ..Default::default()
     }
 }
@@ -501,7 +500,7 @@ async fn group_without_agents_keeps_its_resources_until_one_joins() {
         .unwrap()
         .into_inner();
     assert!(
-        !created.listen.is_empty() && created.warnings[0].contains("first agent"),
+        !created.listen().is_empty() && created.warnings[0].contains("first agent"),
         "{created:?}"
     );
     let repeated = admin
@@ -536,7 +535,7 @@ async fn group_without_agents_keeps_its_resources_until_one_joins() {
             .unwrap()
             .into_inner()
             .document
-            .contains(&created.target)
+            .contains(created.target())
     );
     let delete = DeleteResourceRequest {
         group: "site".into(),
@@ -573,7 +572,7 @@ async fn resource_can_be_created_updated_and_deleted() {
         (1, BalancingPolicy::P2c, 1)
     );
     let port = created
-        .listen
+        .listen()
         .strip_prefix("127.0.0.1:")
         .unwrap()
         .parse::<u16>()
@@ -592,7 +591,7 @@ async fn resource_can_be_created_updated_and_deleted() {
         .into_inner()
         .resources;
     assert_eq!(listed, std::slice::from_ref(&created));
-    tokio::net::TcpStream::connect(&created.listen)
+    tokio::net::TcpStream::connect(created.listen())
         .await
         .unwrap();
     let again = admin
@@ -604,7 +603,7 @@ async fn resource_can_be_created_updated_and_deleted() {
         code_and_reason(&again),
         (Code::AlreadyExists, "resource_exists")
     );
-    let update = UpdateResourceRequest {
+    let update = Resource {
         group: "site".into(),
         name: "db".into(),
         policy: BalancingPolicy::RoundRobin.into(),
@@ -709,7 +708,7 @@ async fn rejected_resource_releases_its_port() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
     let site = gateway.start_site("site").await;
-    let stale = CreateResourceRequest {
+    let stale = Resource {
         expected_revision: Some(7),
         ..create_resource_request("")
     };
@@ -733,15 +732,23 @@ async fn rejected_resource_releases_its_port() {
     let name = "db".parse().unwrap();
     assert_eq!(gateway.context.ingress.address(site.group, &name), None);
     for bad in [
-        CreateResourceRequest {
-            target: "db".into(),
+        Resource {
+            target: Some("db".into()),
             ..create_resource_request("")
         },
-        CreateResourceRequest {
+        Resource {
             policy: 99,
             ..create_resource_request("")
         },
-        CreateResourceRequest {
+        Resource {
+            auth: warren_api::v1::Auth::Token.into(),
+            ..create_resource_request("")
+        },
+        Resource {
+            conditions: vec![Default::default()],
+            ..create_resource_request("")
+        },
+        Resource {
             name: "D B".into(),
             ..create_resource_request("")
         },
@@ -1353,7 +1360,8 @@ async fn deleting_group_with_agents_needs_force_and_closes_tunnels_and_ports() {
         .await
         .unwrap()
         .into_inner()
-        .listen;
+        .listen
+        .unwrap();
     let delete = |force| DeleteGroupRequest {
         group: "site".into(),
         force,

@@ -200,7 +200,7 @@ impl NameKind {
                     .resources;
                 resources
                     .into_iter()
-                    .map(|view| (view.name, view.target))
+                    .map(|view| (view.name, view.target.unwrap_or_default()))
                     .collect()
             }
             Self::ResourcePaths => {
@@ -215,10 +215,10 @@ impl NameKind {
                 let resources = with_deadline(api.resources().list(request))
                     .await?
                     .resources;
-                let path = |view: &v1::ResourceView| format!("{}/{}", view.group, view.name);
+                let path = |view: &v1::Resource| format!("{}/{}", view.group, view.name);
                 resources
                     .into_iter()
-                    .map(|view| (path(&view), view.target))
+                    .map(|view| (path(&view), view.target.unwrap_or_default()))
                     .collect()
             }
             Self::Callers => {

@@ -3,9 +3,6 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde::Serialize;
-use tokio::time::sleep;
-use tracing::Level;
 use warren_api::v1;
 
 use super::{
@@ -16,16 +13,12 @@ use crate::{
     cli::value_parsers::parse_lifetime,
     client::{AdminClient, with_deadline},
     exit::CliError,
-    output::{OutputFormat, PaginationArgs, RowList, confirm, print, print_stderr},
-    views::{AgentView, ChangeOutput, DisplayTime, is_agent_online},
+    output::{OutputFormat, PaginationArgs, confirm, print_stderr},
+    views::{is_agent_online, short_time},
 };
 
+mod logs;
 mod wait_drained;
-
-/// How often `logs --follow` requests new lines.
-const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of log lines in one response.
-const MAX_LOG_LINES: u32 = 1_000;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentsCommand {
@@ -65,23 +58,7 @@ pub(crate) enum AgentsCommand {
     #[command(
         after_help = "Examples:\n  warren agents logs agent-1 --follow\n  warren agents logs agent-1 --follow --debug"
     )]
-    Logs {
-        #[command(flatten)]
-        selector: AgentSelector,
-        /// Number of lines to show, up to 1000
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-        lines: u32,
-        /// Keep printing new lines until interrupted
-        #[arg(long, short)]
-        follow: bool,
-        /// Enable debug logging until 10 minutes after this command exits; the agent's local log is
-        /// not affected
-        #[arg(long)]
-        debug: bool,
-        /// Minimum level to show: error, warn, info or debug (debug implies --debug)
-        #[arg(long, value_name = "LEVEL")]
-        level: Option<Level>,
-    },
+    Logs(logs::LogsArgs),
     /// Approve an agent that is waiting to enroll, to use the gateway's relay, or to renew its
     /// certificate
     Approve(AgentSelector),
@@ -150,40 +127,6 @@ pub(crate) struct AgentSelector {
     group: Option<String>,
 }
 
-#[derive(Debug, Serialize)]
-struct ApprovedAgent<'a> {
-    id: &'a str,
-    approved: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct ClearedAgent<'a> {
-    id: &'a str,
-    cloned: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct DrainedAgent<'a> {
-    id: &'a str,
-    revision: u64,
-    drained: bool,
-}
-
-/// The result of a revocation.
-#[derive(Debug, Serialize)]
-struct RevokedAgent<'a> {
-    id: &'a str,
-    revoked: bool,
-    /// Why the revoked agent could not be removed from its group yet.
-    removal_error: Option<&'a str>,
-}
-
-#[derive(Debug, Serialize)]
-struct AgentLogPage<'a> {
-    lines: &'a [String],
-    last_line: u64,
-}
-
 pub(crate) async fn run(
     command: ApiCommand<AgentsCommand>,
     format: OutputFormat,
@@ -212,19 +155,11 @@ pub(crate) async fn run(
             let response = with_deadline(api.agents().list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
 
-            format.show(
-                &response
-                    .agents
-                    .into_iter()
-                    .map(AgentView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         AgentsCommand::Show(selector) => {
             let agent = selector.resolve_id(&api).await?;
-            format.show(&AgentView::from(
-                with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?,
-            ))
+            format.show(&with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?)
         }
         AgentsCommand::Update { selector, metadata } => {
             let request = v1::UpdateAgentRequest {
@@ -233,96 +168,28 @@ pub(crate) async fn run(
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,
             };
-            format.show(&AgentView::from(
-                with_deadline(api.agents().update(request)).await?,
-            ))
+            format.show(&with_deadline(api.agents().update(request)).await?)
         }
-        AgentsCommand::Logs {
-            selector,
-            lines,
-            follow,
-            debug,
-            level,
-        } => {
-            let debug = debug || level >= Some(Level::DEBUG);
-            let agent = selector.resolve_id(&api).await?;
-            let mut request = v1::GetAgentLogRequest {
-                agent,
-                after_line: 0,
-                limit: lines,
-                debug,
-            };
-            let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
-            loop {
-                if level.is_some() {
-                    // The level is the second field, after the timestamp. Lines without a level are
-                    // shown.
-                    log.lines.retain(|line| {
-                        line.split_whitespace()
-                            .nth(1)
-                            .and_then(|word| word.parse().ok())
-                            <= level
-                    });
-                }
-                if !format.is_table() {
-                    format.show_result(
-                        &AgentLogPage {
-                            lines: &log.lines,
-                            last_line: log.last_line,
-                        },
-                        "",
-                    )?;
-                } else if !log.lines.is_empty() {
-                    print(&log.lines.join("\n"))?;
-                }
-                if !follow {
-                    return Ok(());
-                }
-                request.after_line = log.last_line;
-                request.limit = MAX_LOG_LINES;
-                log = loop {
-                    sleep(LOG_POLL_INTERVAL).await;
-                    match with_deadline(api.agents().get_log(request.clone())).await {
-                        Ok(log) if log.lines.is_empty() => {}
-                        Ok(log) => break log,
-                        // The agent or the gateway may be restarting.
-                        Err(error) => print_stderr(format_args!("{error:#}; retrying")),
-                    }
-                };
-            }
-        }
+        AgentsCommand::Logs(args) => logs::run(&api, args, format).await,
         AgentsCommand::Approve(selector) => {
             let agent = selector.resolve_id(&api).await?;
-            with_deadline(api.agents().approve(v1::ApproveAgentRequest {
-                agent: agent.clone(),
-            }))
-            .await?;
+            let response =
+                with_deadline(api.agents().approve(v1::ApproveAgentRequest { agent })).await?;
             let message = format_args!(
                 "Approved agent {}. It will join its group within 20 seconds.",
                 selector.agent
             );
-            format.show_result(
-                &ApprovedAgent {
-                    id: &agent,
-                    approved: true,
-                },
-                message,
-            )
+            format.show_result(&response, message)
         }
         AgentsCommand::ClearClone(selector) => {
             let agent = selector.resolve_id(&api).await?;
-            with_deadline(api.agents().clear_clone(v1::ClearAgentCloneRequest {
-                agent: agent.clone(),
-            }))
+            let response = with_deadline(
+                api.agents()
+                    .clear_clone(v1::ClearAgentCloneRequest { agent }),
+            )
             .await?;
             let message = format_args!("Agent {} is no longer marked as cloned.", selector.agent);
-            format.show_result(
-                &ClearedAgent {
-                    id: &agent,
-                    cloned: false,
-                },
-                message,
-            )
+            format.show_result(&response, message)
         }
         AgentsCommand::Enable(selector) => {
             set_admin_state(&api, selector, v1::AdminState::Enabled, false, format).await
@@ -341,29 +208,15 @@ pub(crate) async fn run(
         } => set_admin_state(&api, selector, v1::AdminState::Draining, force, format).await,
         AgentsCommand::Weight { selector, weight } => {
             let agent = selector.resolve_id(&api).await?;
-            let request = v1::SetAgentWeightRequest {
-                agent: agent.clone(),
-                weight,
-            };
+            let request = v1::SetAgentWeightRequest { agent, weight };
             let changed = with_deadline(api.agents().set_weight(request)).await?;
-            let changed = ChangeOutput {
-                id: &agent,
-                revision: changed.revision,
-            };
             let message = format!("Set the weight of agent {} to {weight}.", selector.agent);
             format.show_result(&changed, message)
         }
         AgentsCommand::Tier { selector, tier } => {
             let agent = selector.resolve_id(&api).await?;
-            let request = v1::SetAgentTierRequest {
-                agent: agent.clone(),
-                tier,
-            };
+            let request = v1::SetAgentTierRequest { agent, tier };
             let changed = with_deadline(api.agents().set_tier(request)).await?;
-            let changed = ChangeOutput {
-                id: &agent,
-                revision: changed.revision,
-            };
             format.show_result(
                 &changed,
                 format_args!("Moved agent {} to tier {tier}.", selector.agent),
@@ -382,7 +235,7 @@ async fn set_admin_state(
 ) -> anyhow::Result<()> {
     let agent = selector.resolve_id(api).await?;
     let request = v1::SetAgentAdminStateRequest {
-        agent: agent.clone(),
+        agent,
         admin_state: state.into(),
         force,
     };
@@ -393,10 +246,6 @@ async fn set_admin_state(
         }
         v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
         v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",
-    };
-    let changed = ChangeOutput {
-        id: &agent,
-        revision: changed.revision,
     };
     format.show_result(&changed, format_args!("Agent {} {message}", selector.agent))
 }
@@ -415,22 +264,13 @@ async fn drain_and_wait(
         admin_state,
         force,
     };
-    let revision = with_deadline(api.agents().set_admin_state(request))
-        .await?
-        .revision;
+    let changed = with_deadline(api.agents().set_admin_state(request)).await?;
     wait_drained::until_drained(api, &agent, &selector.agent, timeout).await?;
     let message = format_args!(
         "Agent {} is drained and has no open sessions.",
         selector.agent
     );
-    format.show_result(
-        &DrainedAgent {
-            id: &agent,
-            revision,
-            drained: true,
-        },
-        message,
-    )
+    format.show_result(&changed, message)
 }
 
 async fn revoke(
@@ -452,26 +292,16 @@ async fn revoke(
     {
         return Err(CliError::usage("canceled; use --force to revoke without confirmation").into());
     }
-    let response = with_deadline(api.agents().revoke(v1::RevokeAgentRequest {
-        agent: agent.clone(),
-        force,
-    }))
-    .await?;
-    let pending = Some(response.removal_error.as_str()).filter(|reason| !reason.is_empty());
-    if let (true, Some(reason)) = (format.is_table(), pending) {
+    let response =
+        with_deadline(api.agents().revoke(v1::RevokeAgentRequest { agent, force })).await?;
+    if format.is_table() && !response.removal_error.is_empty() {
         print_stderr(format_args!(
-            "warning: the agent has not been removed from its group yet: {reason}"
+            "warning: the agent has not been removed from its group yet: {}",
+            response.removal_error
         ));
-        print_stderr(format_args!(
-            "The gateway will keep trying to remove the agent."
-        ));
+        print_stderr("The gateway will keep trying to remove the agent.");
     }
-    let revoked = RevokedAgent {
-        id: &agent,
-        revoked: true,
-        removal_error: pending,
-    };
-    format.show_result(&revoked, format_args!("Revoked agent {}.", selector.agent))
+    format.show_result(&response, format_args!("Revoked agent {}.", selector.agent))
 }
 
 impl AgentSelector {
@@ -492,24 +322,11 @@ impl AgentSelector {
         };
         let response = with_deadline(api.agents().list(request)).await?;
         let ids = matching_agent_ids(&response.agents, &self.agent);
-        let describe = |agent: &v1::Agent| {
-            let last_seen = DisplayTime::from(agent.last_seen_time);
-            match (
-                is_agent_online(agent.tunnels, &agent.conditions),
-                last_seen.is_known(),
-            ) {
-                (false, true) => {
-                    format!("{} (offline, last seen {})", agent.id, last_seen.relative())
-                }
-                (false, false) => format!("{} (offline, never connected)", agent.id),
-                _ => format!("{} (online)", agent.id),
-            }
-        };
         let candidates: Vec<_> = response
             .agents
             .iter()
             .filter(|agent| ids.contains(&agent.id))
-            .map(describe)
+            .map(describe_candidate)
             .collect();
         match ids.as_slice() {
             [id] => Ok(id.clone()),
@@ -523,6 +340,15 @@ impl AgentSelector {
                 Err(CliError::usage(message).into())
             }
         }
+    }
+}
+
+/// Describes an agent so that it can be told from its namesakes.
+fn describe_candidate(agent: &v1::Agent) -> String {
+    match agent.last_seen_time {
+        _ if is_agent_online(agent.tunnels, &agent.conditions) => format!("{} (online)", agent.id),
+        None => format!("{} (offline, never connected)", agent.id),
+        time => format!("{} (offline, last seen {})", agent.id, short_time(time)),
     }
 }
 

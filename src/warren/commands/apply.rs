@@ -14,7 +14,6 @@ use super::config::document;
 use crate::{
     client::{AdminClient, ConnectionArgs, with_custom_deadline},
     output::{OutputFormat, TextPage, View},
-    views::non_empty,
 };
 
 /// A document may change many groups, one after the other. The gateway has the same limit.
@@ -45,21 +44,10 @@ pub(crate) struct ApplyArgs {
 
 #[derive(Serialize)]
 struct ApplyReport {
+    #[serde(flatten)]
+    response: v1::ApplyResponse,
+    #[serde(skip)]
     dry_run: bool,
-    changes: Vec<ChangeView>,
-    pending_groups: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct ChangeView {
-    action: String,
-    kind: String,
-    name: String,
-    diff: Vec<String>,
-    pending: bool,
-    /// The generated token of a new caller.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
 }
 
 pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -96,11 +84,9 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
         .await?;
     }
     super::sessions::print_outdated_sessions(response.outdated_sessions, None);
-    let changes = response.changes.into_iter().map(ChangeView::from).collect();
     format.show(&ApplyReport {
+        response,
         dry_run: args.dry_run,
-        changes,
-        pending_groups: response.pending_groups,
     })
 }
 
@@ -132,62 +118,32 @@ fn to_problem(
     }
 }
 
-impl From<v1::AppliedChange> for ChangeView {
-    fn from(change: v1::AppliedChange) -> Self {
-        let action = change.action().json_name();
-        let kind = change.kind().json_name();
-        let v1::AppliedChange {
-            name,
-            diff,
-            pending,
-            token,
-            ..
-        } = change;
-        Self {
-            action,
-            kind,
-            name,
-            diff,
-            pending,
-            token: non_empty(token),
-        }
-    }
-}
-
 impl View for ApplyReport {
     fn render(&self, page: &mut TextPage) {
         let mut lines = Vec::new();
-        for ChangeView {
-            action,
-            kind,
-            name,
-            diff,
-            pending,
-            token,
-        } in &self.changes
-        {
-            let note = if *pending {
+        for change in &self.response.changes {
+            let action = change.action().json_name();
+            let kind = change.kind().json_name();
+            let note = if change.pending {
                 " (pending until the group has agents and quorum)"
             } else {
                 ""
             };
-            lines.push(format!("{action} {kind} {name}{note}"));
-            lines.extend(diff.iter().map(|line| format!("  {line}")));
-            lines.extend(
-                token
-                    .iter()
-                    .map(|token| format!("  token (shown only once): {token}")),
-            );
+            lines.push(format!("{action} {kind} {}{note}", change.name));
+            lines.extend(change.diff.iter().map(|line| format!("  {line}")));
+            if !change.token.is_empty() {
+                lines.push(format!("  token (shown only once): {}", change.token));
+            }
         }
-        let count = self.changes.len();
+        let count = self.response.changes.len();
         let changes = format!("{count} change{}", if count == 1 { "" } else { "s" });
         lines.push(match (count, self.dry_run) {
             (0, _) => "No changes.".to_owned(),
             (_, true) => format!("Dry run: {changes} would be made."),
             (_, false) => format!("Applied {changes}."),
         });
-        if !self.pending_groups.is_empty() {
-            let groups = self.pending_groups.join(", ");
+        if !self.response.pending_groups.is_empty() {
+            let groups = self.response.pending_groups.join(", ");
             lines.push(format!(
                 "Changes are pending until these groups have agents and quorum: {groups}"
             ));

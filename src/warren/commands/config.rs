@@ -9,8 +9,8 @@ use super::ApiCommand;
 use crate::{
     client::{AdminClient, with_deadline},
     commands::sessions::print_outdated_sessions,
-    output::{OutputFormat, RowList, print_stderr},
-    views::{ChangeOutput, ConfigDocumentView, HistoryEntryView},
+    output::{OutputFormat, print_stderr},
+    views::ConfigDocumentView,
 };
 
 mod diff;
@@ -22,7 +22,7 @@ pub(crate) enum ConfigCommand {
     /// Print a group's configuration as YAML
     ///
     /// The output is valid input for `warren config set -f`. With --output json or --output yaml,
-    /// the configuration is nested under `config`, next to `group` and `revision`.
+    /// the parsed configuration is under `config`, next to `revision` and the text in `document`.
     Get {
         #[command(flatten)]
         target: GroupSelector,
@@ -114,9 +114,7 @@ pub(crate) async fn run(
             }
             format.show(&ConfigDocumentView {
                 config: document::to_json(&response.document)?,
-                group: target.group,
-                revision: response.revision,
-                document: response.document,
+                response,
             })
         }
         ConfigCommand::Edit { target } => {
@@ -147,13 +145,7 @@ pub(crate) async fn run(
                 limit,
             };
             let response = with_deadline(config.get_history(request)).await?;
-            format.show(
-                &response
-                    .entries
-                    .into_iter()
-                    .map(HistoryEntryView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         ConfigCommand::Rollback {
             revision,
@@ -186,13 +178,7 @@ pub(crate) async fn run(
                     target.group, changed.revision
                 )
             };
-            format.show_result(
-                &ChangeOutput {
-                    id: &target.group,
-                    revision: changed.revision,
-                },
-                message,
-            )
+            format.show_result(&changed, message)
         }
     }
 }
@@ -255,11 +241,5 @@ async fn set_config(
         "Applied the configuration to group {group} (revision {}).",
         changed.revision
     );
-    format.show_result(
-        &ChangeOutput {
-            id: &group,
-            revision: changed.revision,
-        },
-        message,
-    )
+    format.show_result(&changed, message)
 }

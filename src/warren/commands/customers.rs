@@ -10,8 +10,7 @@ use super::{
 };
 use crate::{
     client::with_deadline,
-    output::{OutputFormat, PaginationArgs, RowList},
-    views::{CustomerView, DeleteOutput},
+    output::{OutputFormat, PaginationArgs},
 };
 
 #[derive(Debug, Subcommand)]
@@ -83,7 +82,7 @@ pub(crate) async fn run(
                 external_id: metadata.external_id.unwrap_or_default(),
             };
             let created = with_deadline(customers.create(request)).await?;
-            format.show(&CustomerView::from(created))
+            format.show(&created)
         }
         CustomersCommand::Update {
             customer,
@@ -100,9 +99,7 @@ pub(crate) async fn run(
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,
             };
-            format.show(&CustomerView::from(
-                with_deadline(customers.update(request)).await?,
-            ))
+            format.show(&with_deadline(customers.update(request)).await?)
         }
         CustomersCommand::List {
             filter,
@@ -117,28 +114,19 @@ pub(crate) async fn run(
             };
             let response = with_deadline(customers.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(
-                &response
-                    .customers
-                    .into_iter()
-                    .map(CustomerView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         CustomersCommand::Show { customer } => {
             let response =
                 with_deadline(customers.get(v1::GetCustomerRequest { customer })).await?;
-            format.show(&CustomerView::from(response))
+            format.show(&response)
         }
         CustomersCommand::Delete { customer } => {
-            with_deadline(customers.delete(v1::DeleteCustomerRequest {
+            let response = with_deadline(customers.delete(v1::DeleteCustomerRequest {
                 customer: customer.clone(),
             }))
             .await?;
-            format.show_result(
-                &DeleteOutput { deleted: &customer },
-                format!("Deleted customer {customer}."),
-            )
+            format.show_result(&response, format!("Deleted customer {customer}."))
         }
     }
 }

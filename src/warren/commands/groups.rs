@@ -1,7 +1,6 @@
 //! `warren groups`: manages groups and shows their health.
 
 use clap::Subcommand;
-use serde::Serialize;
 use warren_api::v1;
 use warren_core::{
     bandwidth::BandwidthLimit,
@@ -11,13 +10,12 @@ use warren_core::{
 use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
-    sessions::count_sessions,
+    sessions::{count_sessions, fail_if_unreachable},
 };
 use crate::{
     client::{ConnectionArgs, with_deadline},
     exit::CliError,
-    output::{OutputFormat, PaginationArgs, RowList},
-    views::{ChangeOutput, DeleteOutput, GroupStatusView, GroupView},
+    output::{OutputFormat, PaginationArgs},
 };
 
 mod recover;
@@ -126,12 +124,6 @@ pub(crate) enum GroupsCommand {
     },
 }
 
-#[derive(Debug, Serialize)]
-struct RebalancedSessions {
-    count: u32,
-    dry_run: bool,
-}
-
 pub(crate) async fn run(
     command: ApiCommand<GroupsCommand>,
     format: OutputFormat,
@@ -164,9 +156,7 @@ pub(crate) async fn run(
                 display_name: metadata.display_name.unwrap_or_default(),
                 external_id: metadata.external_id.unwrap_or_default(),
             };
-            format.show(&GroupView::from(
-                with_deadline(groups.create(request)).await?,
-            ))
+            format.show(&with_deadline(groups.create(request)).await?)
         }
         GroupsCommand::List {
             customer,
@@ -187,17 +177,11 @@ pub(crate) async fn run(
             let response = with_deadline(groups.list(request)).await?;
 
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(
-                &response
-                    .groups
-                    .into_iter()
-                    .map(GroupView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
-        GroupsCommand::Show { group } => format.show(&GroupView::from(
-            with_deadline(groups.get(v1::GetGroupRequest { group })).await?,
-        )),
+        GroupsCommand::Show { group } => {
+            format.show(&with_deadline(groups.get(v1::GetGroupRequest { group })).await?)
+        }
         GroupsCommand::Update {
             group,
             bandwidth,
@@ -220,34 +204,26 @@ pub(crate) async fn run(
             {
                 let updated = with_deadline(groups.update(request)).await?;
                 if bandwidth.is_none() {
-                    return format.show(&GroupView::from(updated));
+                    return format.show(&updated);
                 }
             }
             let Some(bandwidth) = bandwidth else {
                 return Ok(());
             };
-            let revision = set_bandwidth(&command.api, &group, bandwidth).await?;
+            let changed = set_bandwidth(&command.api, &group, bandwidth).await?;
             let message = format!(
-                "Set the bandwidth limit of group {group} to {bandwidth} (revision {revision})."
+                "Set the bandwidth limit of group {group} to {bandwidth} (revision {}).",
+                changed.revision
             );
-            format.show_result(
-                &ChangeOutput {
-                    id: &group,
-                    revision,
-                },
-                message,
-            )
+            format.show_result(&changed, message)
         }
         GroupsCommand::Delete { group, force } => {
-            with_deadline(groups.delete(v1::DeleteGroupRequest {
+            let response = with_deadline(groups.delete(v1::DeleteGroupRequest {
                 group: group.clone(),
                 force,
             }))
             .await?;
-            format.show_result(
-                &DeleteOutput { deleted: &group },
-                format_args!("Deleted group {group}."),
-            )
+            format.show_result(&response, format_args!("Deleted group {group}."))
         }
         GroupsCommand::Recover(args) => recover::run(&command.api, args, format).await,
         GroupsCommand::Rebalance { group, dry_run } => {
@@ -263,13 +239,8 @@ pub(crate) async fn run(
                 ),
                 (_, false) => format!("Closing {} between transactions.", count_sessions(count)),
             };
-            format.show_result(&RebalancedSessions { count, dry_run }, message)?;
-            match response.unreachable.first() {
-                Some(v1::UnreachableGateway { gateway, message }) => {
-                    anyhow::bail!("sessions on gateway {gateway} are not included: {message}")
-                }
-                None => Ok(()),
-            }
+            format.show_result(&response, message)?;
+            fail_if_unreachable(&response.unreachable)
         }
         GroupsCommand::Status { group, .. } => {
             format.show(&fetch_status(&command.api, &group).await?)
@@ -278,12 +249,11 @@ pub(crate) async fn run(
 }
 
 /// Changes the limit in the group's configuration, unless someone else changes that meanwhile.
-/// Returns the new revision.
 async fn set_bandwidth(
     api: &ConnectionArgs,
     group: &str,
     bandwidth: BandwidthLimit,
-) -> anyhow::Result<u64> {
+) -> anyhow::Result<v1::ChangeResponse> {
     let mut config = api.connect().await?.config();
     let current = with_deadline(config.get(v1::GetConfigRequest {
         group: group.to_owned(),
@@ -301,16 +271,12 @@ async fn set_bandwidth(
         document,
         expected_revision: Some(current.revision),
     };
-    Ok(with_deadline(config.set(request)).await?.revision)
+    Ok(with_deadline(config.set(request)).await?)
 }
 
-async fn fetch_status(api: &ConnectionArgs, group: &str) -> anyhow::Result<GroupStatusView> {
+async fn fetch_status(api: &ConnectionArgs, group: &str) -> anyhow::Result<v1::GroupStatus> {
     let request = v1::GetGroupStatusRequest {
         group: group.to_owned(),
     };
-    Ok(
-        with_deadline(api.connect().await?.groups().get_status(request))
-            .await?
-            .into(),
-    )
+    Ok(with_deadline(api.connect().await?.groups().get_status(request)).await?)
 }

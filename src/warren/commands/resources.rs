@@ -1,15 +1,16 @@
 //! `warren resources`: manages and tests resources.
 
 use clap::{ArgGroup, Args, Subcommand};
-use warren_api::{convert::ResourceMessage, v1};
+use warren_api::v1;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{
-        AgentLabel, AgentRef, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown,
-        spec::{AgentsSpec, HealthCheckSpec, ResourceSpec},
+        AgentLabel, AgentRef, HttpConfig, Policy, ResourceSpec, ResourceType, SourceAcl, WhenDown,
+        spec::{AgentsSpec, HealthCheckSpec},
     },
     id::Name,
     net::destination::Target,
+    status::target_usage::DEVICE_ADVICE,
 };
 
 mod hosts_file;
@@ -23,12 +24,13 @@ use resolve_and_confirm::{confirm_delete, resolve_group};
 use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
+    sessions::print_outdated_sessions,
 };
 use crate::{
     client::with_deadline,
     exit::{CliError, Exit},
-    output::{OutputFormat, PaginationArgs, RowList, print, print_stderr},
-    views::{ChangeOutput, ProbeResultView, ResourceDetails},
+    output::{OutputFormat, PaginationArgs, print, print_stderr},
+    views::no_auth_warning,
 };
 
 #[derive(Debug, Subcommand)]
@@ -123,14 +125,7 @@ pub(crate) struct CreateResourceArgs {
     #[arg(long, value_name = "GROUP")]
     group: String,
     #[command(flatten)]
-    options: ResourceFlags,
-    #[command(flatten)]
-    logins: LoginFlags,
-    #[command(flatten)]
-    metadata: MetadataArgs,
-    /// Fail unless the group's config is at this revision
-    #[arg(long, value_name = "N")]
-    expect_revision: Option<u64>,
+    settings: ResourceArgs,
 }
 
 #[derive(Debug, Args)]
@@ -143,6 +138,14 @@ pub(crate) struct UpdateResourceArgs {
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
     #[command(flatten)]
+    settings: ResourceArgs,
+}
+
+// The options that `create` and `update` share.
+#[derive(Debug, Args)]
+#[group(skip)]
+struct ResourceArgs {
+    #[command(flatten)]
     options: ResourceFlags,
     #[command(flatten)]
     logins: LoginFlags,
@@ -153,7 +156,6 @@ pub(crate) struct UpdateResourceArgs {
     expect_revision: Option<u64>,
 }
 
-// The options that `create` and `update` share.
 #[derive(Debug, Args)]
 #[group(id = "changes", multiple = true)]
 #[command(group = ArgGroup::new("settings").args(["http", "folder", "commands"]))]
@@ -261,6 +263,22 @@ fn resource_type_help() -> String {
     )
 }
 
+impl ResourceArgs {
+    fn into_request(self, group: String, name: String) -> anyhow::Result<v1::Resource> {
+        let settings = v1::Resource::from_spec(&self.options.to_spec(self.logins))?;
+        Ok(v1::Resource {
+            group,
+            name,
+            listen: self.options.listen,
+            labels: self.metadata.labels(),
+            display_name: self.metadata.display_name,
+            external_id: self.metadata.external_id,
+            expected_revision: self.expect_revision,
+            ..settings
+        })
+    }
+}
+
 impl ResourceFlags {
     fn to_spec(&self, logins: LoginFlags) -> ResourceSpec {
         let selects_agents =
@@ -302,30 +320,38 @@ impl ResourceFlags {
 }
 
 /// Prints a resource, and its warnings on standard error.
-fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result<()> {
-    let resource = ResourceDetails::from(view);
-    format.show(&resource)?;
-    super::sessions::print_outdated_sessions(resource.outdated_sessions, Some(&resource.group));
-    resource
-        .no_auth_warning()
-        .iter()
-        .flat_map(|warning| warning.lines())
-        .for_each(print_stderr);
-    resource
-        .warnings
-        .iter()
-        .for_each(|warning| print_stderr(format!("warning: {warning}")));
-    if resource
-        .warnings
-        .iter()
-        .any(|warning| warning.ends_with(warren_core::status::target_usage::DEVICE_ADVICE))
-    {
-        let ResourceDetails { name, group, .. } = &resource;
-        print_stderr(format_args!(
-            "hint: run `warren resources update {name} --group {group} --health-check off`"
-        ));
+fn show_resource(resource: &v1::Resource, format: OutputFormat) -> anyhow::Result<()> {
+    format.show(resource)?;
+    print_outdated_sessions(resource.outdated_sessions, Some(&resource.group));
+    if let Some(warning) = no_auth_warning(resource) {
+        warning.lines().for_each(print_stderr);
+    }
+    for warning in &resource.warnings {
+        print_stderr(format_args!("warning: {warning}"));
+        if warning.ends_with(DEVICE_ADVICE) {
+            print_stderr(format_args!(
+                "hint: run `warren resources update {} --group {} --health-check off`",
+                resource.name, resource.group
+            ));
+        }
     }
     Ok(())
+}
+
+/// Says why a test has failed, or returns `None` if any agent has reached the resource.
+fn test_failure(results: &[v1::ProbeResult]) -> Option<&'static str> {
+    let outcomes: Vec<_> = results.iter().map(|probe| probe.result.as_str()).collect();
+    if outcomes.contains(&"ok") {
+        None
+    } else if outcomes.contains(&"login_failed") || outcomes.contains(&"secret_not_allowed") {
+        Some("failed to log in to resource")
+    } else if outcomes.is_empty() {
+        Some("no agent matches the agent selector of resource")
+    } else if outcomes.contains(&"no_tunnel") {
+        Some("no agent connected to this gateway can reach resource")
+    } else {
+        Some("no agent can reach resource")
+    }
 }
 
 pub(crate) async fn run(
@@ -336,21 +362,10 @@ pub(crate) async fn run(
     let mut resources = api.resources();
     match command.subcommand {
         ResourcesCommand::Create(args) => {
-            let spec = args.options.to_spec(args.logins);
-            let request = v1::CreateResourceRequest {
-                group: args.group,
-                name: args.name,
-                listen: args.options.listen.unwrap_or_default(),
-                labels: args.metadata.labels(),
-                display_name: args.metadata.display_name.unwrap_or_default(),
-                external_id: args.metadata.external_id.unwrap_or_default(),
-                expected_revision: args.expect_revision,
-                ..Default::default()
-            };
-            let request = request.with_spec(spec);
-            let note = port_hint::hint_for_target(request.target.as_str());
+            let request = args.settings.into_request(args.group, args.name)?;
+            let note = port_hint::hint_for_target(request.target());
             show_resource(
-                Box::pin(with_deadline(resources.create(request))).await?,
+                &Box::pin(with_deadline(resources.create(request))).await?,
                 format,
             )?;
             note.into_iter().for_each(print_stderr);
@@ -374,13 +389,7 @@ pub(crate) async fn run(
             };
             let response = with_deadline(resources.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(
-                &response
-                    .resources
-                    .into_iter()
-                    .map(ResourceDetails::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         ResourcesCommand::Hosts { group } => {
             let request = v1::ListResourcesRequest {
@@ -394,7 +403,7 @@ pub(crate) async fn run(
             let group = resolve_group(&api, group, &name).await?;
             let response =
                 with_deadline(resources.get(v1::GetResourceRequest { group, name })).await?;
-            show_resource(response, format)
+            show_resource(&response, format)
         }
         ResourcesCommand::Test { name, group } => {
             let group = resolve_group(&api, group, &name).await?;
@@ -403,39 +412,19 @@ pub(crate) async fn run(
                 name: name.clone(),
             };
             let response = with_deadline(resources.test(request)).await?;
-            let results: RowList<_> = response
-                .results
-                .into_iter()
-                .map(ProbeResultView::from)
-                .collect();
-            format.show(&results)?;
-            if !results.0.iter().any(ProbeResultView::is_ok) {
-                let message = match results.0.iter().any(ProbeResultView::has_no_tunnel) {
-                    _ if results.0.iter().any(ProbeResultView::is_login_failure) => {
-                        "failed to log in to resource"
-                    }
-                    _ if results.0.is_empty() => "no agent matches the agent selector of resource",
-                    true => "no agent connected to this gateway can reach resource",
-                    false => "no agent can reach resource",
-                };
-                return Err(CliError::new(Exit::Failed, format!("{message} `{name}`")).into());
+            format.show(&response)?;
+            match test_failure(&response.results) {
+                Some(message) => {
+                    Err(CliError::new(Exit::Failed, format!("{message} `{name}`")).into())
+                }
+                None => Ok(()),
             }
-            Ok(())
         }
         ResourcesCommand::Update(args) => {
-            let spec = args.options.to_spec(args.logins);
-            let request = v1::UpdateResourceRequest {
-                group: resolve_group(&api, args.group, &args.name).await?,
-                name: args.name,
-                listen: args.options.listen,
-                labels: args.metadata.labels(),
-                display_name: args.metadata.display_name,
-                external_id: args.metadata.external_id,
-                expected_revision: args.expect_revision,
-                ..Default::default()
-            };
+            let group = resolve_group(&api, args.group, &args.name).await?;
+            let request = args.settings.into_request(group, args.name)?;
             show_resource(
-                Box::pin(with_deadline(resources.update(request.with_spec(spec)))).await?,
+                &Box::pin(with_deadline(resources.update(request))).await?,
                 format,
             )
         }
@@ -459,13 +448,7 @@ pub(crate) async fn run(
             };
             let changed = with_deadline(resources.delete(request)).await?;
             let message = format!("Deleted resource {name} (revision {})", changed.revision);
-            format.show_result(
-                &ChangeOutput {
-                    id: &name,
-                    revision: changed.revision,
-                },
-                message,
-            )
+            format.show_result(&changed, message)
         }
     }
 }

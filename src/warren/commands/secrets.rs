@@ -20,8 +20,7 @@ use super::ApiCommand;
 use crate::{
     client::{AdminClient, with_deadline},
     exit::CliError,
-    output::{OutputFormat, RowList},
-    views::{DeleteOutput, SecretView},
+    output::OutputFormat,
 };
 
 mod policy_flags;
@@ -86,24 +85,15 @@ pub(crate) async fn run(
         SecretsCommand::List { group } => {
             let response =
                 with_deadline(api.secrets().list(v1::ListSecretsRequest { group })).await?;
-            format.show(
-                &response
-                    .secrets
-                    .into_iter()
-                    .map(SecretView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         SecretsCommand::Delete { name, group } => {
-            with_deadline(api.secrets().delete(v1::DeleteSecretRequest {
+            let response = with_deadline(api.secrets().delete(v1::DeleteSecretRequest {
                 group,
                 name: name.clone(),
             }))
             .await?;
-            format.show_result(
-                &DeleteOutput { deleted: &name },
-                format!("Deleted secret {name}."),
-            )
+            format.show_result(&response, format!("Deleted secret {name}."))
         }
     }
 }
@@ -139,12 +129,12 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
     let stored = with_deadline(api.secrets().set(request)).await?;
     sealing_key::replace_changed_pin(&group, group_id, &key)?;
     // Show what was sealed here, not what the gateway says about it.
-    let secret = SecretView::from(v1::Secret {
+    let secret = v1::Secret {
         name: name.to_string(),
         site_key_fingerprint: key.fingerprint(),
         policy: Some(convert::secret_policy_to_proto(&policy)),
         ..stored
-    });
+    };
     format.show(&secret)
 }
 

@@ -2,15 +2,13 @@
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use serde::Serialize;
 use warren_api::v1;
 
 use super::{ApiCommand, monitoring::audit::to_api_timestamp};
 use crate::{
     cli::value_parsers::parse_since,
     client::with_deadline,
-    output::{OutputFormat, RowList, print_stderr},
-    views::SessionView,
+    output::{OutputFormat, print_stderr},
 };
 
 mod follow;
@@ -94,17 +92,6 @@ pub(crate) struct FilterArgs {
     outdated: bool,
 }
 
-#[derive(Debug, Serialize)]
-struct TerminatedSessions {
-    count: u32,
-    dry_run: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct TerminatedSession<'a> {
-    terminated: &'a str,
-}
-
 pub(crate) async fn run(
     command: ApiCommand<SessionsCommand>,
     format: OutputFormat,
@@ -166,13 +153,7 @@ pub(crate) async fn run(
                     "warning: sessions on gateway {gateway} are not included: {reason}"
                 ));
             }
-            format.show(
-                &response
-                    .sessions
-                    .into_iter()
-                    .map(SessionView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         SessionsCommand::Terminate {
             id: None,
@@ -194,32 +175,27 @@ pub(crate) async fn run(
                 "Terminated"
             };
             let message = format!("{verb} {}.", count_sessions(response.count));
-            format.show_result(
-                &TerminatedSessions {
-                    count: response.count,
-                    dry_run,
-                },
-                message,
-            )?;
-            match response.unreachable.first() {
-                Some(v1::UnreachableGateway { gateway, message }) => {
-                    anyhow::bail!("sessions on gateway {gateway} are not included: {message}")
-                }
-                None => Ok(()),
-            }
+            format.show_result(&response, message)?;
+            fail_if_unreachable(&response.unreachable)
         }
         SessionsCommand::Terminate { id: Some(id), .. } => {
-            with_deadline(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() }))
-                .await?;
-            format.show_result(
-                &TerminatedSession { terminated: &id },
-                format_args!("Terminated session {id}."),
-            )
+            let response =
+                with_deadline(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() }))
+                    .await?;
+            format.show_result(&response, format_args!("Terminated session {id}."))
         }
-        SessionsCommand::Show { id } => format.show(&SessionView::from(
-            with_deadline(sessions.get(v1::GetSessionRequest { id })).await?,
-        )),
+        SessionsCommand::Show { id } => {
+            format.show(&with_deadline(sessions.get(v1::GetSessionRequest { id })).await?)
+        }
     }
+}
+
+/// Fails if a command has missed the sessions on a gateway.
+pub(super) fn fail_if_unreachable(unreachable: &[v1::UnreachableGateway]) -> anyhow::Result<()> {
+    if let Some(v1::UnreachableGateway { gateway, message }) = unreachable.first() {
+        anyhow::bail!("sessions on gateway {gateway} are not included: {message}");
+    }
+    Ok(())
 }
 
 /// Reports the sessions that a change has left on old targets, if there are any. `group` is `None`

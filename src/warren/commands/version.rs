@@ -93,7 +93,7 @@ async fn gateway_version(args: &ConnectionArgs) -> anyhow::Result<String> {
     Ok(timeout(GATEWAY_TIMEOUT, fetch)
         .await
         .map_err(timed_out)??
-        .gateway
+        .gateway()
         .version)
 }
 

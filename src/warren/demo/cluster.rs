@@ -144,11 +144,11 @@ impl<'a> DemoCluster<'a> {
         name: &'static str,
         target: String,
     ) -> anyhow::Result<DemoEndpoint> {
-        let request = v1::CreateResourceRequest {
+        let request = v1::Resource {
             group: GROUP.into(),
             name: name.into(),
-            target,
-            listen: "127.0.0.1:0".into(),
+            target: Some(target),
+            listen: Some("127.0.0.1:0".into()),
             ..Default::default()
         };
         (self
@@ -161,11 +161,11 @@ impl<'a> DemoCluster<'a> {
             let status = self.wait_until(is_group_formed).await?;
             let mut resources = status.resources.into_iter();
             if let Some(resource) =
-                resources.find(|resource| resource.name == name && !resource.listen.is_empty())
+                resources.find(|resource| resource.name == name && !resource.listen().is_empty())
             {
                 return Ok(DemoEndpoint {
                     resource: name,
-                    listen: resource.listen,
+                    listen: resource.listen().to_owned(),
                 });
             }
             sleep(POLL_INTERVAL).await;

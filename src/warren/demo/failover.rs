@@ -179,7 +179,7 @@ async fn time_first_session(client: &LoadClient, killed: Instant) -> u64 {
 
 /// Milliseconds from the kill until the group has committed a configuration change.
 async fn time_first_config_change(demo: &DemoCluster<'_>, killed: Instant) -> anyhow::Result<u64> {
-    let request = v1::UpdateResourceRequest {
+    let request = v1::Resource {
         group: GROUP.into(),
         name: WEB.into(),
         description: Some("Sample web server".into()),

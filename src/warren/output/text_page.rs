@@ -2,7 +2,7 @@
 
 use comfy_table::{ColumnConstraint, Table, Width, presets};
 
-use super::escape_control_chars;
+use super::{TableRow, escape_control_chars};
 
 mod columns;
 
@@ -110,6 +110,14 @@ impl TextPage {
                 "(use -o wide to also show: {})\n",
                 names.join(", ")
             ));
+        }
+    }
+
+    /// Adds a table with one row for each item, followed by the items' notes.
+    pub(crate) fn rows<T: TableRow>(&mut self, items: &[T]) {
+        self.table(T::COLUMNS, items.iter().map(T::cells));
+        for item in items {
+            item.render_notes(self);
         }
     }
 

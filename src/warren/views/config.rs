@@ -4,26 +4,16 @@ use serde::Serialize;
 use serde_json::Value;
 use warren_api::v1;
 
-use super::DisplayTime;
-use crate::output::{TableRow, TextPage, View};
+use super::short_time;
+use crate::output::{TableRow, TextPage, View, cells};
 
-/// One revision of a configuration. Table format prints the YAML text, and other formats the parsed
-/// value.
+/// One revision of a configuration. Table format prints only the YAML text.
 #[derive(Debug, Serialize)]
 pub(crate) struct ConfigDocumentView {
-    pub(crate) group: String,
-    pub(crate) revision: u64,
+    #[serde(flatten)]
+    pub(crate) response: v1::ConfigDocument,
+    /// The parsed document, for tools that read only JSON.
     pub(crate) config: Value,
-    #[serde(skip)]
-    pub(crate) document: String,
-}
-
-#[derive(Debug, Serialize)]
-pub(crate) struct HistoryEntryView {
-    revision: u64,
-    author: String,
-    created: DisplayTime,
-    diff: Vec<String>,
 }
 
 /// The differences between two configurations, as lines that start with `-` or `+`.
@@ -36,7 +26,7 @@ pub(crate) struct ConfigDiffView {
 
 impl View for ConfigDocumentView {
     fn render(&self, page: &mut TextPage) {
-        page.document(&self.document);
+        page.document(&self.response.document);
     }
 }
 
@@ -46,33 +36,15 @@ impl View for ConfigDiffView {
     }
 }
 
-impl From<v1::HistoryEntry> for HistoryEntryView {
-    fn from(entry: v1::HistoryEntry) -> Self {
-        let v1::HistoryEntry {
-            revision,
-            author,
-            create_time,
-            diff,
-            document: _,
-        } = entry;
-        Self {
-            revision,
-            author,
-            created: DisplayTime::from(create_time),
-            diff,
-        }
-    }
-}
-
-impl TableRow for HistoryEntryView {
+impl TableRow for v1::HistoryEntry {
     const COLUMNS: &'static [&'static str] = &["REVISION", "TIME", "AUTHOR", "CHANGE"];
 
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.revision.to_string(),
-            self.created.relative(),
-            self.author.clone(),
-            self.diff.join("\n"),
+        cells![
+            self.revision,
+            short_time(self.create_time),
+            self.author,
+            self.diff.join("\n")
         ]
     }
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 use warren_agent::StoppedAgent;
 use warren_core::id::AgentId;
 
-use crate::output::{TextPage, View};
+use crate::output::{TableRow, TextPage, View, cells};
 
 /// The plan or result of a quorum recovery. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
@@ -112,27 +112,26 @@ impl View for RecoveryView {
                 self.last_log, self.term, self.committed
             ),
         );
-        let yes_no = |value: bool| if value { "yes" } else { "no" }.to_owned();
-        page.table(
-            &["ID", "NAME", "ADDRESS", "VOTER", "REACHABLE", "RETAINED"],
-            self.members.iter().map(|member| {
-                let RecoveryMemberView {
-                    id,
-                    name,
-                    address,
-                    voter,
-                    reachable,
-                    retained,
-                } = member;
-                vec![
-                    id.clone(),
-                    name.clone(),
-                    address.clone(),
-                    yes_no(*voter),
-                    yes_no(*reachable),
-                    yes_no(*retained),
-                ]
-            }),
-        );
+        page.rows(&self.members);
     }
+}
+
+impl TableRow for RecoveryMemberView {
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "NAME", "ADDRESS", "VOTER", "REACHABLE", "RETAINED"];
+
+    fn cells(&self) -> Vec<String> {
+        cells![
+            self.id,
+            self.name,
+            self.address,
+            yes_or_no(self.voter),
+            yes_or_no(self.reachable),
+            yes_or_no(self.retained)
+        ]
+    }
+}
+
+const fn yes_or_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
 }

@@ -1,198 +1,237 @@
 //! Output of `warren resources`.
 
-use serde::Serialize;
-use warren_api::{convert::ResourceMessage, v1};
+use serde_json::Value;
+use warren_api::{enum_names::ApiEnum, v1};
 use warren_core::config::{
-    Policy, ResourceType, WhenDown,
-    spec::{AgentsSpec, AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
+    ResourceSpec, ResourceType, WhenDown,
+    spec::{AgentsSpec, AuthSpec, HealthCheckSpec, SecretSpec, TlsSpec},
 };
 
-use super::{ConditionView, condition::render_conditions, metadata::MetadataView};
-use crate::output::{TableRow, TextPage, View};
+use super::{condition::render_conditions, format_labels, render_metadata, timestamp::millis};
+use crate::output::{TableRow, TextPage, View, cells};
 
-/// A resource with its settings and health. Scripts depend on the first four fields.
-#[derive(Debug, Serialize)]
-pub(crate) struct ResourceDetails {
-    pub(crate) name: String,
-    pub(crate) group: String,
-    pub(crate) listen: String,
-    pub(crate) revision: u64,
-    /// The resource's settings, with the same keys as in the group's config.
-    #[serde(flatten)]
-    spec: Box<ResourceSpec>,
-    auth: GatewayAuth,
-    #[serde(flatten)]
-    metadata: MetadataView,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    host: String,
-    healthy_agents: u32,
-    total_agents: u32,
-    pending_agents: u32,
-    problems: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    failing_targets: Vec<FailingTargetView>,
-    conditions: Vec<ConditionView>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) warnings: Vec<String>,
-    /// The sessions that an update has left on an earlier target.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub(crate) outdated_sessions: u32,
-}
+impl TableRow for v1::Resource {
+    const COLUMNS: &'static [&'static str] = &[
+        "RESOURCE",
+        "GROUP",
+        "TYPE",
+        "LISTEN",
+        "AUTH",
+        "HEALTHY",
+        "TARGET",
+        "POLICY",
+        "REVISION",
+        "DESCRIPTION",
+        "DISPLAY NAME",
+        "EXTERNAL ID",
+        "LABELS",
+    ];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum GatewayAuth {
-    None,
-    SourceNetwork,
-    Token,
-    Unknown,
-}
-
-/// A target that one agent does not use.
-#[derive(Debug, Serialize)]
-struct FailingTargetView {
-    target: String,
-    agent_id: String,
-    agent_name: String,
-    code: String,
-    message: String,
-}
-
-impl From<v1::FailingTarget> for FailingTargetView {
-    fn from(failing: v1::FailingTarget) -> Self {
-        let v1::FailingTarget {
-            target,
-            agent_id,
-            agent_name,
-            code,
-            message,
-        } = failing;
-        Self {
-            target,
-            agent_id,
-            agent_name,
-            code,
-            message,
-        }
-    }
-}
-
-const fn is_zero(count: &u32) -> bool {
-    *count == 0
-}
-
-impl From<v1::ResourceView> for ResourceDetails {
-    fn from(view: v1::ResourceView) -> Self {
-        Self {
-            // A newer gateway may send a type that this client does not know. The rest is still
-            // worth showing.
-            spec: Box::new(view.to_spec().unwrap_or_default()),
-            auth: match view.auth() {
-                v1::Auth::None => GatewayAuth::None,
-                v1::Auth::Token => GatewayAuth::Token,
-                v1::Auth::SourceNetwork => GatewayAuth::SourceNetwork,
-                v1::Auth::Unspecified | v1::Auth::DedicatedPort => GatewayAuth::Unknown,
-            },
-            conditions: ConditionView::list(&view.conditions, &view.group, &view.name),
-            name: view.name,
-            metadata: MetadataView::new(view.display_name, view.external_id, view.labels),
-            group: view.group,
-            listen: view.listen,
-            revision: view.revision,
-            host: view.host,
-            healthy_agents: view.healthy_agents,
-            total_agents: view.total_agents,
-            pending_agents: view.pending_agents,
-            problems: view.problems,
-            failing_targets: view.failing_targets.into_iter().map(Into::into).collect(),
-            warnings: view.warnings,
-            outdated_sessions: view.outdated_sessions,
-        }
-    }
-}
-
-impl ResourceDetails {
-    /// Returns a warning if any client that can reach the resource's port can use it.
-    pub(crate) fn no_auth_warning(&self) -> Option<String> {
-        let Self { name, listen, .. } = self;
-        (self.auth == GatewayAuth::None && self.spec.allowed_networks.is_empty() && !listen.is_empty()).then(|| {
-            format!(
-                "warning: resource `{name}` has no authentication at the gateway: anyone who can reach {listen} can connect to it\n\
-                 hint: restrict it with `warren resources update {name} --callers token` or `--callers CIDR`"
-            )
-        })
-    }
-
-    fn describe_auth(&self) -> String {
-        let auth = match self.auth {
-            GatewayAuth::None | GatewayAuth::SourceNetwork => "none",
-            GatewayAuth::Token => "token required",
-            GatewayAuth::Unknown => "unknown",
+    fn cells(&self) -> Vec<String> {
+        let target = match &self.settings {
+            Some(v1::resource::Settings::Folder(folder)) => &folder.name,
+            Some(v1::resource::Settings::Commands(commands)) => &commands.name,
+            _ => self.target(),
         };
-        match &self.spec.allowed_networks[..] {
-            [] => auth.to_owned(),
-            networks => format!("{auth} (from {})", networks.join(", ")),
+        let healthy = format!("{}/{}", self.healthy_agents, self.total_agents);
+        cells![
+            self.name,
+            self.group,
+            self.r#type().json_name(),
+            self.listen(),
+            describe_auth(self),
+            healthy,
+            target,
+            effective_policy(self),
+            self.revision,
+            self.description(),
+            self.display_name(),
+            self.external_id(),
+            format_labels(&self.labels)
+        ]
+    }
+
+    fn render_notes(&self, page: &mut TextPage) {
+        let title = format!("resource {}/{}", self.group, self.name);
+        render_conditions(page, &title, &self.conditions, &self.group, &self.name);
+    }
+}
+
+impl View for v1::Resource {
+    fn render(&self, page: &mut TextPage) {
+        // A newer gateway may send a type that this client does not know. The rest is still worth
+        // showing.
+        let spec = self.to_spec().unwrap_or_default();
+        let mut listen = self.listen().to_owned();
+        if self.r#type() == v1::ResourceType::Tcp && self.auth() == v1::Auth::Token {
+            listen += " (closed; use `warren connect` with a token)";
         }
+        page.field("resource", &self.name);
+        render_metadata(page, self.display_name(), self.external_id(), &self.labels);
+        page.field("group", &self.group);
+        page.field("type", or_empty(&spec.r#type));
+        page.field("description", self.description());
+        page.field("listen", listen);
+        page.field("public address", &self.host);
+        page.field("auth", describe_auth(self));
+        render_target(page, &spec);
+        page.field(
+            "agents",
+            or_empty(&spec.agents.as_ref().map(describe_agents)),
+        );
+        page.field("policy", effective_policy(self));
+        render_other_settings(page, &spec);
+        render_health(page, self, &spec);
+        page.field("revision", self.revision);
+        self.render_notes(page);
     }
+}
 
-    /// Returns the name of the folder or command set that the resource serves.
-    fn folder_or_command_set_name(&self) -> Option<String> {
-        self.spec
-            .folder
-            .as_ref()
-            .or(self.spec.commands.as_ref())?
-            .name
-            .clone()
+impl TableRow for v1::ProbeResult {
+    const COLUMNS: &'static [&'static str] = &["AGENT", "RESULT", "DURATION", "DETAIL"];
+
+    fn cells(&self) -> Vec<String> {
+        cells![
+            self.agent_name,
+            self.result,
+            millis(self.duration),
+            self.message
+        ]
     }
+}
 
-    /// Returns the policy by which sessions are routed, which a session limit overrides.
-    fn effective_policy(&self) -> Option<Policy> {
-        self.spec
-            .max_sessions
-            .map(|_| Policy::ActiveStandby)
-            .or(self.spec.policy)
+fn render_target(page: &mut TextPage, spec: &ResourceSpec) {
+    page.field("target", or_empty(&spec.target));
+    page.field("fallback targets", spec.fallback_targets.join(", "));
+    if let Some(folder) = &spec.folder {
+        page.field("folder", or_empty(&folder.name));
     }
-
-    fn render_settings(&self, page: &mut TextPage) {
-        let spec = &*self.spec;
-        page.field("target", or_empty(&spec.target));
-        page.field("fallback targets", spec.fallback_targets.join(", "));
-        let label = if spec.folder.is_some() {
-            "folder"
+    if let Some(commands) = &spec.commands {
+        page.field("command set", or_empty(&commands.name));
+    }
+    for login in spec.logins.values() {
+        page.field("user", or_empty(&login.user));
+        page.field("password", describe_secret(&login.password));
+        page.field("database", or_empty(&login.database));
+        page.field(
+            "target TLS",
+            login
+                .tls
+                .as_ref()
+                .map_or_else(|| "prefer".to_owned(), describe_tls),
+        );
+        page.field("implicit TLS", or_empty(&login.implicit_tls));
+    }
+    if let Some(http) = &spec.http {
+        let host = if http.preserve_host {
+            "preserved".to_owned()
         } else {
-            "command set"
+            or_empty(&http.host)
         };
-        page.field(label, or_empty(&self.folder_or_command_set_name()));
-        for login in spec.logins.values() {
-            page.field("user", or_empty(&login.user));
-            page.field("password", describe_secret(&login.password));
-            page.field("database", or_empty(&login.database));
-            page.field(
-                "target TLS",
-                login
-                    .tls
-                    .as_ref()
-                    .map_or_else(|| "prefer".to_owned(), describe_tls),
-            );
-            page.field("implicit TLS", or_empty(&login.implicit_tls));
-        }
-        if let Some(http) = &spec.http {
-            page.field("target TLS", or_empty(&http.tls.as_ref().map(describe_tls)));
-            let host = if http.preserve_host {
-                "preserved".to_owned()
-            } else {
-                or_empty(&http.host)
-            };
-            page.field("host header", host);
-            page.field(
-                "client certificate",
-                describe_secret(&http.client_certificate),
-            );
-            page.field(
-                "target auth",
-                or_empty(&http.auth.as_ref().and_then(describe_target_auth)),
-            );
-        }
+        page.field("target TLS", or_empty(&http.tls.as_ref().map(describe_tls)));
+        page.field("host header", host);
+        page.field(
+            "client certificate",
+            describe_secret(&http.client_certificate),
+        );
+        page.field(
+            "target auth",
+            or_empty(&http.auth.as_ref().and_then(describe_target_auth)),
+        );
+    }
+}
+
+/// Shows the plain values that have no line of their own, such as `max_sessions`, by their keys.
+fn render_other_settings(page: &mut TextPage, spec: &ResourceSpec) {
+    const SHOWN_ELSEWHERE: [&str; 7] = [
+        "type",
+        "description",
+        "callers",
+        "target",
+        "policy",
+        "when_down",
+        "proxy_protocol",
+    ];
+    let Ok(Value::Object(settings)) = serde_json::to_value(spec) else {
+        return;
+    };
+    for (key, value) in settings {
+        let text = match value {
+            _ if SHOWN_ELSEWHERE.contains(&key.as_str()) => continue,
+            Value::Array(_) | Value::Object(_) => continue,
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        page.field(&key.replace('_', " "), text);
+    }
+}
+
+fn render_health(page: &mut TextPage, resource: &v1::Resource, spec: &ResourceSpec) {
+    let healthy = format!("{} of {}", resource.healthy_agents, resource.total_agents);
+    match resource.pending_agents {
+        0 => page.field("healthy agents", healthy),
+        pending => page.field("healthy agents", format!("{healthy} ({pending} pending)")),
+    }
+    for problem in &resource.problems {
+        page.field("unreachable from", problem);
+    }
+    for failing in &resource.failing_targets {
+        page.field(
+            "target not in use",
+            format!(
+                "{} from {}: {}",
+                failing.target, failing.agent_name, failing.message
+            ),
+        );
+    }
+    page.field(
+        "health check",
+        describe_health_check(&spec.health_check.clone().unwrap_or_default()),
+    );
+    // The other types answer with an error in their own protocol.
+    if spec.r#type == Some(ResourceType::Tcp) {
+        page.field(
+            "when down",
+            format!("{} connections", spec.when_down.unwrap_or(WhenDown::Refuse)),
+        );
+    }
+    if resource.proxy_protocol() {
+        page.field("PROXY protocol", "v2");
+    }
+}
+
+/// Returns a warning if any client that can reach the resource's port can use it.
+pub(crate) fn no_auth_warning(resource: &v1::Resource) -> Option<String> {
+    let name = &resource.name;
+    let listen = resource.listen();
+    let is_open = resource.auth() == v1::Auth::None
+        && resource.allowed_networks.is_empty()
+        && !listen.is_empty();
+    is_open.then(|| {
+        format!(
+            "warning: resource `{name}` has no authentication at the gateway: anyone who can reach {listen} can connect to it\n\
+             hint: restrict it with `warren resources update {name} --callers token` or `--callers CIDR`"
+        )
+    })
+}
+
+fn describe_auth(resource: &v1::Resource) -> String {
+    let auth = match resource.auth() {
+        v1::Auth::None | v1::Auth::SourceNetwork => "none",
+        v1::Auth::Token => "token required",
+        v1::Auth::Unspecified | v1::Auth::DedicatedPort => "unknown",
+    };
+    match &resource.allowed_networks[..] {
+        [] => auth.to_owned(),
+        networks => format!("{auth} (from {})", networks.join(", ")),
+    }
+}
+
+/// Returns the policy by which sessions are routed, which a session limit overrides.
+fn effective_policy(resource: &v1::Resource) -> String {
+    match resource.max_sessions {
+        Some(_) => v1::BalancingPolicy::ActiveStandby.json_name(),
+        None => resource.policy().json_name(),
     }
 }
 
@@ -282,140 +321,22 @@ fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
     }
 }
 
-impl TableRow for ResourceDetails {
-    const COLUMNS: &'static [&'static str] = &[
-        "RESOURCE",
-        "GROUP",
-        "TYPE",
-        "LISTEN",
-        "AUTH",
-        "HEALTHY",
-        "TARGET",
-        "POLICY",
-        "REVISION",
-        "DESCRIPTION",
-        "DISPLAY NAME",
-        "EXTERNAL ID",
-        "LABELS",
-    ];
-
-    fn cells(&self) -> Vec<String> {
-        self.metadata.append_cells(vec![
-            self.name.clone(),
-            self.group.clone(),
-            or_empty(&self.spec.r#type),
-            self.listen.clone(),
-            self.describe_auth(),
-            format!("{}/{}", self.healthy_agents, self.total_agents),
-            or_empty(
-                &self
-                    .spec
-                    .target
-                    .clone()
-                    .or_else(|| self.folder_or_command_set_name()),
-            ),
-            or_empty(&self.effective_policy()),
-            self.revision.to_string(),
-            or_empty(&self.spec.description),
-        ])
-    }
-
-    fn render_notes(&self, page: &mut TextPage) {
-        render_conditions(
-            page,
-            &format!("resource {}/{}", self.group, self.name),
-            &self.conditions,
-        );
-    }
-}
-
-impl View for ResourceDetails {
-    fn render(&self, page: &mut TextPage) {
-        let spec = &*self.spec;
-        let is_tcp = spec.r#type == Some(ResourceType::Tcp);
-        page.field("resource", &self.name);
-        self.metadata.render(page);
-        page.field("group", &self.group);
-        page.field("type", or_empty(&spec.r#type));
-        page.field("description", or_empty(&spec.description));
-        if is_tcp && self.auth == GatewayAuth::Token {
-            page.field(
-                "listen",
-                format!(
-                    "{} (closed; use `warren connect` with a token)",
-                    self.listen
-                ),
-            );
-        } else {
-            page.field("listen", &self.listen);
-        }
-        page.field("public address", &self.host);
-        page.field("auth", self.describe_auth());
-        self.render_settings(page);
-        page.field(
-            "agents",
-            or_empty(&spec.agents.as_ref().map(describe_agents)),
-        );
-        page.field("policy", or_empty(&self.effective_policy()));
-        page.field("max sessions", or_empty(&spec.max_sessions));
-        page.field("max session age", or_empty(&spec.max_session_age));
-        page.field("bandwidth", or_empty(&spec.bandwidth));
-        page.field("resume timeout", or_empty(&spec.resume_timeout));
-        let healthy = format!("{} of {}", self.healthy_agents, self.total_agents);
-        match self.pending_agents {
-            0 => page.field("healthy agents", healthy),
-            pending => page.field("healthy agents", format!("{healthy} ({pending} pending)")),
-        }
-        self.problems
-            .iter()
-            .for_each(|problem| page.field("unreachable from", problem));
-        for FailingTargetView {
-            target,
-            agent_name,
-            message,
-            ..
-        } in &self.failing_targets
-        {
-            page.field(
-                "target not in use",
-                format!("{target} from {agent_name}: {message}"),
-            );
-        }
-        page.field(
-            "health check",
-            describe_health_check(&spec.health_check.clone().unwrap_or_default()),
-        );
-        // The other types answer with an error in their own protocol.
-        if is_tcp {
-            page.field(
-                "when down",
-                format!("{} connections", spec.when_down.unwrap_or(WhenDown::Refuse)),
-            );
-        }
-        if spec.proxy_protocol == Some(true) {
-            page.field("PROXY protocol", "v2");
-        }
-        page.field("revision", self.revision);
-        self.render_notes(page);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
 
-    fn view(auth: v1::Auth, spec: serde_json::Value) -> ResourceDetails {
-        let view = v1::ResourceView {
+    fn view(auth: v1::Auth, spec: Value) -> v1::Resource {
+        let spec = serde_json::from_value(spec).unwrap();
+        v1::Resource {
             name: "db".into(),
             group: "demo".into(),
-            listen: "127.0.0.1:5432".into(),
+            listen: Some("127.0.0.1:5432".into()),
             revision: 3,
             auth: auth.into(),
-            ..Default::default()
-        };
-        view.with_spec(serde_json::from_value(spec).unwrap()).into()
+            ..v1::Resource::from_spec(&spec).unwrap()
+        }
     }
 
     #[test]
@@ -440,25 +361,38 @@ mod tests {
     }
 
     #[test]
+    fn plain_settings_are_shown_once_by_their_keys() {
+        let spec = json!({ "type": "mysql", "target": "db:1", "max_sessions": 3, "max_session_age": "5m" });
+        let mut page = TextPage::new(false);
+        view(v1::Auth::Token, spec).render(&mut page);
+        let text = page.finish();
+        assert!(
+            text.contains("\nmax session age  5m\nmax sessions     3\n"),
+            "{text}"
+        );
+        assert_eq!(text.matches("db:1").count(), 1, "{text}");
+    }
+
+    #[test]
     fn only_an_unrestricted_port_without_authentication_gets_a_warning() {
         let open = view(v1::Auth::None, json!({ "type": "tcp" }));
         assert!(
-            open.no_auth_warning()
+            no_auth_warning(&open)
                 .unwrap()
                 .contains("anyone who can reach 127.0.0.1:5432")
         );
-        assert_eq!(open.describe_auth(), "none");
+        assert_eq!(describe_auth(&open), "none");
         let restricted = view(
             v1::Auth::None,
             json!({ "allowed_networks": ["10.0.0.0/8"] }),
         );
         assert_eq!(
-            (restricted.no_auth_warning(), restricted.describe_auth()),
+            (no_auth_warning(&restricted), describe_auth(&restricted)),
             (None, "none (from 10.0.0.0/8)".to_owned())
         );
         let guarded = view(v1::Auth::Token, json!({ "type": "postgres" }));
         assert_eq!(
-            (guarded.no_auth_warning(), guarded.describe_auth()),
+            (no_auth_warning(&guarded), describe_auth(&guarded)),
             (None, "token required".to_owned())
         );
     }

@@ -1,235 +1,109 @@
 //! Output of `warren sessions`, including each session's routing decisions.
 
-use serde::Serialize;
-use warren_api::{time, v1};
+use warren_api::v1;
 
-use super::{DisplayTime, non_empty};
-use crate::output::{TableRow, TextPage, View};
+use super::{long_time, or, short_time, timestamp::millis};
+use crate::output::{TableRow, TextPage, View, cells};
 
-#[derive(Debug, Serialize)]
-pub(crate) struct SessionView {
-    id: String,
-    group: String,
-    resource: String,
-    caller_address: String,
-    /// The caller's name, if it used a token or a dedicated port.
-    caller_name: Option<String>,
-    agent_id: Option<String>,
-    agent_name: Option<String>,
-    targets: Vec<String>,
-    opened: DisplayTime,
-    closed: DisplayTime,
-    bytes_to_target: u64,
-    bytes_to_caller: u64,
-    outcome: String,
-    message: String,
-    trace_id: String,
-    gateway: Option<String>,
-    attempts: Vec<AttemptView>,
-}
+const ATTEMPT_COLUMNS: &[&str] = &[
+    "ATTEMPT", "AGENT", "SCORE", "SESSIONS", "DECISION", "DURATION",
+];
 
-/// One attempt to open the session through an agent.
-#[derive(Debug, Serialize)]
-struct AttemptView {
-    agent_id: Option<String>,
-    agent_name: Option<String>,
-    rule: String,
-    result: String,
-    /// Time from accepting the caller's connection to the start of this attempt.
-    start_offset_us: u64,
-    duration_us: u64,
-    candidates: Vec<CandidateView>,
-}
-
-#[derive(Debug, Serialize)]
-struct CandidateView {
-    agent_id: String,
-    agent_name: Option<String>,
-    score: f64,
-    sessions: u32,
-    exclusion_reason: Option<String>,
-}
-
-impl From<v1::Session> for SessionView {
-    fn from(session: v1::Session) -> Self {
-        Self {
-            id: session.id,
-            group: session.group,
-            resource: session.resource,
-            caller_address: session.caller_address,
-            caller_name: non_empty(session.caller_name),
-            agent_id: non_empty(session.agent_id),
-            agent_name: non_empty(session.agent_name),
-            targets: session.targets,
-            opened: DisplayTime::from(session.start_time),
-            closed: DisplayTime::from(session.end_time),
-            bytes_to_target: session.bytes_to_target,
-            bytes_to_caller: session.bytes_to_caller,
-            outcome: session.outcome,
-            message: session.message,
-            trace_id: session.trace_id,
-            gateway: non_empty(session.gateway),
-            attempts: session
-                .attempts
-                .into_iter()
-                .map(AttemptView::from)
-                .collect(),
-        }
-    }
-}
-
-impl From<v1::Attempt> for AttemptView {
-    fn from(attempt: v1::Attempt) -> Self {
-        let candidate = |v1::Candidate {
-                             agent_id,
-                             agent_name,
-                             score,
-                             sessions,
-                             exclusion_reason,
-                         }| CandidateView {
-            agent_id,
-            agent_name: non_empty(agent_name),
-            score,
-            sessions,
-            exclusion_reason: non_empty(exclusion_reason),
-        };
-        Self {
-            agent_id: non_empty(attempt.agent_id),
-            agent_name: non_empty(attempt.agent_name),
-            rule: attempt.rule,
-            result: attempt.result,
-            start_offset_us: time::to_micros(attempt.start_offset),
-            duration_us: time::to_micros(attempt.duration),
-            candidates: attempt.candidates.into_iter().map(candidate).collect(),
-        }
-    }
-}
-
-impl SessionView {
-    /// `GROUP/RESOURCE`, or `unknown` for a rejected connection that named no resource.
-    fn resource_label(&self) -> String {
-        if self.resource.is_empty() {
-            "unknown".to_owned()
-        } else {
-            format!("{}/{}", self.group, self.resource)
-        }
-    }
-}
-
-impl TableRow for SessionView {
+impl TableRow for v1::Session {
     const COLUMNS: &'static [&'static str] = &[
         "ID", "RESOURCE", "CALLER", "AGENT", "OPENED", "SENT", "RECEIVED", "OUTCOME", "ATTEMPTS",
     ];
 
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            self.resource_label(),
-            self.caller_name
-                .clone()
-                .unwrap_or_else(|| self.caller_address.clone()),
-            self.agent_name
-                .clone()
-                .or_else(|| self.agent_id.clone())
-                .unwrap_or_default(),
-            self.opened.relative(),
+        cells![
+            self.id,
+            describe_resource(self),
+            or(&self.caller_name, &self.caller_address),
+            or(&self.agent_name, &self.agent_id),
+            short_time(self.start_time),
             format_bytes(self.bytes_to_target),
             format_bytes(self.bytes_to_caller),
-            self.outcome.clone(),
-            self.attempts.len().to_string(),
+            self.outcome,
+            self.attempts.len()
         ]
     }
 }
 
-impl View for SessionView {
+impl View for v1::Session {
     fn render(&self, page: &mut TextPage) {
         page.field("session", &self.id);
-        page.field("resource", self.resource_label());
-        let caller = match &self.caller_name {
-            Some(name) => format!("{name} ({})", self.caller_address),
-            None => self.caller_address.clone(),
-        };
-        page.field("caller", caller);
-        if !self.targets.is_empty() {
-            page.field("target", self.targets.join(" or "));
-        }
-        let agent = match (&self.agent_name, &self.agent_id) {
-            (Some(name), Some(id)) => format!("{name} ({id})"),
-            (_, id) => id.clone().unwrap_or_else(|| "none".into()),
-        };
-        page.field("agent", agent);
-        page.field("opened", self.opened.absolute_and_relative());
-        page.field("closed", self.closed.absolute_and_relative());
+        page.field("resource", describe_resource(self));
+        page.field(
+            "caller",
+            name_with_detail(&self.caller_name, &self.caller_address),
+        );
+        page.field("target", self.targets.join(" or "));
+        page.field(
+            "agent",
+            name_with_detail(&self.agent_name, or(&self.agent_id, "none")),
+        );
+        page.field("opened", long_time(self.start_time));
+        page.field("closed", long_time(self.end_time));
         page.field("caller to target", format_bytes(self.bytes_to_target));
         page.field("target to caller", format_bytes(self.bytes_to_caller));
         page.field("outcome", &self.outcome);
         page.field("detail", &self.message);
         page.field("trace ID", &self.trace_id);
-        page.field("gateway", self.gateway.as_deref().unwrap_or("unknown"));
+        page.field("gateway", or(&self.gateway, "unknown"));
         let rows = self
             .attempts
             .iter()
-            .enumerate()
-            .flat_map(|(number, attempt)| attempt.rows(number + 1));
-        page.table(
-            &[
-                "ATTEMPT", "AGENT", "SCORE", "SESSIONS", "DECISION", "DURATION",
-            ],
-            rows,
-        );
+            .zip(1..)
+            .flat_map(|(attempt, number)| attempt_rows(attempt, number));
+        page.table(ATTEMPT_COLUMNS, rows);
     }
 }
 
-impl AttemptView {
-    /// Returns one row per candidate agent. The selected agent's row shows the rule and the result.
-    fn rows(&self, number: usize) -> Vec<Vec<String>> {
-        let duration = format!("{:.1} ms", self.duration_us as f64 / 1e3);
-        let chosen_row = |score: String, sessions: String| {
-            let decision = format!("selected ({}): {}", self.rule, self.result);
-            let agent = self
-                .agent_name
-                .clone()
-                .or_else(|| self.agent_id.clone())
-                .unwrap_or_default();
-            vec![
-                number.to_string(),
-                agent,
-                score,
-                sessions,
-                decision,
-                duration.clone(),
-            ]
-        };
-        let mut rows = Vec::new();
-        for candidate in &self.candidates {
-            let score = format!("{:.2}", candidate.score);
-            let sessions = candidate.sessions.to_string();
-            if Some(&candidate.agent_id) == self.agent_id.as_ref() {
-                rows.push(chosen_row(score, sessions));
-                continue;
-            }
-            let reason = candidate.exclusion_reason.as_ref();
-            let decision = reason
-                .map(|reason| format!("excluded: {reason}"))
-                .unwrap_or_default();
-            let agent = candidate
-                .agent_name
-                .clone()
-                .unwrap_or_else(|| candidate.agent_id.clone());
-            rows.push(vec![
-                number.to_string(),
-                agent,
-                score,
-                sessions,
-                decision,
-                String::new(),
-            ]);
-        }
-        if rows.iter().all(|row| row[5].is_empty()) {
-            rows.push(chosen_row(String::new(), String::new()));
-        }
-        rows
+/// `GROUP/RESOURCE`, or `unknown` for a rejected connection that named no resource.
+fn describe_resource(session: &v1::Session) -> String {
+    match session.resource.as_str() {
+        "" => "unknown".to_owned(),
+        resource => format!("{}/{resource}", session.group),
     }
+}
+
+fn name_with_detail(name: &str, detail: &str) -> String {
+    match name {
+        "" => detail.to_owned(),
+        _ => format!("{name} ({detail})"),
+    }
+}
+
+/// Returns one row per candidate agent. The selected agent's row shows the rule and the result.
+fn attempt_rows(attempt: &v1::Attempt, number: usize) -> Vec<Vec<String>> {
+    let selected = format!("selected ({}): {}", attempt.rule, attempt.result);
+    let duration = millis(attempt.duration);
+    let mut rows = Vec::new();
+    for candidate in &attempt.candidates {
+        let agent = or(&candidate.agent_name, &candidate.agent_id);
+        let mut row = cells![
+            number,
+            agent,
+            format!("{:.2}", candidate.score),
+            candidate.sessions
+        ];
+        row.extend(match candidate.exclusion_reason.as_str() {
+            _ if candidate.agent_id == attempt.agent_id => cells![selected, duration],
+            "" => cells!["", ""],
+            reason => cells![format!("excluded: {reason}"), ""],
+        });
+        rows.push(row);
+    }
+    // An attempt can be forwarded to a peer gateway, or find no agent at all.
+    if attempt
+        .candidates
+        .iter()
+        .all(|candidate| candidate.agent_id != attempt.agent_id)
+    {
+        let agent = or(&attempt.agent_name, &attempt.agent_id);
+        rows.push(cells![number, agent, "", "", selected, duration]);
+    }
+    rows
 }
 
 /// Formats a byte count in binary units, such as `1.5 KiB`.
@@ -250,9 +124,11 @@ pub(crate) fn format_bytes(count: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use warren_api::time;
+
     use super::*;
 
-    fn session() -> SessionView {
+    fn session() -> v1::Session {
         let candidate = |agent: &str, excluded: &str| v1::Candidate {
             agent_id: agent.into(),
             agent_name: agent.replace("agt", "agent"),
@@ -269,25 +145,24 @@ mod tests {
             duration: Some(time::duration(std::time::Duration::from_micros(900))),
             start_offset: Some(time::seconds(6)),
         };
-        let session = v1::Session {
+        v1::Session {
             id: "7".into(),
             outcome: "open".into(),
             attempts: vec![attempt],
             ..Default::default()
-        };
-        SessionView::from(session)
+        }
     }
 
     #[test]
     fn json_includes_routing_decisions() {
         let value = serde_json::to_value(session()).unwrap();
         assert_eq!(value["attempts"][0]["rule"], "p2c");
-        assert_eq!(value["attempts"][0]["start_offset_us"], 6_000_000);
+        assert_eq!(value["attempts"][0]["start_offset"], "6s");
         assert_eq!(
             value["attempts"][0]["candidates"][1]["exclusion_reason"],
             "draining"
         );
-        assert!(value["agent_id"].is_null() && value["closed"].is_null());
+        assert!(value["agent_id"] == "" && value["end_time"].is_null());
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Tests of the table and JSON output of each view. Timestamps are left unset, because relative
 //! times would vary.
 
+use serde::Serialize;
 use serde_json::{Value, json};
 use warren_api::v1;
 
 use super::*;
-use crate::output::{RowList, TableRow, TextPage, View};
+use crate::output::{TableRow, TextPage, View};
 
 fn render_page(view: &impl View) -> String {
     let mut page = TextPage::new(false);
@@ -14,7 +15,9 @@ fn render_page(view: &impl View) -> String {
 }
 
 fn render_table<T: TableRow>(item: T) -> String {
-    render_page(&RowList(vec![item]))
+    let mut page = TextPage::new(false);
+    page.rows(&[item]);
+    page.finish()
 }
 
 fn to_json(view: &impl Serialize) -> Value {
@@ -28,8 +31,8 @@ fn to_json(view: &impl Serialize) -> Value {
     value
 }
 
-fn agent() -> AgentView {
-    AgentView::from(v1::Agent {
+fn agent() -> v1::Agent {
+    v1::Agent {
         id: "agt-1".into(),
         name: "site-a".into(),
         group: "site".into(),
@@ -38,7 +41,7 @@ fn agent() -> AgentView {
         version: "0.1.0".into(),
         peer_address: "10.0.0.1:7400".into(),
         ..Default::default()
-    })
+    }
 }
 
 #[test]
@@ -50,22 +53,19 @@ fn agent_renders_as_table_and_json() {
     );
     assert!(render_page(&agent()).contains("peer address  10.0.0.1:7400\n"));
     assert!(!render_page(&agent()).contains("identity"));
-    let cloned = || {
-        AgentView::from(v1::Agent {
-            name: "a".into(),
-            status: v1::AgentStatus::Active.into(),
-            clone_detect_time: warren_api::time::from_seconds(1),
-            ..Default::default()
-        })
+    let cloned = || v1::Agent {
+        name: "a".into(),
+        status: v1::AgentStatus::Active.into(),
+        clone_detect_time: warren_api::time::from_seconds(1),
+        ..Default::default()
     };
     assert!(render_table(cloned()).contains("Active, cloned"));
     assert!(render_page(&cloned()).contains("clone detected"));
     assert_eq!(
         to_json(&agent()),
         json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "active", "tunnels": 2, "sessions": 0,
-               "version": "0.1.0", "peer_address": "10.0.0.1:7400", "enrolled": null, "certificate_expires": null,
-               "clone_detected": null, "restore_detected": null, "last_seen": null, "ephemeral": false,
-               "display_name": null, "external_id": null, "labels": {}, "routing_labels": [], "conditions": [],
+               "version": "0.1.0", "peer_address": "10.0.0.1:7400", "ephemeral": false, "platform": "", "remote_address": "",
+               "display_name": "", "external_id": "", "labels": {}, "routing_labels": [], "conditions": [],
                "gateway_urls": []})
     );
 }
@@ -82,32 +82,29 @@ fn narrow_heading<T: TableRow>() -> String {
 fn important_columns_survive_a_narrow_terminal() {
     for (heading, important) in [
         (
-            narrow_heading::<SessionView>(),
+            narrow_heading::<v1::Session>(),
             &["RESOURCE", "OUTCOME"][..],
         ),
         (
-            narrow_heading::<AgentView>(),
+            narrow_heading::<v1::Agent>(),
             &["NAME", "STATUS", "VERSION", "SESSIONS"],
         ),
         (
-            narrow_heading::<GroupView>(),
+            narrow_heading::<v1::Group>(),
             &["NAME", "CUSTOMER", "STATE"],
         ),
         (
-            narrow_heading::<ResourceDetails>(),
+            narrow_heading::<v1::Resource>(),
             &["TYPE", "LISTEN", "AUTH", "HEALTHY"],
         ),
+        (narrow_heading::<v1::Token>(), &["STATE", "EXPIRES"]),
+        (narrow_heading::<v1::User>(), &["ROLE", "EXPIRES"]),
+        (narrow_heading::<v1::Caller>(), &["NAME", "EXPIRES"]),
         (
-            narrow_heading::<RegistrationTokenView>(),
-            &["STATE", "EXPIRES"],
-        ),
-        (narrow_heading::<UserView>(), &["ROLE", "EXPIRES"]),
-        (narrow_heading::<CallerView>(), &["NAME", "EXPIRES"]),
-        (
-            narrow_heading::<AuditEntryView>(),
+            narrow_heading::<v1::AuditEntry>(),
             &["ACTION", "ACTOR", "OUTCOME"],
         ),
-        (narrow_heading::<AlertReceiverView>(), &["LAST ERROR"]),
+        (narrow_heading::<v1::Receiver>(), &["LAST ERROR"]),
     ] {
         assert!(
             important.iter().all(|column| heading.contains(column)),
@@ -120,12 +117,12 @@ fn important_columns_survive_a_narrow_terminal() {
 fn customer_renders_as_table_and_json() {
     let customer = || {
         let groups = vec!["a".into(), "b".into()];
-        CustomerView::from(v1::Customer {
+        v1::Customer {
             id: "cus-1".into(),
             name: "acme".into(),
             groups,
             ..Default::default()
-        })
+        }
     };
     assert_eq!(
         render_table(customer()),
@@ -145,39 +142,37 @@ fn group_renders_as_table_and_json() {
         let id = "grp-1".into();
         let name = "site".into();
         let customer = customer.into();
-        GroupView::from(v1::Group {
+        v1::Group {
             id,
             name,
             customer,
             state,
             agents: 3,
             ..Default::default()
-        })
+        }
     };
     assert_eq!(
         render_table(group("acme")),
         "ID     NAME  CUSTOMER  STATE    AGENTS  CREATED\ngrp-1  site  acme      Healthy  3       -\n"
     );
     assert!(render_page(&group("")).contains("customer  none\n"));
-    assert_eq!(to_json(&group(""))["customer"], Value::Null);
+    assert_eq!(to_json(&group(""))["customer"], "");
 }
 
 #[test]
 fn resource_renders_as_table_and_json() {
-    let resource = || {
-        ResourceDetails::from(v1::ResourceView {
-            name: "db".into(),
-            group: "site".into(),
-            target: "db.corp:5432".into(),
-            r#type: v1::ResourceType::Tcp.into(),
-            auth: v1::Auth::None.into(),
-            policy: v1::BalancingPolicy::P2c.into(),
-            listen: "127.0.0.1:5432".into(),
-            revision: 4,
-            healthy_agents: 2,
-            total_agents: 3,
-            ..Default::default()
-        })
+    let resource = || v1::Resource {
+        name: "db".into(),
+        group: "site".into(),
+        target: Some("db.corp:5432".into()),
+        r#type: v1::ResourceType::Tcp.into(),
+        auth: v1::Auth::None.into(),
+        policy: v1::BalancingPolicy::P2c.into(),
+        listen: Some("127.0.0.1:5432".into()),
+        revision: 4,
+        healthy_agents: 2,
+        total_agents: 3,
+        ..Default::default()
     };
     assert_eq!(
         render_table(resource()),
@@ -200,7 +195,7 @@ fn token_renders_as_table_and_json() {
         let id = "tok-1".into();
         let group = "site".into();
         let state = v1::TokenState::Active.into();
-        RegistrationTokenView::from(v1::Token {
+        v1::Token {
             id,
             group,
             state,
@@ -208,39 +203,31 @@ fn token_renders_as_table_and_json() {
             uses: 1,
             generation: 2,
             ..Default::default()
-        })
+        }
     };
     assert_eq!(
         render_table(token(3)),
         "ID     GROUP  CUSTOMER  STATE   USES    APPROVAL  OPTIONS  GENERATION  CREATED  EXPIRES\n\
          tok-1  site   -         active  1 of 3  -         -        2           -        -\n"
     );
-    let needs_approval = RegistrationTokenView::from(v1::Token {
+    assert_eq!(describe_max_uses(0), "any number of agents");
+    assert_eq!(describe_max_uses(1), "one agent");
+    let needs_approval = v1::Token {
         id: "tok-2".into(),
         require_approval: true,
         ..Default::default()
-    });
+    };
     assert!(render_table(needs_approval).contains("  required  "));
     assert!(
         render_table(token(0)).contains("  1     -  "),
         "an unlimited token shows no maximum"
     );
-    assert_eq!(to_json(&token(0))["max_uses"], Value::Null);
     assert_eq!(
-        (
-            token(0).describe_max_uses().as_str(),
-            token(1).describe_max_uses().as_str()
-        ),
-        ("any number of agents", "one agent")
-    );
-    let new = NewTokenView {
-        token: "eyJ".into(),
-        info: token(3),
-        install: v1::InstallCommands::default().into(),
-    };
-    assert_eq!(
-        (&to_json(&new)["token"], &to_json(&new)["id"]),
-        (&json!("eyJ"), &json!("tok-1"))
+        to_json(&v1::CreateTokenResponse {
+            info: Some(token(0)),
+            ..Default::default()
+        })["info"]["max_uses"],
+        0
     );
 }
 
@@ -250,34 +237,31 @@ fn user_and_audit_entry_render_as_table_and_json() {
         let id = "usr-1".into();
         let name = "ann".into();
         let role = v1::UserRole::Viewer.into();
-        UserView::from(v1::User {
+        v1::User {
             id,
             name,
             role,
             group: "acme/site".into(),
             ..Default::default()
-        })
+        }
     };
     assert_eq!(
         render_table(user()),
         "ID     NAME  ROLE    SCOPE      CREATED  EXPIRES\nusr-1  ann   viewer  acme/site  -        -\n"
     );
-    assert_eq!(user().summary(), "user ann: role viewer, scope acme/site");
     assert_eq!(
-        (&to_json(&user())["group"], &to_json(&user())["customer"]),
-        (&json!("acme/site"), &Value::Null)
+        describe_user(&user()),
+        "user ann: role viewer, scope acme/site"
     );
-    let new = NewUserView {
+    let new = to_json(&v1::CreateUserResponse {
+        user: Some(user()),
         token: "wrn_x".into(),
-        user: user(),
-    };
-    assert_eq!(
-        (&to_json(&new)["token"], &to_json(&new)["role"]),
-        (&json!("wrn_x"), &json!("viewer"))
-    );
+    });
+    assert_eq!(new["token"], "wrn_x");
+    assert_eq!(new["user"]["role"], "viewer");
     let actor = "ann".into();
     let action = "groups.create".into();
-    let entry = AuditEntryView::from(v1::AuditEntry {
+    let entry = v1::AuditEntry {
         create_time: None,
         actor,
         action,
@@ -287,11 +271,12 @@ fn user_and_audit_entry_render_as_table_and_json() {
         actor_address: "192.0.2.1:9".into(),
         changes: vec!["- weight 1".into(), "+ weight 2".into()],
         ..Default::default()
-    });
-    assert_eq!(
-        (&to_json(&entry)["id"], &to_json(&entry)["actor_id"]),
-        (&json!(7), &Value::Null)
-    );
+    };
+    let list = v1::ListAuditResponse {
+        entries: vec![entry.clone()],
+        ..Default::default()
+    };
+    assert_eq!(to_json(&list)["entries"][0]["id"], 7);
     assert_eq!(
         render_table(entry),
         "TIME  ACTION         TARGET  ACTOR  OUTCOME  SOURCE       CHANGE\n\
@@ -304,30 +289,34 @@ fn user_and_audit_entry_render_as_table_and_json() {
 fn config_history_and_diff_render_as_text_and_json() {
     let document = "resources:\n  db:\n    target: h:1\n".to_owned();
     let view = ConfigDocumentView {
-        group: "site".into(),
-        revision: 4,
+        response: v1::ConfigDocument {
+            revision: 4,
+            document: document.clone(),
+        },
         config: json!({"resources": {}}),
-        document,
     };
     assert_eq!(
         render_page(&view),
-        view.document,
+        document,
         "the text output is valid input"
     );
     assert_eq!(
         to_json(&view),
-        json!({"group": "site", "revision": 4, "config": {"resources": {}}})
+        json!({"document": document, "revision": 4, "config": {"resources": {}}})
     );
     let diff = vec!["- resource a".into(), "+ resource b".into()];
-    let entry = HistoryEntryView::from(v1::HistoryEntry {
+    let entry = v1::HistoryEntry {
         revision: 4,
         author: "ann".into(),
         create_time: None,
         diff: diff.clone(),
         document: String::new(),
-    });
-    let expected = json!({"revision": 4, "author": "ann", "created": null, "diff": diff});
-    assert_eq!(to_json(&entry), expected);
+    };
+    let expected = json!({"revision": 4, "author": "ann", "diff": diff, "document": ""});
+    let history = v1::ConfigHistory {
+        entries: vec![entry.clone()],
+    };
+    assert_eq!(to_json(&history)["entries"][0], expected);
     assert_eq!(
         render_table(entry),
         "REVISION  TIME  AUTHOR  CHANGE\n4         -     ann     - resource a\n                        + resource b\n"
@@ -342,14 +331,17 @@ fn config_history_and_diff_render_as_text_and_json() {
 
 #[test]
 fn empty_list_renders_header_or_empty_array() {
-    let none = RowList::<AgentView>(Vec::new());
+    let none = v1::ListAgentsResponse::default();
     assert!(render_page(&none).starts_with("ID") && render_page(&none).lines().count() == 1);
-    assert_eq!(to_json(&none), json!([]));
+    assert_eq!(
+        to_json(&none),
+        json!({"agents": [], "next_page_token": "", "total_size": 0})
+    );
 }
 
 #[test]
 fn session_renders_as_table_row() {
-    let session = SessionView::from(v1::Session {
+    let session = v1::Session {
         id: "7".into(),
         group: "site".into(),
         resource: "db".into(),
@@ -357,7 +349,7 @@ fn session_renders_as_table_row() {
         bytes_to_target: 2_048,
         outcome: "no_agent_available".into(),
         ..Default::default()
-    });
+    };
     assert_eq!(
         render_table(session),
         "ID  RESOURCE  CALLER       AGENT  OPENED  SENT     RECEIVED  OUTCOME             ATTEMPTS\n\

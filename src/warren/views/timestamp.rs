@@ -21,10 +21,6 @@ impl DisplayTime {
         Self(known.and_then(|millis| Timestamp::from_millisecond(millis).ok()))
     }
 
-    pub(crate) fn is_known(self) -> bool {
-        self.0.is_some()
-    }
-
     /// Formats the time relative to `now`, such as `3m ago` or `in 6d 23h`. Empty if unknown.
     pub(crate) fn relative_to(self, now: Timestamp) -> String {
         let Some(at) = self.0 else {
@@ -52,15 +48,6 @@ impl DisplayTime {
             .strftime("%Y-%m-%d %H:%M:%S %:z")
             .to_string()
     }
-
-    /// Formats the local date and time, followed by the relative time in parentheses.
-    pub(crate) fn absolute_and_relative(self) -> String {
-        if self.is_known() {
-            format!("{} ({})", self.absolute(), self.relative())
-        } else {
-            String::new()
-        }
-    }
 }
 
 impl From<Option<time::Timestamp>> for DisplayTime {
@@ -75,6 +62,29 @@ impl Serialize for DisplayTime {
             Some(at) => serializer.collect_str(&at),
             None => serializer.serialize_none(),
         }
+    }
+}
+
+/// Formats a time for a table, such as `3m ago`. Empty if it is not set.
+pub(crate) fn short_time(at: Option<time::Timestamp>) -> String {
+    DisplayTime::from(at).relative()
+}
+
+/// Formats the local date and time, followed by the relative time in parentheses. Empty if it is
+/// not set.
+pub(crate) fn long_time(at: Option<time::Timestamp>) -> String {
+    let at = DisplayTime::from(at);
+    match at.0 {
+        Some(_) => format!("{} ({})", at.absolute(), at.relative()),
+        None => String::new(),
+    }
+}
+
+/// Formats a duration such as `1.5 ms`. Empty if it is not set.
+pub(super) fn millis(duration: Option<time::Duration>) -> String {
+    match duration {
+        Some(_) => format!("{:.1} ms", time::to_micros(duration) as f64 / 1e3),
+        None => String::new(),
     }
 }
 

@@ -298,7 +298,7 @@ impl Fixture {
 
     /// Sets the group's config. Callers must come from `network`.
     pub(super) fn apply_config(&self, network: &str, changes: Value) {
-        let existing = self.site.run_json(&["resources", "list", "--group", PLANT]);
+        let existing = self.site.run_list(&["resources", "list", "--group", PLANT]);
         let create = |name: &str, flags: &[&str]| {
             let is_tcp = matches!(flags, ["--target", _]);
             let callers = if is_tcp {
@@ -389,7 +389,7 @@ impl Fixture {
 
     pub(super) fn reset_config(&mut self) {
         self.apply_config("127.0.0.0/8", json!({}));
-        self.resources = self.site.run_json(&["resources", "list", "--group", PLANT]);
+        self.resources = self.site.run_list(&["resources", "list", "--group", PLANT]);
     }
 
     pub(super) fn replace_callers(&mut self) {

@@ -50,17 +50,17 @@ const VIEWS: &[View] = &[
     },
     View {
         command: "config history --group site",
-        pointer: "",
-        fields: &["revision", "author", "created"],
+        pointer: "/entries",
+        fields: &["revision", "author", "create_time"],
     },
     View {
         command: "resources list --group site",
-        pointer: "",
+        pointer: "/resources",
         fields: &["name", "listen", "revision"],
     },
     View {
         command: "secrets list --group site",
-        pointer: "",
+        pointer: "/secrets",
         fields: &[],
     },
     View {
@@ -70,32 +70,32 @@ const VIEWS: &[View] = &[
     },
     View {
         command: "agents list",
-        pointer: "",
-        fields: &["id", "name", "enrolled", "certificate_expires"],
+        pointer: "/agents",
+        fields: &["id", "name", "enroll_time", "certificate_expire_time"],
     },
     View {
         command: "tokens list --group site",
-        pointer: "",
-        fields: &["id", "uses", "expires"],
+        pointer: "/tokens",
+        fields: &["id", "uses", "expire_time"],
     },
     View {
         command: "callers list",
-        pointer: "",
+        pointer: "/callers",
         fields: &[],
     },
     View {
         command: "users list",
-        pointer: "",
+        pointer: "/users",
         fields: &[],
     },
     View {
         command: "customers list",
-        pointer: "",
+        pointer: "/customers",
         fields: &[],
     },
     View {
         command: "audit list",
-        pointer: "",
+        pointer: "/entries",
         fields: &[],
     },
 ];
@@ -182,8 +182,11 @@ fn verify(mut cluster: FixedCluster) {
             view.command
         );
     }
-    assert_eq!(cluster.run("agents list")[2]["status"], "disabled");
-    assert_eq!(cluster.run("agents list")[3]["status"], "revoked");
+    assert_eq!(
+        cluster.run("agents list")["agents"][2]["status"],
+        "disabled"
+    );
+    assert_eq!(cluster.run("agents list")["agents"][3]["status"], "revoked");
 
     eventually("a TCP session is carried", TIMEOUT, || {
         caller::verify_echo(address(ECHO_PORT).parse().unwrap(), 100_000).ok()

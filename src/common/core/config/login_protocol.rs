@@ -8,29 +8,16 @@
 use super::keyword_enum::keywords;
 use crate::id::{GroupId, Name};
 
-/// Invokes `$callback!` with its arguments followed by the login protocols, as
-/// `{ Variant = "name", .. }`.
-///
-/// The variants have the same names as in `proto/resource.proto`.
-#[macro_export]
-macro_rules! with_login_protocols {
-    ($callback:ident! { $($arguments:tt)* }) => {
-        $callback! {
-            $($arguments)* {
-                Postgres = "postgres",
-                Mysql = "mysql",
-                Sqlserver = "sqlserver",
-                Ldap = "ldap",
-            }
-        }
-    };
-}
-
-with_login_protocols!(keywords! {
+keywords! {
     /// A protocol in which the gateway authenticates the caller, and the agent logs in to the
-    /// target.
-    LoginProtocol
-});
+    /// target. Each name is also that of a field and a `ResourceType` in `proto/resource.proto`.
+    LoginProtocol {
+        Postgres = "postgres",
+        Mysql = "mysql",
+        Sqlserver = "sqlserver",
+        Ldap = "ldap",
+    }
+}
 
 /// Makes a user name valid where it must be a list of attributes.
 const COMMON_NAME_PREFIX: &str = "cn=";

@@ -1,23 +1,20 @@
-//! A resource as it is written in YAML, in the API and on disk, before validation.
-//!
-//! Every format is converted to a [`ResourceSpec`] first, so all of them share one set of rules and
-//! field names.
+//! The nested settings of a [`ResourceSpec`](super::ResourceSpec), such as `postgres` and
+//! `health_check`, before validation.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials,
-    HttpTls, LoginConfig, LoginProtocol, Policy, Resource, ResourceKind, ResourceType, SecretRef,
-    SourceAcl, TargetTls, WhenDown, keyword_enum::keywords,
+    HttpTls, LoginConfig, Resource, SecretRef, TargetTls, keyword_enum::keywords,
 };
-use crate::id::Name;
+use crate::{id::Name, settings::config_reader::SectionReader};
 
-mod read;
+pub(super) mod read;
 mod validate;
 
-pub(super) use read::read_spec;
+pub(super) use validate::SpecValidator;
 pub use validate::{FieldError, SpecError};
 
 keywords! {
@@ -41,148 +38,126 @@ keywords! {
     }
 }
 
-/// Defines structs whose fields are all optional, and are left out of the output when they are not
-/// set.
-macro_rules! specs {
-    ($($(#[$meta:meta])* $name:ident { $($field:ident: $type:ty,)+ })+) => {$(
-        $(#[$meta])*
-        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(deny_unknown_fields, default)]
-        pub struct $name {
-            $(#[serde(skip_serializing_if = "is_default")] pub $field: $type,)+
-        }
-    )+};
+/// A mapping whose keys are all optional.
+pub trait Spec {
+    /// Reads the known keys, and reports values of the wrong type to `fields`.
+    fn read(fields: &mut SectionReader<'_>) -> Self;
+
+    /// Fills in the fields that are not set from `other`.
+    #[must_use]
+    fn or(self, other: Self) -> Self;
 }
 
-/// The fields of a resource. At most one settings block may be set.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ResourceSpec {
-    #[serde(skip_serializing_if = "is_default")]
-    pub r#type: Option<ResourceType>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub target: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub fallback_targets: Vec<String>,
-    /// The settings block of each login protocol. Because this field is flattened, it also rejects
-    /// unknown keys.
-    #[serde(flatten)]
-    pub logins: BTreeMap<LoginProtocol, LoginSpec>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub http: Option<HttpSpec>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub folder: Option<NameSpec>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub commands: Option<NameSpec>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub agents: Option<AgentsSpec>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub policy: Option<Policy>,
-    /// A duration such as `0s`, or `default`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub resume_timeout: Option<String>,
-    /// 0 means no limit.
-    #[serde(skip_serializing_if = "is_default")]
-    pub max_sessions: Option<u32>,
-    /// A duration such as `30m`, or `none`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub max_session_age: Option<String>,
-    /// A limit such as `90Mbit`, or `none`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub bandwidth: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub health_check: Option<HealthCheckSpec>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub when_down: Option<WhenDown>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub proxy_protocol: Option<bool>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub callers: Option<CallerAccess>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub allowed_networks: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub description: Option<String>,
+/// Defines a [`Spec`]. Each field names the function in [`read`] that reads it, and is left out of
+/// the output when it is not set.
+macro_rules! spec {
+    ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty = $read:ident,)+ }) => {
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        $(#[$meta])*
+        pub struct $name {
+            $($(#[$field_meta])* #[serde(skip_serializing_if = "is_default")] pub $field: $type,)+
+        }
+
+        impl Spec for $name {
+            fn read(fields: &mut SectionReader<'_>) -> Self {
+                Self { $($field: read::$read(fields, stringify!($field).trim_start_matches("r#")),)+ }
+            }
+
+            fn or(self, other: Self) -> Self {
+                Self { $($field: if is_default(&self.$field) { other.$field } else { self.$field },)+ }
+            }
+        }
+    };
+}
+pub(super) use spec;
+
+/// Defines several specs that reject unknown keys.
+macro_rules! specs {
+    ($($(#[$meta:meta])* $name:ident $fields:tt)+) => {
+        $(spec! { $(#[$meta])* #[serde(deny_unknown_fields)] $name $fields })+
+    };
 }
 
 specs! {
     /// The settings of a login protocol, such as `postgres`.
     LoginSpec {
-        user: Option<String>,
-        password: Option<SecretSpec>,
-        database: Option<String>,
-        tls: Option<TlsSpec>,
-        implicit_tls: Option<bool>,
+        user: Option<String> = string,
+        password: Option<SecretSpec> = secret,
+        database: Option<String> = string,
+        tls: Option<TlsSpec> = tls,
+        implicit_tls: Option<bool> = boolean,
     }
     /// The settings of `http`.
     HttpSpec {
-        tls: Option<TlsSpec>,
-        host: Option<String>,
-        preserve_host: bool,
-        client_certificate: Option<SecretSpec>,
-        auth: Option<AuthSpec>,
+        tls: Option<TlsSpec> = tls,
+        host: Option<String> = string,
+        preserve_host: bool = flag,
+        client_certificate: Option<SecretSpec> = non_null_secret,
+        auth: Option<AuthSpec> = non_null_block,
     }
     /// The settings of `folder` and `commands`.
     NameSpec {
-        name: Option<String>,
+        name: Option<String> = string,
     }
     /// A reference to a secret.
     SecretSpec {
-        secret: String,
+        secret: String = secret_name,
     }
     /// TLS between agents and the target.
     TlsSpec {
-        mode: Option<TlsMode>,
-        ca: Option<SecretSpec>,
-        pin: Option<String>,
+        mode: Option<TlsMode> = keyword,
+        ca: Option<SecretSpec> = secret,
+        pin: Option<String> = string,
     }
     /// How agents authenticate to an HTTP application. Exactly one field must be set.
     AuthSpec {
-        basic: Option<PasswordSpec>,
-        ntlm: Option<PasswordSpec>,
-        bearer: Option<BearerSpec>,
-        header: Option<HeaderSpec>,
-        oauth: Option<OAuthSpec>,
+        basic: Option<PasswordSpec> = block,
+        ntlm: Option<PasswordSpec> = block,
+        bearer: Option<BearerSpec> = block,
+        header: Option<HeaderSpec> = block,
+        oauth: Option<OAuthSpec> = block,
     }
     /// Basic or NTLM authentication.
     PasswordSpec {
-        user: Option<String>,
-        password: Option<SecretSpec>,
+        user: Option<String> = string,
+        password: Option<SecretSpec> = secret,
     }
     /// A bearer token (RFC 6750).
     BearerSpec {
-        token: Option<SecretSpec>,
+        token: Option<SecretSpec> = secret,
     }
     /// A custom request header.
     HeaderSpec {
-        name: Option<String>,
-        value: Option<SecretSpec>,
+        name: Option<String> = string,
+        value: Option<SecretSpec> = secret,
     }
     /// The client credentials grant (RFC 6749, section 4.4).
     OAuthSpec {
-        token_url: Option<String>,
-        client_id: Option<String>,
-        client_secret: Option<SecretSpec>,
-        scopes: Vec<String>,
+        token_url: Option<String> = string,
+        client_id: Option<String> = string,
+        client_secret: Option<SecretSpec> = secret,
+        scopes: Vec<String> = list,
     }
     /// The agents that serve a resource. Without any field, all agents do.
     AgentsSpec {
-        names: Vec<String>,
-        labels: Vec<String>,
-        quick_start: Option<String>,
+        names: Vec<String> = agent_names,
+        labels: Vec<String> = agent_labels,
+        quick_start: Option<String> = non_null_string,
     }
     /// How and how often agents check the target.
     HealthCheckSpec {
-        disabled: bool,
-        interval: Option<Interval>,
-        path: Option<String>,
-        status: Option<String>,
-        send: Option<String>,
-        expect: Option<String>,
-        writable: bool,
+        disabled: bool = flag,
+        interval: Option<Interval> = interval,
+        path: Option<String> = string,
+        status: Option<String> = string,
+        send: Option<String> = string,
+        expect: Option<String> = string,
+        writable: bool = flag,
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -204,142 +179,6 @@ impl TryFrom<String> for Interval {
         crate::settings::config_reader::parse_duration(&text)
             .map(Self)
             .ok_or("invalid duration")
-    }
-}
-
-impl ResourceSpec {
-    /// Returns the resource types, such as `http`, for which this spec has a settings block.
-    fn present_settings_blocks(&self) -> impl Iterator<Item = ResourceType> {
-        ResourceType::all().filter(|kind| match kind {
-            ResourceType::Tcp => false,
-            ResourceType::Login(protocol) => self.logins.contains_key(protocol),
-            ResourceType::Http => self.http.is_some(),
-            ResourceType::Folder => self.folder.is_some(),
-            ResourceType::Commands => self.commands.is_some(),
-        })
-    }
-
-    /// Treats `self` as a partial update, and fills in the fields that it omits from `current`.
-    ///
-    /// A settings block replaces the current one as a whole. A new type drops the settings of the
-    /// old type, and the target too if the new type has none. A default policy becomes the new
-    /// type's default. `callers` and `allowed_networks` are replaced together, and a new `target`
-    /// replaces the fallback targets too.
-    #[must_use]
-    pub fn merged_with(self, current: &Resource) -> Self {
-        let old_type = current.resource_type();
-        let block = self.present_settings_blocks().next();
-        let new_type = self.r#type.or(block).unwrap_or(old_type);
-        let old = Self::from(current);
-        let access = if self.callers.is_some() || !self.allowed_networks.is_empty() {
-            &self
-        } else {
-            &old
-        };
-        let settings = if block.is_none() && new_type == old_type {
-            &old
-        } else {
-            &self
-        };
-        let keeps_fallbacks =
-            self.target.is_none() && self.fallback_targets.is_empty() && new_type.has_target();
-        Self {
-            r#type: Some(new_type),
-            fallback_targets: if keeps_fallbacks { &old } else { &self }
-                .fallback_targets
-                .clone(),
-            agents: self.agents.clone().or_else(|| old.agents.clone()),
-            resume_timeout: self
-                .resume_timeout
-                .clone()
-                .or_else(|| old.resume_timeout.clone()),
-            max_sessions: self.max_sessions.or(old.max_sessions),
-            max_session_age: self
-                .max_session_age
-                .clone()
-                .or_else(|| old.max_session_age.clone().filter(|_| new_type == old_type)),
-            bandwidth: self.bandwidth.clone().or_else(|| old.bandwidth.clone()),
-            callers: access.callers,
-            allowed_networks: access.allowed_networks.clone(),
-            target: self
-                .target
-                .clone()
-                .or_else(|| old.target.clone().filter(|_| new_type.has_target())),
-            policy: self.policy.or(old
-                .policy
-                .filter(|policy| *policy != old_type.default_policy())),
-            health_check: self
-                .health_check
-                .clone()
-                .or_else(|| old.health_check.clone()),
-            when_down: self.when_down.or(old.when_down),
-            proxy_protocol: self.proxy_protocol.or(old.proxy_protocol),
-            description: self.description.clone().or_else(|| old.description.clone()),
-            ..settings.clone()
-        }
-    }
-
-    /// Sets `callers` and `allowed_networks`.
-    #[must_use]
-    pub fn with_callers(self, callers: &SourceAcl) -> Self {
-        let access = match callers {
-            SourceAcl::Auto => CallerAccess::Auto,
-            SourceAcl::Open => CallerAccess::Open,
-            SourceAcl::Token | SourceAcl::TokenFrom(_) => CallerAccess::Token,
-            SourceAcl::Networks(_) => CallerAccess::Networks,
-        };
-        Self {
-            callers: Some(access),
-            allowed_networks: callers.cidr_ranges(),
-            ..self
-        }
-    }
-}
-
-impl From<&Resource> for ResourceSpec {
-    /// Converts a resource to its serialized form. Fields with default values are omitted, except
-    /// `type` and `policy`.
-    fn from(resource: &Resource) -> Self {
-        let mut spec = Self {
-            r#type: Some(resource.resource_type()),
-            target: resource.target().map(ToString::to_string),
-            fallback_targets: resource
-                .fallback_targets
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            agents: (!resource.agents.is_all()).then(|| (&resource.agents).into()),
-            policy: Some(resource.policy),
-            resume_timeout: resource
-                .resume_timeout
-                .map(|timeout| Interval(timeout).into()),
-            max_sessions: resource.max_sessions.map(u32::from),
-            max_session_age: resource
-                .max_session_age
-                .map(crate::settings::config_reader::format_duration),
-            bandwidth: resource.bandwidth.to_optional_string(),
-            health_check: Some(HealthCheckSpec::from(resource)).filter(|check| !is_default(check)),
-            when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
-            proxy_protocol: resource.proxy_protocol.then_some(true),
-            description: Some(resource.description.clone()).filter(|text| !text.is_empty()),
-            ..Self::default()
-        };
-        match &resource.kind {
-            ResourceKind::Tcp(_) => {}
-            ResourceKind::Login(server) => {
-                spec.logins.insert(server.protocol, (&server.login).into());
-            }
-            ResourceKind::Http(_, http) => {
-                spec.http = Some(HttpSpec::from(&**http)).filter(|http| !is_default(http));
-            }
-            ResourceKind::Folder(name) => spec.folder = Some(name.into()),
-            ResourceKind::Commands(name) => spec.commands = Some(name.into()),
-        }
-        if resource.callers.is_auto() {
-            spec
-        } else {
-            spec.with_callers(&resource.callers)
-        }
     }
 }
 

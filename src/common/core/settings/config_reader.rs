@@ -496,6 +496,11 @@ impl<'p> SectionReader<'p> {
         self.map.remove(key).filter(|value| !value.is_null())
     }
 
+    /// The keys that have been asked for so far.
+    pub fn known_keys(&self) -> &[&'static str] {
+        &self.known
+    }
+
     /// Records an error for every key that was not read.
     pub fn finish(self) {
         let Self {

@@ -321,7 +321,7 @@ impl GroupOverview {
         self.health.evaluation.members.get(&agent)
     }
 
-    pub(crate) fn to_group_status(&self, resources: Vec<v1::ResourceView>) -> GroupStatus {
+    pub(crate) fn to_group_status(&self, resources: Vec<v1::Resource>) -> GroupStatus {
         let view = self.snapshot();
         let health = self.health.evaluation.group;
 

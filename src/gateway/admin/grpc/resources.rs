@@ -7,23 +7,25 @@ use std::{
 
 use tokio::time::sleep;
 use tonic::{Code, Request, Response};
+use tracing::error;
 use warren_api::{
-    convert::{self, ResourceMessage},
+    convert,
     v1::{
-        Auth, ChangeResponse, CreateResourceRequest, DeleteResourceRequest, GetResourceRequest,
-        ListResourcesRequest, ListResourcesResponse, ResourceView, TestResourceRequest,
-        TestResourceResponse, UpdateResourceRequest, resources_server::Resources,
+        self, Auth, ChangeResponse, DeleteResourceRequest, GetResourceRequest,
+        ListResourcesRequest, ListResourcesResponse, TestResourceRequest, TestResourceResponse,
+        resources_server::Resources,
     },
 };
 use warren_core::{
-    config::{ListenAddress, Resource, spec::ResourceSpec},
+    config::{ListenAddress, Resource, ResourceSpec},
     group::{
         signed_config::{Setting, SettingKey, SignedConfig},
         state::HealthState,
     },
-    id::{AgentId, Name},
+    id::Name,
     message_formatting::redact_address,
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
+    status::target_usage::device_warning,
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_proxy::registry::RoutedResource;
@@ -60,16 +62,16 @@ const PENDING_WARNING: &str = "the resource takes effect when the group's first 
 
 #[tonic::async_trait]
 impl Resources for AdminServices {
-    async fn create(&self, request: Request<CreateResourceRequest>) -> RpcResult<ResourceView> {
+    async fn create(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
         let apply = |api: ScopedApi, actor, params| async move {
             create_resource(&api, &actor, params).await
         };
-        let subject = |params: &CreateResourceRequest| {
+        let subject = |params: &v1::Resource| {
             format!(
                 "{}/{} {}",
                 params.group,
                 params.name,
-                redact_address(&params.target)
+                redact_address(params.target())
             )
             .trim_end()
             .to_owned()
@@ -153,7 +155,7 @@ impl Resources for AdminServices {
         }))
     }
 
-    async fn get(&self, request: Request<GetResourceRequest>) -> RpcResult<ResourceView> {
+    async fn get(&self, request: Request<GetResourceRequest>) -> RpcResult<v1::Resource> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
@@ -164,11 +166,11 @@ impl Resources for AdminServices {
         ))
     }
 
-    async fn update(&self, request: Request<UpdateResourceRequest>) -> RpcResult<ResourceView> {
+    async fn update(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
         let apply = |api: ScopedApi, actor, params| async move {
             update_resource(&api, &actor, params).await
         };
-        let subject = |params: &UpdateResourceRequest| format!("{}/{}", params.group, params.name);
+        let subject = |params: &v1::Resource| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "resources.update", apply, subject)
             .await
     }
@@ -210,8 +212,9 @@ impl Resources for AdminServices {
 async fn create_resource(
     api: &ScopedApi,
     actor: &Actor,
-    request: CreateResourceRequest,
-) -> Result<ResourceView, Problem> {
+    request: v1::Resource,
+) -> Result<v1::Resource, Problem> {
+    reject_status_fields(&request)?;
     let group = api.find_group(&request.group).await?;
     let name: Name = validate::parse_field("name", &request.name)?;
     let settings = validate_spec(request.to_spec()?)?;
@@ -219,8 +222,8 @@ async fn create_resource(
         return Err(Problem::resource_exists(name.as_str()));
     }
     let metadata = MetadataUpdate::new(
-        Some(&request.display_name),
-        Some(&request.external_id),
+        Some(request.display_name()),
+        Some(request.external_id()),
         &request.labels,
     )
     .to_metadata()?;
@@ -236,7 +239,7 @@ async fn create_resource(
         check_resource_metadata(api, &group, &name, update).await?;
     }
     let host = api.context.config.ingress.host;
-    let listen = parse_listen(&request.listen, &api.context.config.ingress)?.unwrap_or_default();
+    let listen = parse_listen(request.listen(), &api.context.config.ingress)?.unwrap_or_default();
     if listen != ListenAddress::default() {
         check_listen_allowed(
             &api.context.config.ingress,
@@ -277,7 +280,7 @@ async fn create_resource(
         resource.listen.with_default_host(host)
     ));
     let described = describe_after_first_probe(api, group, &name, &resource, &metadata).await?;
-    Ok(ResourceView {
+    Ok(v1::Resource {
         config_revision: config.revision(),
         ..described
     })
@@ -290,7 +293,7 @@ async fn describe_after_first_probe(
     name: &Name,
     resource: &RoutedResource,
     metadata: &Metadata,
-) -> Result<ResourceView, Problem> {
+) -> Result<v1::Resource, Problem> {
     let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
     let mut overview = api.load_overview(group).await?;
     loop {
@@ -311,8 +314,9 @@ async fn describe_after_first_probe(
 async fn update_resource(
     api: &ScopedApi,
     actor: &Actor,
-    request: UpdateResourceRequest,
-) -> Result<ResourceView, Problem> {
+    request: v1::Resource,
+) -> Result<v1::Resource, Problem> {
+    reject_status_fields(&request)?;
     let name: Name = validate::parse_field("name", &request.name)?;
     let group = api.find_group(&request.group).await?;
     let metadata = Some(MetadataUpdate::new(
@@ -335,17 +339,14 @@ async fn update_resource(
         check_revision(&config, request.expected_revision)?;
     } else {
         let editor = ConfigEditor::new(api, &group, actor).expecting(request.expected_revision);
-        let is_moved = request
-            .listen
-            .as_ref()
-            .is_some_and(|listen| !listen.is_empty());
+        let is_moved = !request.listen().is_empty();
         config = editor.requiring_ports(is_moved).run(&changes).await?.config;
     }
     if let Some(update) = &metadata {
         update_resource_metadata(api, &group, &name, update).await?;
     }
     let outdated_sessions = count_left_behind(api, &group, &before).await;
-    Ok(ResourceView {
+    Ok(v1::Resource {
         outdated_sessions,
         ..describe_resource(api, group, &config, &name).await?
     })
@@ -356,7 +357,7 @@ async fn describe_resource(
     group: GroupRecord,
     config: &SignedConfig,
     name: &Name,
-) -> Result<ResourceView, Problem> {
+) -> Result<v1::Resource, Problem> {
     let resource = routed_resource(config, name)?;
     let metadata = api
         .store
@@ -370,7 +371,7 @@ async fn describe_resource(
         &resource,
         metadata.get(overview.group.id, name),
     );
-    Ok(ResourceView {
+    Ok(v1::Resource {
         config_revision: config.revision(),
         ..described
     })
@@ -388,7 +389,7 @@ fn routed_resource(config: &SignedConfig, name: &Name) -> Result<RoutedResource,
 fn updated_resource(
     config: &SignedConfig,
     name: &Name,
-    request: &UpdateResourceRequest,
+    request: &v1::Resource,
     ingress: &IngressConfig,
 ) -> Result<Setting, Problem> {
     let current = config
@@ -414,7 +415,7 @@ fn updated_resource(
             message,
         ));
     }
-    let named = parse_listen(request.listen.as_deref().unwrap_or_default(), ingress)?;
+    let named = parse_listen(request.listen(), ingress)?;
     let listen = named.unwrap_or_else(|| config.kept_address(name, &resource));
     let before = Exposure {
         resource: &current.resource,
@@ -428,6 +429,26 @@ fn updated_resource(
     Ok(Setting::resource(name.clone(), resource, listen))
 }
 
+/// Rejects the output-only fields that a gRPC request must not have. Ignoring `auth` would leave a
+/// port open that the client believes to be protected, and the lists are costly to convert.
+fn reject_status_fields(request: &v1::Resource) -> Result<(), Problem> {
+    let fields = [
+        ("auth", request.auth != 0),
+        ("conditions", !request.conditions.is_empty()),
+        ("failing_targets", !request.failing_targets.is_empty()),
+        ("problems", !request.problems.is_empty()),
+        ("selected_agent_ids", !request.selected_agent_ids.is_empty()),
+        ("warnings", !request.warnings.is_empty()),
+    ];
+    match fields.into_iter().find(|(_, is_set)| *is_set) {
+        Some((field, _)) => Err(Problem::invalid_field(
+            field,
+            "is read-only; omit the field",
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Validates a resource, so that errors name the fields of the request.
 fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
     if spec
@@ -438,102 +459,87 @@ fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
         let message = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long");
         return Err(Problem::invalid_field("description", message));
     }
-    Resource::try_from(spec).map_err(|error| Problem {
-        field: error.0.first().map(|first| first.field.as_str().into()),
-        ..Problem::invalid(error)
-    })
+    Ok(Resource::try_from(spec)?)
 }
 
+/// Describes a resource's settings and health.
 pub(crate) fn resource_to_proto(
     api: &ScopedApi,
     overview: &GroupOverview,
     name: &Name,
-    resource: &RoutedResource,
+    routed: &RoutedResource,
     metadata: &Metadata,
-) -> ResourceView {
-    let members = overview
-        .snapshot()
-        .map(|view| view.selected_agents(name, &resource.resource));
-    let members = members.unwrap_or_default();
-    let serving = members
-        .iter()
-        .copied()
-        .filter(|id| overview.accepts_sessions(*id));
-    let (probed, pending): (Vec<AgentId>, Vec<AgentId>) =
-        serving.partition(|id| overview.has_probed_revision(*id, resource.revision));
-    let healthy = probed.iter().filter(|&&id| {
-        overview
-            .snapshot()
-            .map_or(HealthState::Up, |view| view.resource_status(id, name))
-            == HealthState::Up
-    });
-    let healthy = healthy
-        .filter(|id| !overview.is_ejected(**id, name))
-        .count();
-    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let listen = Some(api.context.ingress.local_address(resource.listen))
-        .filter(|listen| listen.port() != 0);
-    let needs_choice =
-        listen.is_some_and(|listen| resource.resource.needs_access_choice(listen.ip()));
-    // Unlike the config document, the API also shows default values.
-    let spec = ResourceSpec {
-        when_down: Some(resource.resource.when_down),
-        ..(&resource.resource).into()
-    };
-    let view = ResourceView {
+) -> v1::Resource {
+    let resource = &routed.resource;
+    let mut members = Vec::new();
+    let mut healthy = Vec::new();
+    let mut pending = Vec::new();
+    let mut warnings = Vec::new();
+    if let Some(view) = overview.snapshot() {
+        members = view.selected_agents(name, resource);
+        for &id in members.iter().filter(|id| overview.accepts_sessions(**id)) {
+            if !overview.has_probed_revision(id, routed.revision) {
+                pending.push(id);
+            } else if view.resource_status(id, name) == HealthState::Up
+                && !overview.is_ejected(id, name)
+            {
+                healthy.push(id);
+            }
+        }
+        warnings.extend(warnings::agent_selection_warnings(
+            view,
+            resource,
+            members.len(),
+            healthy.len(),
+        ));
+    } else {
+        warnings.push(PENDING_WARNING.to_owned());
+    }
+    let listen =
+        Some(api.context.ingress.local_address(routed.listen)).filter(|listen| listen.port() != 0);
+    let mut auth = convert::auth(resource);
+    if listen.is_some_and(|listen| resource.needs_access_choice(listen.ip())) {
+        auth = Auth::Token;
+        warnings.push(format!(
+            "the port is closed, because it would have no authentication; {ACCESS_ADVICE}"
+        ));
+    }
+    warnings.extend(device_warning(resource));
+    let host = resource_host_name(api, &overview.group, name, resource);
+    let failing_targets = overview.health.evaluation.failing_targets.get(name);
+    v1::Resource {
         name: name.to_string(),
         group: overview.group.label(),
-        display_name: metadata.display_name.clone(),
-        external_id: metadata.external_id.clone(),
+        display_name: Some(metadata.display_name.clone()),
+        external_id: Some(metadata.external_id.clone()),
         labels: metadata.labels.clone().into_iter().collect(),
-        listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
-        auth: if needs_choice {
-            Auth::Token
-        } else {
-            convert::auth(&resource.resource)
-        }
-        .into(),
-        revision: resource.revision,
-        healthy_agents: count(healthy),
-        total_agents: count(members.len()),
-        pending_agents: count(pending.len()),
+        listen: Some(listen.map(|listen| listen.to_string()).unwrap_or_default()),
+        auth: auth.into(),
+        revision: routed.revision,
+        healthy_agents: count_u32(&healthy),
+        total_agents: count_u32(&members),
+        pending_agents: count_u32(&pending),
         selected_agent_ids: members.iter().map(ToString::to_string).collect(),
-        host: resource_host_name(api, &overview.group, name, &resource.resource)
+        host: host
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
-        warnings: overview
-            .snapshot()
-            .map(|view| {
-                warnings::agent_selection_warnings(view, &resource.resource, members.len(), healthy)
-            })
-            .into_iter()
-            .flatten()
-            .chain(
-                overview
-                    .snapshot()
-                    .is_none()
-                    .then(|| PENDING_WARNING.to_owned()),
-            )
-            .chain(needs_choice.then(|| {
-                format!(
-                    "the port is closed, because it would have no authentication; {ACCESS_ADVICE}"
-                )
-            }))
-            .chain(warren_core::status::target_usage::device_warning(
-                &resource.resource,
-            ))
-            .collect(),
+        warnings,
         problems: overview.errors_for_resource(name),
-        failing_targets: overview
-            .health
-            .evaluation
-            .failing_targets
-            .get(name)
-            .cloned()
-            .unwrap_or_default(),
+        failing_targets: failing_targets.cloned().unwrap_or_default(),
         conditions: overview.resource_conditions(name),
         config_revision: overview.table.revision,
-        ..Default::default()
-    };
-    view.with_spec(spec.with_callers(&resource.resource.callers))
+        ..settings_to_proto(resource)
+    }
+}
+
+/// Encodes a resource's settings. Unlike the config document, the API also shows default values.
+fn settings_to_proto(resource: &Resource) -> v1::Resource {
+    let mut spec = ResourceSpec::from(resource).with_callers(&resource.callers);
+    spec.target.get_or_insert_default();
+    spec.description.get_or_insert_default();
+    spec.when_down.get_or_insert_default();
+    spec.proxy_protocol.get_or_insert_default();
+    v1::Resource::from_spec(&spec)
+        .inspect_err(|error| error!(%error, "failed to encode the settings of a resource"))
+        .unwrap_or_default()
 }

@@ -304,7 +304,7 @@ fn lost_response_error(gateway: GatewayId, cause: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use warren_api::v1::{RevokeAgentRequest, SetConfigRequest, UpdateResourceRequest};
+    use warren_api::v1::{Resource, RevokeAgentRequest, SetConfigRequest};
 
     use super::*;
 
@@ -321,7 +321,7 @@ mod tests {
                 .group,
             "site"
         );
-        let update = UpdateResourceRequest {
+        let update = Resource {
             group: "site".into(),
             name: "db".into(),
             ..Default::default()

@@ -1,11 +1,14 @@
 //! Examples for the OpenAPI document.
 //!
 //! `examples.json` has one example per message, keyed by its name. The string `"$Name"` stands for
-//! the example of the message `Name`. Examples of path parameters are under the key `parameters`.
+//! the example of the message `Name`. If a message is also a response, its example as a request is
+//! keyed by the method. Examples of path parameters are under the key `parameters`.
 
 use std::sync::LazyLock;
 
 use serde_json::Value;
+
+use super::operations::RestOperation;
 
 static EXAMPLES: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(include_str!("examples.json")).unwrap_or_default());
@@ -15,6 +18,14 @@ pub(super) fn for_message(message: &str) -> Value {
     let mut example = EXAMPLES[message].clone();
     expand_references(&mut example);
     example
+}
+
+/// Returns the example of an operation's request body, or `Null` if there is none.
+pub(super) fn for_request(operation: &RestOperation) -> Value {
+    match for_message(&operation.name) {
+        Value::Null => for_message(operation.input.name()),
+        example => example,
+    }
 }
 
 /// Returns the example of a path parameter, or `Null` if there is none.

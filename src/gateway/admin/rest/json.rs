@@ -1,19 +1,15 @@
-//! The JSON form of messages: fields have their names from `proto/admin.proto`, integers are
-//! numbers, and enum values are lowercase without a prefix. Timestamps and durations follow the
-//! protobuf JSON mapping.
+//! Decodes requests from the JSON form that [`warren_api::json`] describes.
 //!
 //! Requests are checked against their descriptors before they are decoded, so that every error
 //! names the field. Errors never repeat a value from the request, because it could be a secret.
 
 use std::collections::BTreeMap;
 
-use prost_reflect::{
-    DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage,
-    SerializeOptions,
-};
+use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value};
 use warren_api::{enum_names::json_name, time};
 
+use super::operations::{OUTPUT_ONLY, has_behavior, request_fields};
 use crate::{error::Problem, validate};
 
 /// The largest integer in a request. Some languages have no unsigned 64-bit type.
@@ -46,6 +42,12 @@ fn check_message(
         let field = kind
             .get_field_by_name(name)
             .ok_or_else(|| unknown_name_error(kind, name, &path, "field"))?;
+        if has_behavior(&field, OUTPUT_ONLY) {
+            return Err(Problem::invalid_field(
+                &path,
+                "is read-only; omit the field",
+            ));
+        }
         check_field(&field, value, &path)?;
     }
     for oneof in kind.oneofs() {
@@ -214,7 +216,9 @@ fn unknown_name_error(kind: &MessageDescriptor, name: &str, path: &str, noun: &s
         .take(COMPARED_CHARS)
         .collect::<String>()
         .to_lowercase();
-    let valid: Vec<_> = kind.fields().map(|field| field.name().to_owned()).collect();
+    let valid: Vec<_> = request_fields(kind)
+        .map(|field| field.name().to_owned())
+        .collect();
     let scored = valid
         .iter()
         .map(|valid| (strsim::normalized_damerau_levenshtein(&name, valid), valid));
@@ -234,53 +238,6 @@ pub(crate) fn enum_names(kind: &EnumDescriptor) -> Vec<String> {
         .skip(1)
         .map(|value| json_name(kind.name(), value.name()))
         .collect()
-}
-
-pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde_json::Error> {
-    let options = SerializeOptions::new()
-        .use_proto_field_name(true)
-        .stringify_64_bit_integers(false)
-        .skip_default_fields(false);
-    // Without enums to shorten or maps to sort, serialize directly. This saves building a tree for
-    // long lists.
-    if !has_enum_or_map(&message.descriptor()) {
-        let mut text = serde_json::Serializer::new(Vec::new());
-        message.serialize_with_options(&mut text, &options)?;
-        return Ok(text.into_inner());
-    }
-    let mut value = message.serialize_with_options(serde_json::value::Serializer, &options)?;
-    shorten_enums(&mut value, &Kind::Message(message.descriptor()));
-    serde_json::to_vec(&value)
-}
-
-/// Whether a message contains an enum or a map at any depth. No API message is recursive.
-///
-/// A map's entries are in random order, which would make an event stream report changes that did
-/// not happen.
-fn has_enum_or_map(kind: &MessageDescriptor) -> bool {
-    kind.fields().any(|field| match field.kind() {
-        Kind::Enum(_) => true,
-        Kind::Message(inner) => field.is_map() || has_enum_or_map(&inner),
-        _ => false,
-    })
-}
-
-/// Rewrites `ADMIN_STATE_DRAINING` as `draining`, at any depth.
-fn shorten_enums(value: &mut Value, kind: &Kind) {
-    match (kind, value) {
-        (Kind::Enum(_) | Kind::Message(_), Value::Array(items)) => {
-            items.iter_mut().for_each(|item| shorten_enums(item, kind))
-        }
-        (Kind::Enum(kind), Value::String(name)) => *name = json_name(kind.name(), name),
-        (Kind::Message(kind), Value::Object(fields)) => {
-            for (name, value) in fields {
-                if let Some(field) = kind.get_field_by_name(name).filter(|field| !field.is_map()) {
-                    shorten_enums(value, &field.kind());
-                }
-            }
-        }
-        _ => {}
-    }
 }
 
 /// Converts a query such as `group=site&page_size=5` to the fields for [`decode_request`].
@@ -345,7 +302,7 @@ mod tests {
     }
 
     fn to_json(message: &DynamicMessage) -> Value {
-        serde_json::from_slice(&encode_response(message).unwrap()).unwrap()
+        serde_json::to_value(warren_api::json::Json(message)).unwrap()
     }
 
     fn fields(value: Value) -> Map<String, Value> {
@@ -384,6 +341,15 @@ mod tests {
             let error = decode_request(&kind, fields(invalid)).unwrap_err();
             assert_eq!(error.reason, "invalid", "{error}");
         }
+    }
+
+    #[test]
+    fn output_only_fields_are_rejected_and_never_suggested() {
+        let kind = input_descriptor("Resources/Update");
+        let error = decode_request(&kind, fields(json!({ "auth": "token" }))).unwrap_err();
+        assert_eq!(error.message, "auth: is read-only; omit the field");
+        let error = decode_request(&kind, fields(json!({ "healthy_agent": 1 }))).unwrap_err();
+        assert!(!error.message.contains("healthy_agents"), "{error}");
     }
 
     #[test]

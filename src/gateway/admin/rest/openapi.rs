@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{
     ETAG_FIELDS, EXPECTED_REVISION, constraints, events, examples, idempotency,
     json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
-    operations::{RestOperation, leading_comment},
+    operations::{INPUT_ONLY, RestOperation, has_behavior, leading_comment, request_fields},
 };
 use crate::auth::method_table;
 
@@ -17,9 +17,9 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
     Timestamps are RFC 3339 strings, and are omitted when they are not set. Durations are strings that give a number of \
     seconds, such as `900s`. Errors are returned as problem details (RFC 9457).";
 
-/// The nested objects that a response always has, which proto3 cannot express. Generated clients
+/// The nested objects and optional fields that a response always has, which proto3 cannot express. Generated clients
 /// would otherwise make their users check each for absence.
-const ALWAYS_SET: [(&str, &[&str]); 14] = [
+const ALWAYS_SET: [(&str, &[&str]); 15] = [
     ("CallerToken", &["caller"]),
     ("CreateTokenResponse", &["info", "install"]),
     ("CreateUserResponse", &["user"]),
@@ -31,6 +31,17 @@ const ALWAYS_SET: [(&str, &[&str]); 14] = [
     ("LifecycleEvent", &["time", "data"]),
     ("Overview", &["step", "rates", "total"]),
     ("RenewUserResponse", &["user"]),
+    (
+        "Resource",
+        &[
+            "target",
+            "description",
+            "listen",
+            "proxy_protocol",
+            "display_name",
+            "external_id",
+        ],
+    ),
     ("TrafficEdge", &["rates"]),
     ("WebhookSecret", &["webhook"]),
     ("WhoamiResponse", &["user"]),
@@ -44,8 +55,7 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
     // Requests come first, so a message that is used in both directions gets the schema for
     // requests.
     for op in ops {
-        op.input
-            .fields()
+        request_fields(&op.input)
             .for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
     }
     let mut tags = Vec::new();
@@ -118,10 +128,8 @@ fn operation_object(op: &RestOperation) -> Value {
 
 fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
     let mut parameters = Vec::new();
-    for field in op
-        .input
-        .fields()
-        .filter(|field| !op.takes_body || op.is_path_param(field.name()))
+    for field in
+        request_fields(&op.input).filter(|field| !op.takes_body || op.is_path_param(field.name()))
     {
         let is_in_path = op.is_path_param(field.name());
         let mut parameter = json!({
@@ -156,10 +164,7 @@ fn parameter_objects(op: &RestOperation, service: &str) -> Vec<Value> {
 }
 
 fn request_body_object(op: &RestOperation) -> Value {
-    let fields = op
-        .input
-        .fields()
-        .filter(|field| !op.is_path_param(field.name()));
+    let fields = request_fields(&op.input).filter(|field| !op.is_path_param(field.name()));
     let properties: Map<_, _> = fields
         .map(|field| property_entry(&field, constrained_schema(op, &field)))
         .collect();
@@ -172,7 +177,7 @@ fn request_body_object(op: &RestOperation) -> Value {
             property["minLength"] = 1.into();
         }
     }
-    let content = json!({ "schema": schema, "example": examples::for_message(op.input.name()) });
+    let content = json!({ "schema": schema, "example": examples::for_request(op) });
     json!({ "required": !op.required_fields.is_empty(), "content": { "application/json": content } })
 }
 
@@ -259,6 +264,7 @@ fn enum_schema(kind: &EnumDescriptor) -> Value {
 fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
     let properties: Map<_, _> = kind
         .fields()
+        .filter(|field| is_request || !has_behavior(field, INPUT_ONLY))
         .map(|field| property_entry(&field, field_schema(&field)))
         .collect();
     let mut schema = json!({ "type": "object", "properties": properties });
@@ -398,6 +404,9 @@ mod tests {
         let properties =
             &update["requestBody"]["content"]["application/json"]["schema"]["properties"];
         assert!(properties["target"].is_object() && properties["name"].is_null());
+        assert!(properties["expected_revision"].is_object() && properties["conditions"].is_null());
+        let properties = &document["components"]["schemas"]["Resource"]["properties"];
+        assert!(properties["expected_revision"].is_null() && properties["conditions"].is_object());
         // Every schema that is named exists.
         let text = document.to_string();
         for reference in text.split("#/components/schemas/").skip(1) {
@@ -407,6 +416,13 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    fn example_of(operation: &str, body: &Value) -> Map<String, Value> {
+        let example = body["content"]["application/json"]["example"].as_object();
+        example
+            .unwrap_or_else(|| panic!("{operation} needs an entry in examples.json"))
+            .clone()
     }
 
     #[test]
@@ -431,36 +447,25 @@ mod tests {
                     "{name}: {parameter}"
                 );
             }
-            let parse = |kind, body: &Value| {
-                let example = body["content"]["application/json"]["example"].as_object();
-                let example = example
-                    .unwrap_or_else(|| panic!("{name} needs an entry in examples.json"))
-                    .clone();
-                (
-                    json::decode_request(kind, example.clone())
-                        .unwrap_or_else(|error| panic!("{name}: {error}")),
-                    example,
-                )
-            };
             if op.takes_body {
-                let (_, example) = parse(&op.input, &operation["requestBody"]);
-                assert!(
-                    op.required_fields
-                        .iter()
-                        .all(|field| example.contains_key(*field)),
-                    "{name}"
-                );
+                let example = example_of(name, &operation["requestBody"]);
+                let is_complete = op
+                    .required_fields
+                    .iter()
+                    .all(|field| example.contains_key(*field));
+                assert!(is_complete, "{name}");
+                json::decode_request(&op.input, example)
+                    .unwrap_or_else(|error| panic!("{name}: {error}"));
             }
             if op.output.fields().len() > 0 {
-                let (message, example) = parse(
-                    &op.output,
-                    &operation["responses"][op.success_status().as_str()],
-                );
-                let written: Value =
-                    serde_json::from_slice(&json::encode_response(&message).unwrap()).unwrap();
+                let example =
+                    example_of(name, &operation["responses"][op.success_status().as_str()]);
+                let example = Value::Object(example);
+                let message = warren_api::json::from_value(op.output.clone(), example.clone())
+                    .unwrap_or_else(|error| panic!("{name}: {error}"));
+                let written = serde_json::to_value(warren_api::json::Json(&message)).unwrap();
                 assert_eq!(
-                    Value::Object(example),
-                    written,
+                    example, written,
                     "{name}: the example must look like a real response"
                 );
             }

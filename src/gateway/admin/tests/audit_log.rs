@@ -2,8 +2,8 @@
 
 use warren_api::v1::{
     AuditEntry, CreateCallerRequest, CreateCustomerRequest, CreateGroupRequest, CreateTokenRequest,
-    CreateUserRequest, DeleteResourceRequest, ListAuditRequest, SetAgentWeightRequest,
-    SetConfigRequest, UpdateCallerRequest, UpdateResourceRequest,
+    CreateUserRequest, DeleteResourceRequest, ListAuditRequest, Resource, SetAgentWeightRequest,
+    SetConfigRequest, UpdateCallerRequest,
 };
 
 use super::{
@@ -33,7 +33,7 @@ async fn entry_records_address_actor_and_old_values() {
         .await
         .unwrap()
         .into_inner();
-    let update = UpdateResourceRequest {
+    let update = Resource {
         group: "site".into(),
         name: "db".into(),
         target: Some("db2.corp:5432".into()),
@@ -83,7 +83,7 @@ async fn entry_records_address_actor_and_old_values() {
         .map(|entry| (&*entry.action, entry.changes.join("; ")))
         .collect();
     let db = "resource db {type: tcp, target: db";
-    let listen = &created.listen;
+    let listen = created.listen();
     let expected = [
         (
             "resources.delete",

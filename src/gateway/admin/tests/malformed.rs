@@ -118,7 +118,7 @@ fn message_cases(
         &format!("{prefix}zzzzzz"),
         "unknown ",
     )];
-    for field in kind.fields().filter(|field| is_tested(field.name())) {
+    for field in operations::request_fields(kind).filter(|field| is_tested(field.name())) {
         let name = field.name();
         let path = format!("{prefix}{}", field.name());
         let values = field_cases(&field, &path).into_iter().chain([case(

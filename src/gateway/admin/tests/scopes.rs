@@ -50,10 +50,10 @@ impl Tenant {
         let user = format!("{group}-ann");
         let site = gateway.start_customer_site(customer, group, &agent).await;
         let id = site.group.to_string();
-        let request = CreateResourceRequest {
+        let request = Resource {
             group: id.clone(),
             name: resource.clone(),
-            target: format!("{group}.corp:5432"),
+            target: Some(format!("{group}.corp:5432")),
             ..Default::default()
         };
         admin.resources().create(request).await.unwrap();
@@ -334,10 +334,10 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Agents/Revoke" => RevokeAgentRequest { agent, force: true }.encode_to_vec(),
         "Resources/Create" => {
             let target = "evil.corp:1".into();
-            CreateResourceRequest {
+            Resource {
                 group,
                 name: "second".into(),
-                target,
+                target: Some(target),
                 ..Default::default()
             }
             .encode_to_vec()
@@ -354,7 +354,7 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         .encode_to_vec(),
         "Resources/Update" => {
             let description = Some("changed".into());
-            UpdateResourceRequest {
+            Resource {
                 group,
                 name: resource,
                 description,

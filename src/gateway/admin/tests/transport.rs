@@ -86,12 +86,10 @@ fn to_rest_request(operation: &RestOperation, message: &[u8]) -> (String, Value)
         .unwrap()
         .retain(|_, value| !is_unspecified(value) && !value.as_array().is_some_and(Vec::is_empty));
     fields.as_object_mut().unwrap().retain(|name, value| {
-        let has_presence = operation
-            .input
-            .get_field_by_name(name)
-            .unwrap()
-            .supports_presence();
-        value != "" || has_presence || operation.is_path_param(name)
+        let field = operations::request_fields(&operation.input).find(|field| field.name() == name);
+        field.is_some_and(|field| {
+            value != "" || field.supports_presence() || operation.is_path_param(name)
+        })
     });
     let mut path = format!("{}?", operation.path);
     for (name, value) in fields.as_object().unwrap() {

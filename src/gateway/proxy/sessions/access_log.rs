@@ -128,8 +128,8 @@ impl AccessLog {
 
 impl AccessLogEntry {
     fn write_json(&self, gateway: GatewayId, text: &mut Vec<u8>) {
-        /// An access log entry in JSON form. It has the same fields as
-        /// `warren sessions list --output json`.
+        /// An access log entry in JSON form. Its fields have the same names as in the API's
+        /// `Session`.
         #[derive(Serialize)]
         struct JsonEntry<'a> {
             id: String,
@@ -139,8 +139,8 @@ impl AccessLogEntry {
             caller_name: Option<&'a str>,
             agent_id: Option<AgentId>,
             agent_name: &'a str,
-            opened: Timestamp,
-            closed: Timestamp,
+            start_time: Timestamp,
+            end_time: Timestamp,
             bytes_to_target: u64,
             bytes_to_caller: u64,
             outcome: &'a str,
@@ -156,8 +156,8 @@ impl AccessLogEntry {
             caller_name: self.caller_name.as_deref(),
             agent_id: self.member,
             agent_name: &self.member_name,
-            opened: to_timestamp(self.opened),
-            closed: to_timestamp(self.closed),
+            start_time: to_timestamp(self.opened),
+            end_time: to_timestamp(self.closed),
             bytes_to_target: self.bytes_up,
             bytes_to_caller: self.bytes_down,
             outcome: self.outcome.as_str(),
@@ -244,7 +244,7 @@ mod tests {
             assert_eq!(line[field], expected);
         }
         assert!(
-            line["opened"].as_str().unwrap().ends_with('Z')
+            line["start_time"].as_str().unwrap().ends_with('Z')
                 && line["bytes_to_target"] == 0
                 && line["agent_id"].is_null()
         );

@@ -10,8 +10,8 @@ use crate::commands::ApiCommand;
 use crate::{
     cli::value_parsers::parse_lifetime,
     client::with_deadline,
-    output::{OutputFormat, RowList, print, print_stderr},
-    views::{CallerView, DeleteOutput, NewCallerView},
+    output::{OutputFormat, print, print_stderr},
+    views::{describe_port, long_time},
 };
 
 #[derive(Debug, Subcommand)]
@@ -103,7 +103,7 @@ pub(crate) async fn run(
         CallersCommand::Update { caller, allow } => {
             let updated =
                 with_deadline(callers.update(v1::UpdateCallerRequest { caller, allow })).await?;
-            format.show(&CallerView::from(updated))
+            format.show(&updated)
         }
         CallersCommand::Rotate { caller, expires } => {
             let request = v1::RotateCallerRequest {
@@ -114,25 +114,19 @@ pub(crate) async fn run(
         }
         CallersCommand::List => {
             let response = with_deadline(callers.list(v1::ListCallersRequest::default())).await?;
-            format.show(
-                &response
-                    .callers
-                    .into_iter()
-                    .map(CallerView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
-        CallersCommand::Show { caller } => format.show(&CallerView::from(
-            with_deadline(callers.get(v1::GetCallerRequest { caller })).await?,
-        )),
+        CallersCommand::Show { caller } => {
+            format.show(&with_deadline(callers.get(v1::GetCallerRequest { caller })).await?)
+        }
         CallersCommand::Delete { caller } => {
-            with_deadline(callers.delete(v1::DeleteCallerRequest {
+            let response = with_deadline(callers.delete(v1::DeleteCallerRequest {
                 caller: caller.clone(),
             }))
             .await?;
             let message =
                 format!("Deleted caller {caller}. Its sessions will close within a second.");
-            format.show_result(&DeleteOutput { deleted: &caller }, message)
+            format.show_result(&response, message)
         }
     }
 }
@@ -140,32 +134,46 @@ pub(crate) async fn run(
 /// Prints a new token. In table format only the token goes to stdout, so that it can be redirected
 /// to a file.
 fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result<()> {
-    let new = NewCallerView::from(new);
     if !format.is_table() {
-        return format.show_result(&new, "");
+        // Scripts depend on these two fields at the top level.
+        let mut json = serde_json::to_value(&new)?;
+        json["name"] = json["caller"]["name"].clone();
+        json["expires"] = json["caller"]["expire_time"].clone();
+        return format.show_result(&json, "");
     }
-    let expiry = if new.caller.expires.is_known() {
-        format!("expires {}", new.caller.expires.absolute_and_relative())
-    } else {
-        "does not expire".to_owned()
+    let caller = new.caller.unwrap_or_default();
+    let expiry = match caller.expire_time {
+        Some(_) => format!("expires {}", long_time(caller.expire_time)),
+        None => "does not expire".to_owned(),
     };
     print_stderr(format_args!(
         "Created a token for caller {}. The token {expiry}. It will not be shown again.",
-        new.caller.name
+        caller.name
     ));
-    for port in &new.caller.dedicated_ports {
-        print_stderr(format_args!("Dedicated port: {port}"));
+    for port in &caller.dedicated_ports {
+        print_stderr(format_args!("Dedicated port: {}", describe_port(port)));
     }
-    for endpoint in new
-        .endpoints
-        .iter()
-        .filter(|_| new.caller.dedicated_ports.is_empty())
-    {
-        let command = format!("warren connect {}", endpoint.resource);
-        match endpoint.hostname_url() {
-            Some(url) => print_stderr(format_args!("Connect to {url}, or run: {command}")),
-            None => print_stderr(format_args!("To connect, run: {command}")),
+    if caller.dedicated_ports.is_empty() {
+        for endpoint in &new.endpoints {
+            let command = format!("warren connect {}", endpoint.resource);
+            match host_name_url(endpoint) {
+                Some(url) => print_stderr(format_args!("Connect to {url}, or run: {command}")),
+                None => print_stderr(format_args!("To connect, run: {command}")),
+            }
         }
     }
     print(&new.token)
+}
+
+/// Returns the URL without credentials, if the resource has its own host name under the gateway's
+/// domain.
+fn host_name_url(endpoint: &v1::Endpoint) -> Option<String> {
+    let host = &endpoint.host;
+    if !host.contains("--") {
+        return None;
+    }
+    Some(match (endpoint.url.split_once("://")?.0, endpoint.port) {
+        ("https", 443) => format!("https://{host}"),
+        (scheme, port) => format!("{scheme}://{host}:{port}"),
+    })
 }

@@ -12,7 +12,7 @@ use crate::{
         context_file::{self, ContextFile, SavedContext},
     },
     exit::CliError,
-    output::{OutputFormat, RowList, TableRow, print_stderr},
+    output::{OutputFormat, TableRow, print_stderr},
 };
 
 #[derive(Debug, Subcommand)]
@@ -116,7 +116,7 @@ fn upsert_context(
     Ok(())
 }
 
-fn context_rows(contexts: &ContextFile) -> RowList<ContextRow> {
+fn context_rows(contexts: &ContextFile) -> Vec<ContextRow> {
     let to_row = |(name, context): (&String, &SavedContext)| ContextRow {
         name: name.clone(),
         current: contexts.current.as_ref() == Some(name),

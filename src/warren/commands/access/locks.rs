@@ -1,7 +1,6 @@
 //! `warren lock` and `warren unlock`: suspend and resume access.
 
 use clap::{Args, Subcommand};
-use serde::Serialize;
 use warren_api::{
     enum_names::ApiEnum,
     v1::{self, LockKind},
@@ -10,8 +9,7 @@ use warren_api::{
 use crate::commands::ApiCommand;
 use crate::{
     client::with_deadline,
-    output::{OutputFormat, PaginationArgs, RowList, TableRow},
-    views::DisplayTime,
+    output::{OutputFormat, PaginationArgs},
 };
 
 #[derive(Debug, Args)]
@@ -62,21 +60,6 @@ pub(crate) enum Target {
     },
 }
 
-#[derive(Debug, Serialize)]
-struct LockView {
-    id: String,
-    kind: String,
-    target: String,
-    reason: String,
-    created_by: String,
-    created: DisplayTime,
-}
-
-#[derive(Debug, Serialize)]
-struct Unlocked<'a> {
-    unlocked: &'a str,
-}
-
 pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result<()> {
     let mut locks = args.command.api.connect().await?.locks();
     match args.command.subcommand {
@@ -87,8 +70,9 @@ pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result
                 target,
                 reason: args.reason.unwrap_or_default(),
             };
-            let lock = LockView::from(with_deadline(locks.create(request)).await?);
-            let LockView { kind, target, .. } = &lock;
+            let lock = with_deadline(locks.create(request)).await?;
+            let kind = lock.kind().json_name();
+            let target = &lock.target;
             let message = format!(
                 "Locked {kind} {target}. Its sessions end now, and new ones are refused.\n\
                  To resume access, run: warren unlock {kind} {target}"
@@ -104,13 +88,7 @@ pub(crate) async fn lock(args: LockArgs, format: OutputFormat) -> anyhow::Result
             }))
             .await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(
-                &response
-                    .locks
-                    .into_iter()
-                    .map(LockView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
     }
 }
@@ -121,13 +99,13 @@ pub(crate) async fn unlock(
 ) -> anyhow::Result<()> {
     let mut locks = command.api.connect().await?.locks();
     let (kind, target) = command.subcommand.into_parts();
-    with_deadline(locks.delete(v1::DeleteLockRequest {
+    let response = with_deadline(locks.delete(v1::DeleteLockRequest {
         kind: kind.into(),
         target: target.clone(),
     }))
     .await?;
     format.show_result(
-        &Unlocked { unlocked: &target },
+        &response,
         format!("Unlocked {} {target}.", kind.json_name()),
     )
 }
@@ -140,32 +118,5 @@ impl Target {
             Self::Customer { customer } => (LockKind::Customer, customer),
             Self::Caller { caller } => (LockKind::Caller, caller),
         }
-    }
-}
-
-impl From<v1::Lock> for LockView {
-    fn from(lock: v1::Lock) -> Self {
-        Self {
-            kind: lock.kind().json_name(),
-            id: lock.id,
-            target: lock.target,
-            reason: lock.reason,
-            created_by: lock.created_by,
-            created: lock.create_time.into(),
-        }
-    }
-}
-
-impl TableRow for LockView {
-    const COLUMNS: &'static [&'static str] = &["KIND", "TARGET", "LOCKED", "BY", "REASON"];
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.kind.clone(),
-            self.target.clone(),
-            self.created.relative(),
-            self.created_by.clone(),
-            self.reason.clone(),
-        ]
     }
 }

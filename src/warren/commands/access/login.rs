@@ -8,6 +8,7 @@ use std::{
 use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
+use warren_api::enum_names::ApiEnum;
 use warren_net::text_file;
 
 use super::whoami::CurrentUser;
@@ -96,8 +97,8 @@ pub(crate) async fn login(args: LoginArgs, format: OutputFormat) -> anyhow::Resu
     let message = format!(
         "Logged in to {} as {} (role: {}, scope: {}).\nSaved as the current context, {name}, in {}",
         connection.api,
-        identity.user,
-        identity.role,
+        identity.user().name,
+        identity.user().role().json_name(),
         identity.scope(),
         file.display()
     );

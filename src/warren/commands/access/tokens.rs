@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde::Serialize;
 use warren_api::{time, v1};
 
 use crate::commands::{ApiCommand, metadata_flags::parse_label};
 use crate::{
     cli::value_parsers::parse_lifetime,
     client::{AdminClient, with_deadline},
-    output::{OutputFormat, RowList, print, print_stderr},
-    views::{InstallCommandsView, InstallPlatform, NewTokenView, RegistrationTokenView},
+    output::{OutputFormat, print, print_stderr},
+    views::{describe_max_uses, long_time},
 };
 
 #[derive(Debug, Subcommand)]
@@ -82,16 +81,12 @@ pub(crate) struct CreateTokenArgs {
     agent_labels: Vec<(String, String)>,
 }
 
-#[derive(Debug, Serialize)]
-struct RevokedToken<'a> {
-    id: &'a str,
-    revoked: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct RotatedTokens<'a> {
-    group: &'a str,
-    generation: u32,
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum InstallPlatform {
+    Linux,
+    Docker,
+    Helm,
+    Windows,
 }
 
 pub(crate) async fn run(
@@ -107,13 +102,7 @@ pub(crate) async fn run(
                 ..Default::default()
             };
             let response = with_deadline(api.tokens().list(request)).await?;
-            format.show(
-                &response
-                    .tokens
-                    .into_iter()
-                    .map(RegistrationTokenView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         TokensCommand::Rotate { group } => {
             let rotated = with_deadline(api.tokens().rotate(v1::RotateTokensRequest {
@@ -123,28 +112,16 @@ pub(crate) async fn run(
             let message = format!(
                 "Invalidated all registration tokens for group {group}. Enrolled agents are not affected."
             );
-            format.show_result(
-                &RotatedTokens {
-                    group: &group,
-                    generation: rotated.generation,
-                },
-                message,
-            )
+            format.show_result(&rotated, message)
         }
         TokensCommand::Revoke { id } => {
-            with_deadline(
+            let response = with_deadline(
                 api.tokens()
                     .revoke(v1::RevokeTokenRequest { id: id.clone() }),
             )
             .await?;
             let message = format_args!("Revoked token {id}. Enrolled agents are not affected.");
-            format.show_result(
-                &RevokedToken {
-                    id: &id,
-                    revoked: true,
-                },
-                message,
-            )
+            format.show_result(&response, message)
         }
     }
 }
@@ -171,30 +148,31 @@ async fn create(
         site_key_placeholder: false,
     };
     let created = with_deadline(api.tokens().create(request)).await?;
-    let new = NewTokenView {
-        token: created.token,
-        install: InstallCommandsView::from(created.install.unwrap_or_default()),
-        info: RegistrationTokenView::from(created.info.unwrap_or_default()),
-    };
     if !format.is_table() {
-        return format.show_result(&new, "");
+        return format.show_result(&created, "");
     }
+    let info = created.info.unwrap_or_default();
+    let agents = describe_max_uses(info.max_uses);
     print_stderr(format_args!(
-        "Created token {} for group {}. It can enroll {} and expires {}. The token will not be shown again.",
-        new.info.id(),
+        "Created token {} for group {}. It can enroll {agents} and expires {}. The token will not be shown again.",
+        info.id,
         args.group,
-        new.info.describe_max_uses(),
-        new.info.expires.absolute_and_relative(),
+        long_time(info.expire_time),
     ));
     if args.require_approval {
         print_stderr(
             "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
     }
-    let Some(platform) = args.install else {
-        return print(&new.token);
+    let commands = created.install.unwrap_or_default();
+    let install = match args.install {
+        None => return print(&created.token),
+        Some(InstallPlatform::Linux) => commands.linux,
+        Some(InstallPlatform::Docker) => commands.docker,
+        Some(InstallPlatform::Helm) => commands.helm,
+        Some(InstallPlatform::Windows) => commands.windows,
     };
-    let install = new.install.for_platform(platform);
+    let install = install.unwrap_or_default();
     print_stderr(&install.instructions);
     print(&install.command)
 }

@@ -11,8 +11,8 @@ use crate::commands::ApiCommand;
 use crate::{
     cli::value_parsers::parse_lifetime,
     client::with_deadline,
-    output::{OutputFormat, RowList, print, print_stderr},
-    views::{NewUserView, UserView},
+    output::{OutputFormat, print, print_stderr},
+    views::describe_user,
 };
 
 #[derive(Debug, Subcommand)]
@@ -102,17 +102,11 @@ pub(crate) async fn run(
                 ttl: expires.map(to_api_seconds),
             };
             let created = with_deadline(users.create(request)).await?;
-            print_new_token(created.user, created.token, format)
+            print_new_token(&created, created.user.as_ref(), &created.token, format)
         }
         UsersCommand::List => {
             let response = with_deadline(users.list(v1::ListUsersRequest::default())).await?;
-            format.show(
-                &response
-                    .users
-                    .into_iter()
-                    .map(UserView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         UsersCommand::Renew {
             user,
@@ -125,7 +119,7 @@ pub(crate) async fn run(
                 overlap: overlap.map(to_api_seconds),
             };
             let renewed = with_deadline(users.renew(request)).await?;
-            print_new_token(renewed.user, renewed.token, format)
+            print_new_token(&renewed, renewed.user.as_ref(), &renewed.token, format)
         }
         UsersCommand::Delete {
             user,
@@ -135,94 +129,57 @@ pub(crate) async fn run(
                 user: user.clone(),
                 revoke_tokens,
             };
-            let v1::DeleteUserResponse {
-                id,
-                callers,
-                registration_tokens,
-                users,
-                webhooks,
-            } = with_deadline(users.delete(request)).await?;
-            let revoked = revoke_tokens;
-            let deleted = DeletedUser {
-                deleted: user,
-                id,
-                callers,
-                registration_tokens,
-                users,
-                webhooks,
-                revoked,
-            };
-            format.show_result(&deleted, deleted.summary())
+            let deleted = with_deadline(users.delete(request)).await?;
+            format.show_result(&deleted, describe_deletion(&user, &deleted, revoke_tokens))
         }
     }
 }
 
-/// The result of `users delete`, with the credentials that the user had issued.
-#[derive(Debug, Serialize)]
-struct DeletedUser {
-    deleted: String,
-    id: String,
-    callers: Vec<String>,
-    registration_tokens: Vec<String>,
-    users: Vec<String>,
-    webhooks: Vec<String>,
-    /// Whether `callers`, `registration_tokens` and `webhooks` were revoked.
-    revoked: bool,
-}
-
-impl DeletedUser {
-    fn summary(&self) -> String {
-        let mut lines = vec![format!("Deleted user {}.", self.deleted)];
-        let state = if self.revoked {
-            "Revoked"
-        } else {
-            "Still valid"
-        };
-        for (kind, names) in [
-            ("callers", &self.callers),
-            ("registration tokens", &self.registration_tokens),
-            ("webhooks", &self.webhooks),
-        ] {
-            if !names.is_empty() {
-                lines.push(format!(
-                    "{state}: {kind} created by this user: {}",
-                    names.join(", ")
-                ));
-            }
-        }
-        if !self.revoked && lines.len() > 1 {
+/// Describes a deletion, and the credentials that the user had issued.
+fn describe_deletion(user: &str, deleted: &v1::DeleteUserResponse, is_revoked: bool) -> String {
+    let mut lines = vec![format!("Deleted user {user}.")];
+    let state = if is_revoked { "Revoked" } else { "Still valid" };
+    for (kind, names) in [
+        ("callers", &deleted.callers),
+        ("registration tokens", &deleted.registration_tokens),
+        ("webhooks", &deleted.webhooks),
+    ] {
+        if !names.is_empty() {
             lines.push(format!(
-                "To revoke them, run: warren users delete {} --revoke-tokens",
-                self.id
+                "{state}: {kind} created by this user: {}",
+                names.join(", ")
             ));
         }
-        if !self.users.is_empty() {
-            lines.push(format!(
-                "This user issued the API tokens of these users, so consider renewing or deleting them: {}",
-                self.users.join(", ")
-            ));
-        }
-        lines.join("\n")
     }
+    if !is_revoked && lines.len() > 1 {
+        lines.push(format!(
+            "To revoke them, run: warren users delete {} --revoke-tokens",
+            deleted.id
+        ));
+    }
+    if !deleted.users.is_empty() {
+        lines.push(format!(
+            "This user issued the API tokens of these users, so consider renewing or deleting them: {}",
+            deleted.users.join(", ")
+        ));
+    }
+    lines.join("\n")
 }
 
 /// Prints a new token. In table format only the token goes to stdout, so that it can be redirected
 /// to a file.
 fn print_new_token(
-    user: Option<v1::User>,
-    token: String,
+    response: &impl Serialize,
+    user: Option<&v1::User>,
+    token: &str,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let new = NewUserView {
-        token,
-        user: UserView::from(user.unwrap_or_default()),
-    };
     if !format.is_table() {
-        return format.show_result(&new, "");
+        return format.show_result(response, "");
     }
+    let summary = user.map(describe_user).unwrap_or_default();
     print_stderr(format_args!(
-        "Created a token for {}. It will not be shown again.",
-        new.user.summary()
+        "Created a token for {summary}. It will not be shown again."
     ));
-    print(&new.token)
+    print(token)
 }

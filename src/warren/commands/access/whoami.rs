@@ -7,7 +7,7 @@ use warren_api::{enum_names::ApiEnum, v1};
 use crate::{
     client::{AdminClient, ConnectionArgs, ConnectionConfig, with_deadline},
     output::{OutputFormat, TextPage, View},
-    views::{DisplayTime, non_empty},
+    views::long_time,
 };
 
 #[derive(Debug, Args)]
@@ -19,27 +19,16 @@ pub(crate) struct WhoamiArgs {
 /// The user that a token authenticates, and the gateway that accepted it.
 #[derive(Debug, Serialize)]
 pub(crate) struct CurrentUser {
-    pub(crate) user: String,
-    user_id: String,
-    pub(crate) role: String,
-    /// The customer or group that the user is limited to. Both are `None` for global scope.
-    customer: Option<String>,
-    group: Option<String>,
-    sso: bool,
-    token_expires: DisplayTime,
-    pub(crate) gateway: GatewayInfo,
-}
-
-#[derive(Debug, Serialize)]
-pub(crate) struct GatewayInfo {
-    pub(crate) url: String,
-    id: String,
-    pub(crate) version: String,
+    #[serde(flatten)]
+    response: v1::WhoamiResponse,
+    #[serde(skip)]
+    gateway_url: String,
 }
 
 pub(crate) async fn run(args: WhoamiArgs, format: OutputFormat) -> anyhow::Result<()> {
     let connection = args.api.connection_config()?;
-    format.show(&CurrentUser::fetch(&AdminClient::connect(&connection).await?, &connection).await?)
+    let api = AdminClient::connect(&connection).await?;
+    format.show(&CurrentUser::fetch(&api, &connection).await?)
 }
 
 impl CurrentUser {
@@ -47,31 +36,39 @@ impl CurrentUser {
         api: &AdminClient,
         connection: &ConnectionConfig,
     ) -> anyhow::Result<Self> {
-        let response = with_deadline(api.users().whoami(v1::WhoamiRequest {})).await?;
-        let user = response.user.unwrap_or_default();
         Ok(Self {
-            role: user.role().json_name(),
-            user: user.name,
-            user_id: user.id,
-            customer: non_empty(user.customer),
-            group: non_empty(user.group),
-            sso: response.sso,
-            token_expires: DisplayTime::from(response.token_expire_time),
-            gateway: GatewayInfo {
-                url: connection.api.clone(),
-                id: response.gateway_id,
-                version: response.gateway_version,
-            },
+            response: with_deadline(api.users().whoami(v1::WhoamiRequest {})).await?,
+            gateway_url: connection.api.clone(),
         })
     }
 
+    pub(crate) fn user(&self) -> v1::User {
+        self.response.user.clone().unwrap_or_default()
+    }
+
     pub(crate) fn scope(&self) -> String {
-        match (&self.group, &self.customer) {
-            (Some(group), _) => format!("group {group}"),
-            (None, Some(customer)) => format!("customer {customer}"),
-            (None, None) => "global".to_owned(),
+        let user = self.user();
+        match (user.group.as_str(), user.customer.as_str()) {
+            ("", "") => "global".to_owned(),
+            ("", customer) => format!("customer {customer}"),
+            (group, _) => format!("group {group}"),
         }
     }
+
+    pub(crate) fn gateway(&self) -> GatewayInfo {
+        GatewayInfo {
+            url: self.gateway_url.clone(),
+            id: self.response.gateway_id.clone(),
+            version: self.response.gateway_version.clone(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct GatewayInfo {
+    url: String,
+    id: String,
+    pub(crate) version: String,
 }
 
 impl GatewayInfo {
@@ -82,19 +79,15 @@ impl GatewayInfo {
 
 impl View for CurrentUser {
     fn render(&self, page: &mut TextPage) {
-        page.field(
-            "user",
-            format_args!("{}{}", self.user, if self.sso { " (SSO)" } else { "" }),
-        );
-        page.field("role", &self.role);
+        let user = self.user();
+        let sso = if self.response.sso { " (SSO)" } else { "" };
+        page.field("user", format_args!("{}{sso}", user.name));
+        page.field("role", user.role().json_name());
         page.field("scope", self.scope());
-        let expires = self.token_expires;
-        let expires = if expires.is_known() {
-            expires.absolute_and_relative()
-        } else {
-            "never".to_owned()
-        };
-        page.field("token expires", expires);
-        page.field("gateway", self.gateway.summary());
+        match self.response.token_expire_time {
+            None => page.field("token expires", "never"),
+            time => page.field("token expires", long_time(time)),
+        }
+        page.field("gateway", self.gateway().summary());
     }
 }

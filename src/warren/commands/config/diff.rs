@@ -106,7 +106,7 @@ async fn default_listen_host(
             };
             let resource = with_deadline(api.resources().get(request)).await?;
             return Ok(resource
-                .listen
+                .listen()
                 .parse::<SocketAddr>()
                 .ok()
                 .map(|address| address.ip()));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_api::{convert::read_type, v1};
+use warren_api::{enum_names::ApiEnum, v1};
 use warren_core::config::{Protocol, ResourceType};
 
 use crate::exit::CliError;
@@ -76,14 +76,12 @@ impl DrillTargets {
     }
 }
 
-fn protocol_of(resource: &v1::ResourceView) -> Option<Protocol> {
-    read_type(resource.r#type)
-        .ok()
-        .flatten()
-        .and_then(ResourceType::protocol)
+fn protocol_of(resource: &v1::Resource) -> Option<Protocol> {
+    let kind: ResourceType = resource.r#type().json_name().parse().ok()?;
+    kind.protocol()
 }
 
-fn skip_reason(resource: &v1::ResourceView, is_requested: bool) -> Option<&'static str> {
+fn skip_reason(resource: &v1::Resource, is_requested: bool) -> Option<&'static str> {
     if matches!(protocol_of(resource), Some(Protocol::Login(_))) {
         Some("requires a database login")
     } else if resource.healthy_agents == 0 {
@@ -92,7 +90,7 @@ fn skip_reason(resource: &v1::ResourceView, is_requested: bool) -> Option<&'stat
         Some("test sessions would use up its session limit")
     } else if resource.resume_timeout.as_deref() == Some("0s") && !is_requested {
         Some("its sessions are reset by design when a tunnel breaks")
-    } else if resource.target.ends_with(MYSQL_PORT_SUFFIX) && !is_requested {
+    } else if resource.target().ends_with(MYSQL_PORT_SUFFIX) && !is_requested {
         Some("MySQL blocks hosts that repeatedly connect without logging in")
     } else {
         None
@@ -106,17 +104,17 @@ mod tests {
 
     #[test]
     fn unsafe_targets_are_skipped_unless_requested() {
-        let resource = |name: &str, target: &str| v1::ResourceView {
+        let resource = |name: &str, target: &str| v1::Resource {
             name: name.into(),
-            target: target.into(),
+            target: Some(target.into()),
             healthy_agents: 2,
             ..Default::default()
         };
-        let login = v1::ResourceView {
+        let login = v1::Resource {
             r#type: v1::ResourceType::Postgres.into(),
             ..resource("orders", "db:5432")
         };
-        let unreachable = v1::ResourceView {
+        let unreachable = v1::Resource {
             healthy_agents: 0,
             ..resource("old", "x:1")
         };

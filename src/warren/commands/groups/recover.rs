@@ -8,7 +8,7 @@ use crate::{
     client::{ConnectionArgs, with_deadline},
     exit::CliError,
     output::{OutputFormat, confirm, print_stderr},
-    views::GroupRecoveryView,
+    views::explain_recovery,
 };
 
 #[derive(Debug, Args)]
@@ -44,14 +44,11 @@ pub(super) async fn run(
         dry_run: true,
     };
     let mut groups = api.connect().await?.groups();
-    let plan = GroupRecoveryView::new(
-        &group,
-        with_deadline(groups.recover(request.clone())).await?,
-    );
+    let plan = with_deadline(groups.recover(request.clone())).await?;
     if dry_run {
         return format.show(&plan);
     }
-    for line in plan.explanation() {
+    for line in explain_recovery(&plan) {
         print_stderr(line);
     }
     if !yes && !confirm("Recover the group? [y/N]", false)? {
@@ -63,7 +60,7 @@ pub(super) async fn run(
         dry_run: false,
         ..request
     };
-    let result = GroupRecoveryView::new(&group, with_deadline(groups.recover(request)).await?);
+    let result = with_deadline(groups.recover(request)).await?;
     format.show_result(
         &result,
         format_args!(

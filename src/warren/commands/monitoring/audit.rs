@@ -8,8 +8,7 @@ use crate::commands::ApiCommand;
 use crate::{
     cli::value_parsers::parse_since,
     client::with_deadline,
-    output::{OutputFormat, RowList, print_stderr},
-    views::AuditEntryView,
+    output::{OutputFormat, print_stderr},
 };
 
 #[derive(Debug, Subcommand)]
@@ -83,13 +82,7 @@ pub(crate) async fn run(
             last.id
         ));
     }
-    format.show(
-        &response
-            .entries
-            .into_iter()
-            .map(AuditEntryView::from)
-            .collect::<RowList<_>>(),
-    )
+    format.show(&response)
 }
 
 /// Converts `at` to an API timestamp. Returns `None` for a time before 1970.

@@ -6,8 +6,7 @@ use warren_api::v1;
 use crate::commands::ApiCommand;
 use crate::{
     client::with_deadline,
-    output::{OutputFormat, PaginationArgs, RowList},
-    views::EventView,
+    output::{OutputFormat, PaginationArgs},
 };
 
 #[derive(Debug, Subcommand)]
@@ -72,11 +71,5 @@ pub(crate) async fn run(
     )
     .await?;
     PaginationArgs::print_next_page_hint(&response.next_page_token);
-    format.show(
-        &response
-            .events
-            .into_iter()
-            .map(EventView::from)
-            .collect::<RowList<_>>(),
-    )
+    format.show(&response)
 }

@@ -4,11 +4,7 @@ use clap::Subcommand;
 use warren_api::v1;
 
 use crate::commands::ApiCommand;
-use crate::{
-    client::with_deadline,
-    output::{OutputFormat, RowList},
-    views::{AlertReceiverView, TestNotificationOutput},
-};
+use crate::{client::with_deadline, output::OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NotificationsCommand {
@@ -29,32 +25,20 @@ pub(crate) async fn run(
     match command.subcommand {
         NotificationsCommand::List => {
             let response = with_deadline(notifications.list(v1::ListReceiversRequest {})).await?;
-            format.show(
-                &response
-                    .receivers
-                    .into_iter()
-                    .map(AlertReceiverView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         NotificationsCommand::Test { receiver } => {
             let request = v1::TestReceiverRequest {
                 receiver: receiver.clone(),
             };
-            let warning = with_deadline(notifications.test(request)).await?.warning;
-            let message = match warning.as_str() {
+            let response = with_deadline(notifications.test(request)).await?;
+            let message = match response.warning.as_str() {
                 "" => format!("Test notification delivered to {receiver}."),
-                _ => {
+                warning => {
                     format!("Test notification to {receiver} was only partly delivered: {warning}")
                 }
             };
-            format.show_result(
-                &TestNotificationOutput {
-                    tested: &receiver,
-                    warning: &warning,
-                },
-                message,
-            )
+            format.show_result(&response, message)
         }
     }
 }

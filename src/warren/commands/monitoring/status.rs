@@ -13,7 +13,7 @@ use crate::{
     cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
     output::{OutputFormat, TextPage, View},
-    views::{ConditionView, DisplayTime},
+    views::{DisplayTime, describe_condition},
 };
 
 /// Maximum number of groups to show. Each costs a request, and the overview should fit on one
@@ -43,7 +43,7 @@ struct GroupSummary {
     /// `GROUP` or `CUSTOMER/GROUP`.
     group: String,
     state: String,
-    since: DisplayTime,
+    since_time: DisplayTime,
     /// Agents with a tunnel to any gateway.
     agents_online: usize,
     agents: usize,
@@ -54,7 +54,7 @@ struct GroupSummary {
 pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<()> {
     let connection = args.api.connection_config()?;
     let api = AdminClient::connect(&connection).await?;
-    let gateway = CurrentUser::fetch(&api, &connection).await?.gateway;
+    let gateway = CurrentUser::fetch(&api, &connection).await?.gateway();
     let list = match args.group {
         Some(group) => {
             let group = with_deadline(api.groups().get(v1::GetGroupRequest { group })).await?;
@@ -146,20 +146,16 @@ async fn refresh_from_other_gateways(
 
 impl GroupSummary {
     fn new(group: String, status: &v1::GroupStatus) -> Self {
-        let describe = |subject: String, message: &str| match message {
-            "" => subject,
-            message => format!("{subject}: {message}"),
-        };
         let mut problems = Vec::new();
         if status.state() != v1::GroupState::Healthy {
             problems.push(describe(status.state().label(), &status.message));
         }
-        let gateway = ConditionView::list(&status.gateway_conditions, &group, "");
-        problems.extend(
-            gateway
-                .iter()
-                .map(|condition| describe("Gateway".to_owned(), &condition.describe())),
-        );
+        for condition in &status.gateway_conditions {
+            problems.push(format!(
+                "Gateway: {}",
+                describe_condition(condition, &group, "")
+            ));
+        }
         for member in &status.members {
             let condition = match member.status() {
                 v1::AgentStatus::AwaitingApproval => "is awaiting approval",
@@ -193,14 +189,14 @@ impl GroupSummary {
                 ))
             });
             let (agents, messages): (Vec<_>, Vec<_>) = failing.unzip();
-            let conditions = ConditionView::list(&resource.conditions, &group, &resource.name);
-            if let Some(condition) = conditions
+            if let Some(condition) = resource
+                .conditions
                 .first()
                 .filter(|_| status.state() != v1::GroupState::Down)
             {
                 problems.push(describe(
                     format!("Resource {}", resource.name),
-                    &condition.describe(),
+                    &describe_condition(condition, &group, &resource.name),
                 ));
             } else if let Some(message) = messages.first() {
                 let subject = format!(
@@ -214,7 +210,7 @@ impl GroupSummary {
         Self {
             group,
             state: status.state().json_name(),
-            since: DisplayTime::from(status.since_time),
+            since_time: DisplayTime::from(status.since_time),
             agents_online: status
                 .members
                 .iter()
@@ -232,8 +228,15 @@ impl GroupSummary {
             label(&self.state),
             format!("{}/{}", self.agents_online, self.agents),
             self.resources.to_string(),
-            self.since.relative(),
+            self.since_time.relative(),
         ]
+    }
+}
+
+fn describe(subject: String, message: &str) -> String {
+    match message {
+        "" => subject,
+        _ => format!("{subject}: {message}"),
     }
 }
 
@@ -324,7 +327,7 @@ mod tests {
                 member("b", v1::AgentStatus::Draining, 2),
                 member("c", v1::AgentStatus::Disabled, 0),
             ],
-            resources: vec![v1::ResourceView {
+            resources: vec![v1::Resource {
                 name: "db".into(),
                 ..Default::default()
             }],

@@ -15,7 +15,6 @@ use crate::{
     cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
     output::{OutputFormat, TableRow, TextPage, View},
-    views::SessionView,
 };
 
 mod activity;
@@ -62,7 +61,7 @@ struct TopSnapshot {
     /// The busiest resources.
     resources: Vec<TopRow>,
     /// The most recent failed sessions of the last hour.
-    failed: Vec<SessionView>,
+    failed: Vec<v1::Session>,
 }
 
 /// A group, agent or resource.
@@ -147,7 +146,7 @@ async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
         resources: build_rows(&traffic.edges, idle_resources.collect(), |edge| {
             Some(format!("{}/{}", edge.group, edge.resource))
         }),
-        failed: failed.into_iter().map(SessionView::from).collect(),
+        failed,
     })
 }
 
@@ -239,7 +238,7 @@ impl View for TopSnapshot {
         } else {
             page.lines(["", "Most recent failed sessions in the last hour:"]);
             page.table(
-                SessionView::COLUMNS,
+                v1::Session::COLUMNS,
                 self.failed.iter().map(TableRow::cells),
             );
         }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use serde_json::json;
 use warren_api::{time, v1};
 
 use super::events::EventPageArgs;
@@ -11,8 +10,7 @@ use crate::commands::ApiCommand;
 use crate::{
     cli::value_parsers::parse_lifetime,
     client::with_deadline,
-    output::{OutputFormat, PaginationArgs, RowList, print, print_stderr},
-    views::{DeleteOutput, DeliveryView, WebhookSecretView, WebhookView},
+    output::{OutputFormat, PaginationArgs, print, print_stderr},
 };
 
 #[derive(Debug, Subcommand)]
@@ -134,13 +132,7 @@ pub(crate) async fn run(
                 ..Default::default()
             };
             let response = with_deadline(webhooks.list(request)).await?;
-            format.show(
-                &response
-                    .webhooks
-                    .into_iter()
-                    .map(WebhookView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         WebhooksCommand::Update {
             webhook,
@@ -159,10 +151,7 @@ pub(crate) async fn run(
                 description,
                 paused,
             };
-            format.show_result(
-                &WebhookView::from(with_deadline(webhooks.update(request)).await?),
-                message,
-            )
+            format.show_result(&with_deadline(webhooks.update(request)).await?, message)
         }
         WebhooksCommand::Rotate {
             webhook,
@@ -179,12 +168,12 @@ pub(crate) async fn run(
             )
         }
         WebhooksCommand::Test { webhook } => {
-            with_deadline(webhooks.test(v1::TestWebhookRequest {
+            let response = with_deadline(webhooks.test(v1::TestWebhookRequest {
                 webhook: webhook.clone(),
             }))
             .await?;
             format.show_result(
-                &json!({ "tested": webhook }),
+                &response,
                 format_args!("Test event delivered to {webhook}."),
             )
         }
@@ -210,46 +199,33 @@ pub(crate) async fn run(
             };
             let response = with_deadline(webhooks.list_deliveries(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
-            format.show(
-                &response
-                    .deliveries
-                    .into_iter()
-                    .map(DeliveryView::from)
-                    .collect::<RowList<_>>(),
-            )
+            format.show(&response)
         }
         WebhooksCommand::Retry { webhook, event } => {
             let message = format!("Queued {event} for delivery to {webhook}.");
             let delivery =
                 with_deadline(webhooks.retry_delivery(v1::RetryDeliveryRequest { webhook, event }))
                     .await?;
-            format.show_result(&DeliveryView::from(delivery), message)
+            format.show_result(&delivery, message)
         }
         WebhooksCommand::Delete { webhook } => {
-            with_deadline(webhooks.delete(v1::DeleteWebhookRequest {
+            let response = with_deadline(webhooks.delete(v1::DeleteWebhookRequest {
                 webhook: webhook.clone(),
             }))
             .await?;
-            format.show_result(
-                &DeleteOutput { deleted: &webhook },
-                format_args!("Deleted webhook {webhook}."),
-            )
+            format.show_result(&response, format_args!("Deleted webhook {webhook}."))
         }
     }
 }
 
 /// In table format only the secret goes to stdout, so that it can be redirected to a file.
-fn print_secret(response: v1::WebhookSecret, format: OutputFormat) -> anyhow::Result<()> {
-    let new = WebhookSecretView {
-        webhook: response.webhook.unwrap_or_default().into(),
-        secret: response.secret,
-    };
+fn print_secret(new: v1::WebhookSecret, format: OutputFormat) -> anyhow::Result<()> {
     if !format.is_table() {
         return format.show_result(&new, "");
     }
     print_stderr(format_args!(
         "Created a signing secret for webhook {}. It will not be shown again.",
-        new.webhook.id
+        new.webhook.unwrap_or_default().id
     ));
     print(&new.secret)
 }

@@ -6,11 +6,11 @@ use warren_api::v1;
 
 /// Renders hosts file entries that map each target's hostname to the gateway's listen address.
 /// Targets that cannot be mapped, for example because the ports differ, are listed in comments.
-pub(super) fn render(resources: &[v1::ResourceView]) -> String {
+pub(super) fn render(resources: &[v1::Resource]) -> String {
     let mut hosts = BTreeMap::new();
     let mut skipped = Vec::new();
     for resource in resources {
-        let Some((host, port)) = resource.target.rsplit_once(':') else {
+        let Some((host, port)) = resource.target().rsplit_once(':') else {
             continue;
         };
         // An IP address needs no entry.
@@ -21,7 +21,7 @@ pub(super) fn render(resources: &[v1::ResourceView]) -> String {
         {
             continue;
         }
-        let Ok(address) = resource.listen.parse::<SocketAddr>() else {
+        let Ok(address) = resource.listen().parse::<SocketAddr>() else {
             continue;
         };
         if address.port().to_string() != port {
@@ -50,9 +50,9 @@ mod tests {
 
     #[test]
     fn only_resources_on_target_port_get_an_entry() {
-        let resource = |target: &str, listen: &str| v1::ResourceView {
-            target: target.into(),
-            listen: listen.into(),
+        let resource = |target: &str, listen: &str| v1::Resource {
+            target: Some(target.into()),
+            listen: Some(listen.into()),
             ..Default::default()
         };
         let all = [

@@ -10,7 +10,6 @@ use super::paginate;
 use crate::{
     client::AuthChannel,
     output::{OutputFormat, TableRow, print},
-    views::SessionView,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,7 +27,7 @@ pub(super) async fn run(
     let started = Timestamp::now();
     if format.is_table() {
         print(&format_row(
-            SessionView::COLUMNS.iter().map(ToString::to_string),
+            v1::Session::COLUMNS.iter().map(ToString::to_string),
         ))?;
     }
     loop {
@@ -50,11 +49,10 @@ pub(super) async fn run(
         for session in current.iter().rev() {
             let before = printed.insert(session.id.clone(), session.outcome.clone());
             if before.as_ref() != Some(&session.outcome) {
-                let session = SessionView::from(session.clone());
                 print(&if format.is_table() {
                     format_row(session.cells().into_iter())
                 } else {
-                    serde_json::to_string(&session)?
+                    serde_json::to_string(session)?
                 })?;
             }
         }
@@ -69,7 +67,7 @@ fn unix_millis(at: Timestamp) -> u64 {
 }
 
 fn format_row(cells: impl Iterator<Item = String>) -> String {
-    let padded = cells.zip(SessionView::COLUMNS).map(|(cell, heading)| {
+    let padded = cells.zip(v1::Session::COLUMNS).map(|(cell, heading)| {
         let width = column_width(heading);
         format!("{cell:<width$}")
     });
@@ -92,9 +90,9 @@ mod tests {
 
     #[test]
     fn long_outcome_does_not_shift_next_column() {
-        let header = format_row(SessionView::COLUMNS.iter().map(ToString::to_string));
+        let header = format_row(v1::Session::COLUMNS.iter().map(ToString::to_string));
         let row = format_row(
-            SessionView::COLUMNS
+            v1::Session::COLUMNS
                 .iter()
                 .map(|heading| heading.replace("OUTCOME", "caller_disconnected")),
         );

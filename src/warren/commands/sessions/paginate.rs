@@ -22,6 +22,7 @@ pub(crate) async fn list_all(
     while all.sessions.len() < limit && !all.next_page_token.is_empty() {
         let next = ListSessionsRequest {
             page_token: all.next_page_token.clone(),
+            page_size: request.page_size - all.sessions.len() as u32,
             ..request.clone()
         };
         let page = with_deadline(sessions.list(next)).await?;
@@ -40,6 +41,5 @@ pub(crate) async fn list_all(
             page.next_page_token
         };
     }
-    all.sessions.truncate(limit);
     Ok(all)
 }

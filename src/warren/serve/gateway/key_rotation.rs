@@ -65,7 +65,7 @@ struct PendingAgentView {
     agent: String,
     name: String,
     group: String,
-    certificate_expires: DisplayTime,
+    certificate_expire_time: DisplayTime,
 }
 
 impl From<RotationStatus> for CaRotationView {
@@ -93,7 +93,7 @@ impl From<RotationStatus> for CaRotationView {
             agent: pending.agent.to_string(),
             name: pending.name.to_string(),
             group: pending.group.to_string(),
-            certificate_expires: DisplayTime::from_seconds(pending.certificate_expires_s),
+            certificate_expire_time: DisplayTime::from_seconds(pending.certificate_expires_s),
         };
         Self {
             stage,
@@ -109,7 +109,7 @@ impl View for CaRotationView {
         page.field("next step", self.next);
         if !self.pending_agents.is_empty() {
             let rows = self.pending_agents.iter().map(|pending| {
-                let expires = pending.certificate_expires.relative();
+                let expires = pending.certificate_expire_time.relative();
                 vec![
                     pending.agent.clone(),
                     pending.name.clone(),

@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::GroupConfig;
+use crate::config::{GroupConfig, LoginProtocol, ResourceSpec, ResourceType};
 
 fn parse(resource: &str) -> Result<Resource, String> {
     let config = GroupConfig::parse("t", &format!("resources:\n  r: {resource}\n"));

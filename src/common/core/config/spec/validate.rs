@@ -1,27 +1,25 @@
-//! Validates a [`ResourceSpec`]. All errors are collected, each with the path of its field.
+//! Validates the parts of a [`ResourceSpec`]. All errors are collected, each with the path of its field.
 
-use std::{fmt, num::NonZeroU32, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
 use super::{
     AgentsSpec, AuthSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
-    OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
+    OAuthSpec, PasswordSpec, SecretSpec, TlsMode, TlsSpec,
 };
 use crate::{
-    bandwidth::BandwidthLimit,
     config::{
         AgentSelector, ApplicationCheck, DatabaseUse, HealthCheckMode, HostHeader, HttpCheck,
         HttpConfig, HttpCredentials, HttpTls, LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS,
-        MAX_RESUME_TIMEOUT, MAX_SELECTED_AGENTS, MAX_TARGETS, OAuthConfig, Protocol, Resource,
-        ResourceKind, ResourceType, SecretRef, SendExpectCheck, SourceAcl, TargetTls,
+        MAX_SELECTED_AGENTS, MAX_TARGETS, OAuthConfig, ResourceKind, ResourceSpec, ResourceType,
+        SecretRef, SendExpectCheck, SourceAcl, TargetTls,
         http::{parse_header_name, parse_host_name},
         login::{AccountName, parse_sha256_hex},
         source_acl::parse_network,
     },
     id::Name,
     net::destination::Target,
-    settings::config_reader::parse_duration,
 };
 
 /// One invalid field.
@@ -37,14 +35,6 @@ pub struct FieldError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
 pub struct SpecError(pub Vec<FieldError>);
-
-impl TryFrom<ResourceSpec> for Resource {
-    type Error = SpecError;
-
-    fn try_from(spec: ResourceSpec) -> Result<Self, SpecError> {
-        SpecValidator::run(|validator| validator.validate_resource(spec))
-    }
-}
 
 impl LoginSpec {
     pub(in crate::config) fn validate(
@@ -66,7 +56,7 @@ impl TryFrom<HttpSpec> for HttpConfig {
 /// Collects the errors of a resource's fields. A method returns `None` for a required value only
 /// after it has recorded an error.
 #[derive(Default)]
-struct SpecValidator {
+pub(in crate::config) struct SpecValidator {
     path: Vec<&'static str>,
     errors: Vec<FieldError>,
 }
@@ -79,7 +69,9 @@ enum ValidatedTls {
 }
 
 impl SpecValidator {
-    fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, SpecError> {
+    pub(in crate::config) fn run<T>(
+        validate: impl FnOnce(&mut Self) -> Option<T>,
+    ) -> Result<T, SpecError> {
         let mut validator = Self::default();
         validate(&mut validator)
             .filter(|_| validator.errors.is_empty())
@@ -95,20 +87,33 @@ impl SpecValidator {
         None
     }
 
-    fn reject_if(&mut self, is_invalid: bool, key: &str, message: impl fmt::Display) {
+    pub(in crate::config) fn reject_if(
+        &mut self,
+        is_invalid: bool,
+        key: &str,
+        message: impl fmt::Display,
+    ) {
         if is_invalid {
             self.reject::<()>(key, message);
         }
     }
 
-    fn in_field<T>(&mut self, key: &'static str, validate: impl FnOnce(&mut Self) -> T) -> T {
+    pub(in crate::config) fn in_field<T>(
+        &mut self,
+        key: &'static str,
+        validate: impl FnOnce(&mut Self) -> T,
+    ) -> T {
         self.path.push(key);
         let value = validate(self);
         self.path.pop();
         value
     }
 
-    fn check<T>(&mut self, key: &str, result: Result<T, impl fmt::Display>) -> Option<T> {
+    pub(in crate::config) fn check<T>(
+        &mut self,
+        key: &str,
+        result: Result<T, impl fmt::Display>,
+    ) -> Option<T> {
         result.map_or_else(|error| self.reject(key, error), Some)
     }
 
@@ -138,61 +143,6 @@ impl SpecValidator {
         self.check(key, name).map(|secret| SecretRef { secret })
     }
 
-    fn validate_resource(&mut self, mut spec: ResourceSpec) -> Option<Resource> {
-        let kind = self.validate_kind(&mut spec);
-        let proxy_protocol = spec.proxy_protocol.unwrap_or_default();
-        if let Some(kind) = kind.as_ref().map(ResourceKind::resource_type) {
-            self.reject_if(
-                proxy_protocol && kind.protocol() == Some(Protocol::Http),
-                "proxy_protocol",
-                format_args!(
-                    "not supported for type {kind}, which sends the client address in X-Forwarded-For instead"
-                ),
-            );
-        }
-        let health_check = spec.health_check.unwrap_or_default();
-        let probe = self.in_field("health_check", |this| {
-            this.validate_health_check(&health_check)
-        });
-        let application_check = self.in_field("health_check", |this| {
-            this.validate_application_check(kind.as_ref()?.resource_type(), health_check)
-        });
-        let callers = self.validate_callers(spec.callers, &spec.allowed_networks);
-        let fallback_targets =
-            self.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
-        let agents = self.in_field("agents", |this| {
-            this.validate_agents(spec.agents.unwrap_or_default())
-        });
-        let resume_timeout = spec
-            .resume_timeout
-            .and_then(|text| self.validate_resume_timeout(&text));
-        let bandwidth = spec
-            .bandwidth
-            .and_then(|text| self.check("bandwidth", text.parse::<BandwidthLimit>()));
-        let kind = kind?;
-        let max_session_age = spec
-            .max_session_age
-            .and_then(|text| self.validate_max_session_age(kind.resource_type(), &text));
-        Some(Resource {
-            policy: spec
-                .policy
-                .unwrap_or_else(|| kind.resource_type().default_policy()),
-            kind,
-            description: spec.description.unwrap_or_default(),
-            probe: probe?,
-            application_check,
-            when_down: spec.when_down.unwrap_or_default(),
-            proxy_protocol,
-            callers: callers?,
-            agents,
-            fallback_targets,
-            resume_timeout,
-            max_sessions: spec.max_sessions.and_then(NonZeroU32::new),
-            max_session_age,
-            bandwidth: bandwidth.unwrap_or_default(),
-        })
-    }
-
     /// Parses a list of at most `max` distinct items.
     fn parse_list<T: FromStr<Err: fmt::Display> + PartialEq>(
         &mut self,
@@ -220,7 +170,7 @@ impl SpecValidator {
         items
     }
 
-    fn validate_fallback_targets(
+    pub(in crate::config) fn validate_fallback_targets(
         &mut self,
         kind: Option<&ResourceKind>,
         texts: &[String],
@@ -253,7 +203,7 @@ impl SpecValidator {
         targets
     }
 
-    fn validate_agents(&mut self, spec: AgentsSpec) -> AgentSelector {
+    pub(in crate::config) fn validate_agents(&mut self, spec: AgentsSpec) -> AgentSelector {
         AgentSelector {
             names: self.parse_list("names", &spec.names, MAX_SELECTED_AGENTS),
             labels: self
@@ -266,39 +216,10 @@ impl SpecValidator {
         }
     }
 
-    fn validate_resume_timeout(&mut self, text: &str) -> Option<Duration> {
-        if text == "default" {
-            return None;
-        }
-        let timeout = parse_duration(text)
-            .filter(|time| *time <= MAX_RESUME_TIMEOUT && time.subsec_nanos() == 0);
-        self.check(
-            "resume_timeout",
-            timeout.ok_or("must be `default`, or whole seconds from 0s to 1h"),
-        )
-    }
-
-    fn validate_max_session_age(&mut self, kind: ResourceType, text: &str) -> Option<Duration> {
-        const KEY: &str = "max_session_age";
-        if text == "none" {
-            return None;
-        }
-        self.reject_if(
-            !kind.protocol().is_some_and(Protocol::tracks_transactions),
-            KEY,
-            format_args!(
-                "not supported for type {kind}, whose sessions cannot be closed between transactions"
-            ),
-        );
-        let range = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
-        let age = parse_duration(text).filter(|age| range.contains(age) && age.subsec_nanos() == 0);
-        self.check(
-            KEY,
-            age.ok_or("must be `none`, or whole seconds from 1s to 30d"),
-        )
-    }
-
-    fn validate_kind(&mut self, spec: &mut ResourceSpec) -> Option<ResourceKind> {
+    pub(in crate::config) fn validate_kind(
+        &mut self,
+        spec: &mut ResourceSpec,
+    ) -> Option<ResourceKind> {
         let kind = spec
             .r#type
             .or_else(|| spec.present_settings_blocks().next())
@@ -347,7 +268,10 @@ impl SpecValidator {
         })
     }
 
-    fn validate_health_check(&mut self, spec: &HealthCheckSpec) -> Option<HealthCheckMode> {
+    pub(in crate::config) fn validate_health_check(
+        &mut self,
+        spec: &HealthCheckSpec,
+    ) -> Option<HealthCheckMode> {
         match (spec.disabled, spec.interval) {
             (false, None) => Some(HealthCheckMode::AgentDefault),
             (true, None) => Some(HealthCheckMode::Off),
@@ -365,7 +289,7 @@ impl SpecValidator {
     }
 
     /// Returns `None` if `spec` has no application check, or after an error.
-    fn validate_application_check(
+    pub(in crate::config) fn validate_application_check(
         &mut self,
         kind: ResourceType,
         spec: HealthCheckSpec,
@@ -413,7 +337,7 @@ impl SpecValidator {
         }
     }
 
-    fn validate_callers(
+    pub(in crate::config) fn validate_callers(
         &mut self,
         callers: Option<CallerAccess>,
         networks: &[String],

@@ -12,19 +12,12 @@
 //! | 0 | the base format |
 //! | 1 | tiers, the policy `sticky` |
 //! | 2 | nothing |
-//! | 3 | resources with `health_check`, `when_down` or `proxy_protocol` |
-//! | 4 | resources with `callers` |
-//! | 5 | resources with `postgres` or `mysql`, secrets |
-//! | 6 | resources of type `http`, `folder` or `commands` |
-//! | 7 | applications with `oauth` |
-//! | 8 | resources with `sqlserver` |
-//! | 9 | applications with `ntlm` |
-//! | 10 | applications with `client_certificate` |
+//! | 5 | secrets |
 //! | 12 | application health checks, and password results in health records |
 //! | 13 | folder claims |
-//! | 14 | resources with `max_session_age` |
 //!
-//! A new login protocol declares its level in [`LoginProtocol::info`] instead.
+//! The other levels are those of resource settings, in `config/resource.rs`, and of login protocols,
+//! in [`LoginProtocol::info`]. A new level must be above all of them.
 //!
 //! Fields with default values are not serialized, because a version that does not know a field
 //! rejects the whole entry.
@@ -35,34 +28,27 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::GroupCommand;
-use crate::{
-    config::{LoginProtocol, Policy, Resource, ResourceKind},
-    group::signed_config::Setting,
-};
+use crate::{config::LoginProtocol, group::signed_config::Setting};
 
 /// The feature level of a binary or a group. Deserializing a level above [`Self::NEWEST`] fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u32")]
-pub struct FeatureLevel(u32);
+pub struct FeatureLevel(pub(crate) u32);
 
 impl FeatureLevel {
     /// The level of a new group, which every version supports.
     pub const OLDEST: Self = Self(0);
-    pub(super) const TIERS: Self = Self(1);
-    pub(super) const OPTIONS: Self = Self(3);
-    pub(super) const CALLERS: Self = Self(4);
+    pub(crate) const TIERS: Self = Self(1);
     pub(super) const LOGINS: Self = Self(5);
-    pub(super) const HTTP: Self = Self(6);
-    pub(super) const OAUTH: Self = Self(7);
-    pub(super) const NTLM: Self = Self(9);
-    pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
     pub const APPLICATION_CHECKS: Self = Self(12);
     pub const FOLDER_CLAIMS: Self = Self(13);
-    pub(super) const SESSION_AGE: Self = Self(14);
-    /// The highest feature level that this binary supports, including the levels of the login
-    /// protocols.
+    /// The highest feature level that this binary supports, including the levels of resource
+    /// settings and login protocols.
     pub const NEWEST: Self = {
-        let mut newest = Self::SESSION_AGE.0;
+        let mut newest = Self::FOLDER_CLAIMS.0;
+        if Self::NEWEST_RESOURCE_SETTING.0 > newest {
+            newest = Self::NEWEST_RESOURCE_SETTING.0;
+        }
         let mut index = 0;
         while index < LoginProtocol::ALL.len() {
             let level = LoginProtocol::ALL[index].info().feature_level;
@@ -142,25 +128,8 @@ impl GroupCommand {
 impl Setting {
     /// The level that every member must support before this setting may be installed.
     pub fn required_level(&self) -> FeatureLevel {
-        let of = |resource: &Resource| match &resource.kind {
-            _ if resource.max_session_age.is_some() => FeatureLevel::SESSION_AGE,
-            _ if resource.application_check.is_some() => FeatureLevel::APPLICATION_CHECKS,
-            ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
-                FeatureLevel::CLIENT_CERTIFICATE
-            }
-            ResourceKind::Http(_, http) if http.has_ntlm() => FeatureLevel::NTLM,
-            ResourceKind::Http(_, http) if http.has_oauth() => FeatureLevel::OAUTH,
-            ResourceKind::Http(..) | ResourceKind::Folder(_) | ResourceKind::Commands(_) => {
-                FeatureLevel::HTTP
-            }
-            ResourceKind::Login(server) => FeatureLevel(server.protocol.info().feature_level),
-            ResourceKind::Tcp(_) if !resource.callers.is_auto() => FeatureLevel::CALLERS,
-            ResourceKind::Tcp(_) if resource.uses_level_3_options() => FeatureLevel::OPTIONS,
-            ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => FeatureLevel::TIERS,
-            ResourceKind::Tcp(_) => FeatureLevel::OLDEST,
-        };
         match self {
-            Self::Resource(_, Some(known)) => of(&known.resource),
+            Self::Resource(_, Some(known)) => known.resource.required_level(),
             Self::Secret(..) => FeatureLevel::LOGINS,
             Self::Agent(_, settings) if settings.tier > 0 => FeatureLevel::TIERS,
             Self::Resource(_, None)
@@ -177,6 +146,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        config::Resource,
         group::{
             signed_config::{MemberSettings, SignedConfig, testing},
             state::{GroupState, Proposal, RequestId},

@@ -189,6 +189,7 @@ fn complete_endpoint(
             Some(Protocol::Http) => ResourceType::Http,
         })
         .into(),
+        password: protocol.map(|_| token.to_owned()).unwrap_or_default(),
         database: database.unwrap_or_default().to_owned(),
         ..endpoint
     };

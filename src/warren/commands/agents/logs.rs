@@ -1,0 +1,86 @@
+//! `warren agents logs`: prints an agent's recent log lines.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::sleep;
+use tracing::Level;
+use warren_api::v1;
+
+use super::AgentSelector;
+use crate::{
+    client::{AdminClient, with_deadline},
+    output::{OutputFormat, print, print_stderr},
+};
+
+/// How often `logs --follow` requests new lines.
+const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of log lines in one response.
+const MAX_LOG_LINES: u32 = 1_000;
+
+#[derive(Debug, Args)]
+pub(crate) struct LogsArgs {
+    #[command(flatten)]
+    selector: AgentSelector,
+    /// Number of lines to show, up to 1000
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    lines: u32,
+    /// Keep printing new lines until interrupted
+    #[arg(long, short)]
+    follow: bool,
+    /// Enable debug logging until 10 minutes after this command exits; the agent's local log is
+    /// not affected
+    #[arg(long)]
+    debug: bool,
+    /// Minimum level to show: error, warn, info or debug (debug implies --debug)
+    #[arg(long, value_name = "LEVEL")]
+    level: Option<Level>,
+}
+
+pub(super) async fn run(
+    api: &AdminClient,
+    args: LogsArgs,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let mut request = v1::GetAgentLogRequest {
+        agent: args.selector.resolve_id(api).await?,
+        after_line: 0,
+        limit: args.lines,
+        debug: args.debug || args.level >= Some(Level::DEBUG),
+    };
+    let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
+    loop {
+        if args.level.is_some() {
+            // `None` sorts first, so lines without a level are shown.
+            log.lines.retain(|line| level_of(line) <= args.level);
+        }
+        if !format.is_table() {
+            format.show_result(&log, "")?;
+        } else if !log.lines.is_empty() {
+            print(&log.lines.join("\n"))?;
+        }
+        if !args.follow {
+            return Ok(());
+        }
+        request.after_line = log.last_line;
+        request.limit = MAX_LOG_LINES;
+        log = wait_for_lines(api, &request).await;
+    }
+}
+
+/// The level is the second field, after the timestamp.
+fn level_of(line: &str) -> Option<Level> {
+    line.split_whitespace().nth(1)?.parse().ok()
+}
+
+async fn wait_for_lines(api: &AdminClient, request: &v1::GetAgentLogRequest) -> v1::AgentLog {
+    loop {
+        sleep(LOG_POLL_INTERVAL).await;
+        match with_deadline(api.agents().get_log(request.clone())).await {
+            Ok(log) if log.lines.is_empty() => {}
+            Ok(log) => return log,
+            // The agent or the gateway may be restarting.
+            Err(error) => print_stderr(format_args!("{error:#}; retrying")),
+        }
+    }
+}
