@@ -58,26 +58,29 @@ impl FolderFs {
     /// delete their copy of whatever a listing omits.
     pub(crate) async fn list_dir(&self, path: &DavPath) -> FsResult<Vec<ListedEntry>> {
         let should_clean = self.writable;
-        let list = move |dir: &Dir, path: &Path| -> io::Result<Vec<ListedEntry>> {
-            let dir = dir.open_dir(path)?;
-            let mut entries = Vec::new();
-            for entry in dir.entries()? {
-                let entry = entry?;
-                if should_clean
-                    && entry
-                        .file_name()
-                        .as_encoded_bytes()
-                        .starts_with(TEMP_PREFIX.as_bytes())
-                {
-                    remove_temp_if_abandoned(&dir, &entry);
-                }
-                entries.extend(ListedEntry::from_dir_entry(&entry)?);
-            }
-            entries.sort_by(|one, other| one.name.cmp(&other.name));
-            Ok(entries)
-        };
-        self.run_blocking(path, list).await
+        self.run_blocking(path, move |dir, path| read_entries(dir, path, should_clean))
+            .await
     }
+}
+
+/// Lists a directory by name. With `should_clean`, also removes abandoned temporary files.
+fn read_entries(dir: &Dir, path: &Path, should_clean: bool) -> io::Result<Vec<ListedEntry>> {
+    let dir = dir.open_dir(path)?;
+    let mut entries = Vec::new();
+    for entry in dir.entries()? {
+        let entry = entry?;
+        if should_clean
+            && entry
+                .file_name()
+                .as_encoded_bytes()
+                .starts_with(TEMP_PREFIX.as_bytes())
+        {
+            remove_temp_if_abandoned(&dir, &entry);
+        }
+        entries.extend(ListedEntry::from_dir_entry(&entry)?);
+    }
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(entries)
 }
 
 impl DavFileSystem for FolderFs {

@@ -139,26 +139,28 @@ pub(crate) fn patch_properties(
             }
             Some(Err(error)) => return Err(error),
         };
-    let with_status = |changes: Vec<(bool, DavProp)>, status: StatusCode| -> Vec<_> {
-        changes
-            .into_iter()
-            .map(|(_, property)| {
-                (
-                    status,
-                    DavProp {
-                        xml: None,
-                        ..property
-                    },
-                )
-            })
-            .collect()
-    };
     let mut outcome = match status {
         StatusCode::OK if !others.is_empty() => dead_properties::patch(dir, path, others)?,
         _ => with_status(others, StatusCode::FAILED_DEPENDENCY),
     };
     outcome.extend(with_status(times, status));
     Ok(outcome)
+}
+
+/// Gives every change the same status, without its value.
+fn with_status(changes: Vec<(bool, DavProp)>, status: StatusCode) -> Vec<(StatusCode, DavProp)> {
+    changes
+        .into_iter()
+        .map(|(_, property)| {
+            (
+                status,
+                DavProp {
+                    xml: None,
+                    ..property
+                },
+            )
+        })
+        .collect()
 }
 
 fn parse_property(property: &DavProp) -> Option<SystemTime> {

@@ -188,47 +188,49 @@ impl GroupRules<'_> {
         health.into_iter().chain(expiring).collect()
     }
 
+    /// Returns the alert for one condition of the group, if it needs one.
+    fn group_alert(&self, cause: &Condition, agents: &[Alert]) -> Option<Alert> {
+        let with = |kind, reason: &str| {
+            new_alert(
+                kind,
+                self.group.group.to_string(),
+                &self.group.label,
+                cause,
+                reason,
+            )
+        };
+        match (cause.kind, cause.kind.severity()) {
+            (ConditionKind::NoAgentsServing, _) => {
+                let mut unresponsive = agents
+                    .iter()
+                    .filter(|alert| alert.kind == AlertKind::AgentNotResponding);
+                Some(Alert {
+                    expected: unresponsive.all(|alert| alert.expected),
+                    ..with(AlertKind::GroupDown, "")
+                })
+            }
+            // The first agent is about to join. If it does not, it has an alert of its own.
+            (ConditionKind::NoAgents, _) | (_, Severity::Info) => None,
+            (ConditionKind::NoQuorum, _) => Some(with(AlertKind::NoQuorum, &cause.detail)),
+            // Allow time to install the other agents, or to restart one. A crash has its own
+            // alert.
+            (ConditionKind::FewerAgentsThanExpected, _) => Some(Alert {
+                expected: true,
+                ..with(AlertKind::GroupDegraded, &cause.to_string())
+            }),
+            (_, Severity::Critical) => Some(with(AlertKind::GroupDown, &cause.to_string())),
+            (_, Severity::Warning) => Some(with(AlertKind::GroupDegraded, &cause.to_string())),
+        }
+    }
+
     /// Returns the alerts about the group as a whole. `agents` holds the alerts of its agents.
     fn group_alerts(&self, agents: &[Alert]) -> Vec<Alert> {
-        let alert = |cause: &Condition| {
-            let with = |kind, reason: &str| {
-                new_alert(
-                    kind,
-                    self.group.group.to_string(),
-                    &self.group.label,
-                    cause,
-                    reason,
-                )
-            };
-            match (cause.kind, cause.kind.severity()) {
-                (ConditionKind::NoAgentsServing, _) => {
-                    let mut unresponsive = agents
-                        .iter()
-                        .filter(|alert| alert.kind == AlertKind::AgentNotResponding);
-                    Some(Alert {
-                        expected: unresponsive.all(|alert| alert.expected),
-                        ..with(AlertKind::GroupDown, "")
-                    })
-                }
-                // The first agent is about to join. If it does not, it has an alert of its own.
-                (ConditionKind::NoAgents, _) | (_, Severity::Info) => None,
-                (ConditionKind::NoQuorum, _) => Some(with(AlertKind::NoQuorum, &cause.detail)),
-                // Allow time to install the other agents, or to restart one. A crash has its own
-                // alert.
-                (ConditionKind::FewerAgentsThanExpected, _) => Some(Alert {
-                    expected: true,
-                    ..with(AlertKind::GroupDegraded, &cause.to_string())
-                }),
-                (_, Severity::Critical) => Some(with(AlertKind::GroupDown, &cause.to_string())),
-                (_, Severity::Warning) => Some(with(AlertKind::GroupDegraded, &cause.to_string())),
-            }
-        };
         let mut alerts: Vec<Alert> = self
             .report
             .evaluation
             .conditions
             .iter()
-            .filter_map(alert)
+            .filter_map(|cause| self.group_alert(cause, agents))
             .collect();
         alerts.dedup_by_key(|alert| alert.kind);
         alerts

@@ -117,25 +117,14 @@ fn summarize_top_alert(group: &GroupChanges) -> String {
 
 fn write_group_details(text: &mut String, group: &GroupChanges, console: &str) {
     let changes = &group.changes;
-    let mut write_section =
-        |title: &str, fired: &[FiredAlert], line: &dyn Fn(&FiredAlert) -> String| {
-            if fired.is_empty() {
-                return;
-            }
-            let _ = writeln!(text, "{title}");
-            let mut fired: Vec<&FiredAlert> = fired.iter().collect();
-            fired.sort_by_key(|fired| std::cmp::Reverse(fired.alert.kind));
-            for fired in fired.iter().take(MAX_LISTED_ALERTS) {
-                let _ = writeln!(text, "  - {}", line(fired));
-            }
-            if fired.len() > MAX_LISTED_ALERTS {
-                let _ = writeln!(text, "  - and {} more", fired.len() - MAX_LISTED_ALERTS);
-            }
-            text.push('\n');
-        };
     let since =
         |fired: &FiredAlert| format!("{} (since {})", fired.alert, format_time(fired.since_ms));
-    write_section(&format!("Firing: {}", group.label), &changes.firing, &since);
+    write_section(
+        text,
+        &format!("Firing: {}", group.label),
+        &changes.firing,
+        &since,
+    );
     let period = |fired: &FiredAlert| {
         let end_ms = fired.resolved_ms.unwrap_or(fired.since_ms);
         format!(
@@ -146,11 +135,13 @@ fn write_group_details(text: &mut String, group: &GroupChanges, console: &str) {
         )
     };
     write_section(
+        text,
         &format!("Resolved: {}", group.label),
         &changes.resolved,
         &period,
     );
     write_section(
+        text,
         &format!("Still firing: {}", group.label),
         &changes.still_firing,
         &since,
@@ -170,6 +161,28 @@ fn write_group_details(text: &mut String, group: &GroupChanges, console: &str) {
         format!("#/groups/{}", group.id)
     };
     let _ = writeln!(text, "Console: {console}/console/{page}\n");
+}
+
+/// Lists alerts under a title, the most severe first.
+fn write_section(
+    text: &mut String,
+    title: &str,
+    fired: &[FiredAlert],
+    line: &dyn Fn(&FiredAlert) -> String,
+) {
+    if fired.is_empty() {
+        return;
+    }
+    let _ = writeln!(text, "{title}");
+    let mut fired: Vec<&FiredAlert> = fired.iter().collect();
+    fired.sort_by_key(|fired| std::cmp::Reverse(fired.alert.kind));
+    for fired in fired.iter().take(MAX_LISTED_ALERTS) {
+        let _ = writeln!(text, "  - {}", line(fired));
+    }
+    if fired.len() > MAX_LISTED_ALERTS {
+        let _ = writeln!(text, "  - and {} more", fired.len() - MAX_LISTED_ALERTS);
+    }
+    text.push('\n');
 }
 
 fn describe_impact(fired: &FiredAlert) -> String {

@@ -57,25 +57,11 @@ impl ContextFile {
         let problems = ProblemCollector::default();
         let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
         let current = root.string("current");
-        let read = |(name, value)| {
-            let mut fields = SectionReader::at_path(format!("contexts.{name}"), value, &problems);
-            if !fields.has("api") {
-                fields.report(
-                    "api",
-                    "must be set to the gateway URL, such as https://gateway.example.com",
-                );
-            }
-            let api = fields.string("api").unwrap_or_default();
-            let token = fields.string("token");
-            let ca = fields.string("ca").map(PathBuf::from);
-            fields.finish();
-            (name, SavedContext { api, token, ca })
-        };
         let contexts = root
             .section("contexts")
             .entries()
             .into_iter()
-            .map(read)
+            .map(|(name, value)| read_context(name, value, &problems))
             .collect();
         root.finish();
         problems
@@ -117,6 +103,25 @@ impl ContextFile {
             ))),
         }
     }
+}
+
+fn read_context(
+    name: String,
+    value: serde_json::Value,
+    problems: &ProblemCollector,
+) -> (String, SavedContext) {
+    let mut fields = SectionReader::at_path(format!("contexts.{name}"), value, problems);
+    if !fields.has("api") {
+        fields.report(
+            "api",
+            "must be set to the gateway URL, such as https://gateway.example.com",
+        );
+    }
+    let api = fields.string("api").unwrap_or_default();
+    let token = fields.string("token");
+    let ca = fields.string("ca").map(PathBuf::from);
+    fields.finish();
+    (name, SavedContext { api, token, ca })
 }
 
 /// Returns the path of the context file.

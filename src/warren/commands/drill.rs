@@ -185,34 +185,42 @@ fn select_agents<'a>(
         }
         return Ok(members);
     }
-    let find = |name: &String| {
-        let named: Vec<_> = status
-            .members
-            .iter()
-            .filter(|member| member.id == *name || member.name == *name)
-            .collect();
-        let describe = |member: &&v1::GroupMember| {
-            let is_online = is_agent_online(member.tunnels, &member.conditions);
-            format!(
-                "{} ({})",
-                member.id,
-                if is_online { "online" } else { "offline" }
-            )
-        };
-        match named[..] {
-            [member] => Ok(member),
-            [] => Err(CliError::not_found(format!(
-                "agent `{name}` not found in group {}",
-                status.group
-            ))),
-            _ => Err(CliError::usage(format!(
-                "group {} has more than one agent named `{name}`; specify one by ID: {}",
-                status.group,
-                named.iter().map(describe).collect::<Vec<_>>().join(", ")
-            ))),
-        }
+    requested
+        .iter()
+        .map(|name| find_member(status, name))
+        .collect()
+}
+
+/// Finds a member by its ID or its unique name.
+fn find_member<'a>(
+    status: &'a v1::GroupStatus,
+    name: &str,
+) -> Result<&'a v1::GroupMember, CliError> {
+    let named: Vec<_> = status
+        .members
+        .iter()
+        .filter(|member| member.id == name || member.name == name)
+        .collect();
+    let describe = |member: &&v1::GroupMember| {
+        let is_online = is_agent_online(member.tunnels, &member.conditions);
+        format!(
+            "{} ({})",
+            member.id,
+            if is_online { "online" } else { "offline" }
+        )
     };
-    requested.iter().map(find).collect()
+    match named[..] {
+        [member] => Ok(member),
+        [] => Err(CliError::not_found(format!(
+            "agent `{name}` not found in group {}",
+            status.group
+        ))),
+        _ => Err(CliError::usage(format!(
+            "group {} has more than one agent named `{name}`; specify one by ID: {}",
+            status.group,
+            named.iter().map(describe).collect::<Vec<_>>().join(", ")
+        ))),
+    }
 }
 
 fn is_serving(status: AgentStatus) -> bool {

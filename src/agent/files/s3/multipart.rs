@@ -423,40 +423,9 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
         "upload-id-marker",
     ])?;
     let prefix = request.parameter("prefix").to_owned();
-    let read = move |dir: &Dir, _: &Path| {
-        let mut uploads = Vec::new();
-        for entry in dir.entries()? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(id) = name
-                .strip_prefix(TEMP_PREFIX)
-                .and_then(|name| name.strip_prefix(UPLOAD_DIR_PREFIX))
-            else {
-                continue;
-            };
-            let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else {
-                continue;
-            };
-            let Ok(upload) = serde_json::from_slice::<UploadManifest>(&text) else {
-                continue;
-            };
-            // The upload may have just been completed or aborted.
-            let Ok(created) = file_or_dir_metadata(dir, &Path::new(&name).join(MANIFEST_FILE))
-            else {
-                continue;
-            };
-            if upload.key.starts_with(&prefix) {
-                uploads.push((
-                    upload.key,
-                    id.to_owned(),
-                    FileInfo::from_metadata(&created).modified,
-                ));
-            }
-        }
-        uploads.sort();
-        Ok(uploads)
-    };
-    let mut uploads = fs.run_blocking_at(".".into(), read).await?;
+    let mut uploads = fs
+        .run_blocking_at(".".into(), move |dir, _| read_uploads(dir, &prefix))
+        .await?;
     let last_key = request.parameter("key-marker");
     let last_id = request.parameter("upload-id-marker");
     uploads.retain(|(key, id, _)| {
@@ -493,4 +462,41 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
         });
     }
     Ok(xml_response(result.finish()))
+}
+
+/// Returns the key, ID and start time of each unfinished upload under `prefix`, sorted.
+fn read_uploads(
+    dir: &Dir,
+    prefix: &str,
+) -> io::Result<Vec<(String, String, Option<std::time::SystemTime>)>> {
+    let mut uploads = Vec::new();
+    for entry in dir.entries()? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let Some(id) = name
+            .strip_prefix(TEMP_PREFIX)
+            .and_then(|name| name.strip_prefix(UPLOAD_DIR_PREFIX))
+        else {
+            continue;
+        };
+        let Ok(text) = dir.read(Path::new(&name).join(MANIFEST_FILE)) else {
+            continue;
+        };
+        let Ok(upload) = serde_json::from_slice::<UploadManifest>(&text) else {
+            continue;
+        };
+        // The upload may have just been completed or aborted.
+        let Ok(created) = file_or_dir_metadata(dir, &Path::new(&name).join(MANIFEST_FILE)) else {
+            continue;
+        };
+        if upload.key.starts_with(prefix) {
+            uploads.push((
+                upload.key,
+                id.to_owned(),
+                FileInfo::from_metadata(&created).modified,
+            ));
+        }
+    }
+    uploads.sort();
+    Ok(uploads)
 }

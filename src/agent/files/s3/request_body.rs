@@ -175,43 +175,52 @@ fn declared_checksums(headers: &HeaderMap) -> (Vec<Checksum>, bool) {
             .map(str::trim)
     };
     let mut checksums: Vec<Checksum> = Vec::new();
-    let mut expect = |name: &str, expected: Option<String>| {
-        // Skip duplicates, because every checksum adds work for each byte.
-        if checksums.iter().any(|checksum| checksum.name == name) {
-            return;
-        }
-        let (Ok(name), Some(hasher)) = (name.parse(), ChecksumHasher::for_header(name)) else {
-            return;
-        };
-        checksums.push(Checksum {
-            name,
-            hasher,
-            expected,
-        });
-    };
     for name in headers
         .keys()
         .map(HeaderName::as_str)
         .filter(|name| name.starts_with(CHECKSUM_PREFIX))
     {
-        expect(name, text(name).map(str::to_owned));
+        add_checksum(&mut checksums, name, text(name).map(str::to_owned));
     }
-    expect("content-md5", text("content-md5").map(str::to_owned));
+    add_checksum(
+        &mut checksums,
+        "content-md5",
+        text("content-md5").map(str::to_owned),
+    );
     let content = text("x-amz-content-sha256").unwrap_or_default();
-    expect("x-amz-content-sha256", sha256_hex_to_base64(content));
+    add_checksum(
+        &mut checksums,
+        "x-amz-content-sha256",
+        sha256_hex_to_base64(content),
+    );
     let is_chunked = content.starts_with("STREAMING-");
     if is_chunked {
         text("x-amz-trailer")
             .into_iter()
             .flat_map(|names| names.split(','))
             .for_each(|name| {
-                expect(&name.trim().to_ascii_lowercase(), None);
+                add_checksum(&mut checksums, &name.trim().to_ascii_lowercase(), None);
             });
     }
     checksums.retain(|checksum| {
         checksum.expected.is_some() || checksum.name.as_str().starts_with(CHECKSUM_PREFIX)
     });
     (checksums, is_chunked)
+}
+
+fn add_checksum(checksums: &mut Vec<Checksum>, name: &str, expected: Option<String>) {
+    // Skip duplicates, because every checksum adds work for each byte.
+    if checksums.iter().any(|checksum| checksum.name == name) {
+        return;
+    }
+    let (Ok(name), Some(hasher)) = (name.parse(), ChecksumHasher::for_header(name)) else {
+        return;
+    };
+    checksums.push(Checksum {
+        name,
+        hasher,
+        expected,
+    });
 }
 
 impl ChecksumHasher {

@@ -59,32 +59,34 @@ pub(crate) fn broadcast(member: &LocalMember, report: &DemandReport) {
 
 /// Stores a member's report, and forgets those of agents that have left the group.
 pub(crate) fn record(member: &LocalMember, peer: AgentId, demands: &[v1::BandwidthDemand]) {
-    let from_proto = |demand: &v1::BandwidthDemand| {
-        let resource = Some(&demand.resource).filter(|name| !name.is_empty());
-        let key = LimitKey {
-            resource: resource.map(|name| name.parse()).transpose().ok()?,
-            direction: if demand.inbound {
-                TrafficDirection::Inbound
-            } else {
-                TrafficDirection::Outbound
-            },
-        };
-        Some((
-            key,
-            Demand {
-                rate: demand.bytes_per_second,
-                sessions: demand.waiting_sessions,
-            },
-        ))
-    };
     let report = demands
         .iter()
         .take(2 * (MAX_RESOURCES + 1))
-        .filter_map(from_proto)
+        .filter_map(demand_from_proto)
         .collect();
     let members = member.membership().nodes;
     member.context.peer_demands.send_modify(|all| {
         all.insert(peer, (Instant::now(), report));
         all.retain(|peer, _| members.contains_key(peer));
     });
+}
+
+/// Returns `None` if the resource name is invalid.
+fn demand_from_proto(demand: &v1::BandwidthDemand) -> Option<(LimitKey, Demand)> {
+    let resource = Some(&demand.resource).filter(|name| !name.is_empty());
+    let key = LimitKey {
+        resource: resource.map(|name| name.parse()).transpose().ok()?,
+        direction: if demand.inbound {
+            TrafficDirection::Inbound
+        } else {
+            TrafficDirection::Outbound
+        },
+    };
+    Some((
+        key,
+        Demand {
+            rate: demand.bytes_per_second,
+            sessions: demand.waiting_sessions,
+        },
+    ))
 }

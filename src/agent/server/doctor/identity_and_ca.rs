@@ -208,44 +208,14 @@ fn load_identity(
     ca: Option<&str>,
 ) -> (EnrollmentState, Option<AgentIdentity>) {
     let data_dir = DataDir::open_read_only(&config.data_dir);
-    let not_enrolled = |left| {
-        let text = config
-            .token
-            .as_ref()
-            .ok_or(EnrollError::NoToken)
-            .and_then(enroll::read_registration_token);
-        if let Some(token) = text.as_deref().ok().and_then(ServiceAccountToken::parse) {
-            let account = token.account().to_owned();
-            let lifetime = token.check_lifetime(SystemTime::now());
-            return EnrollmentState::HasServiceAccount { account, lifetime };
-        }
-        EnrollmentState::NotEnrolled {
-            left,
-            token: text.map(|text| read_token_claims(&text)),
-        }
-    };
     if data_dir.has_left_group() {
-        return (not_enrolled(true), None);
+        return (not_enrolled(config, true), None);
     }
-    let unreadable = |error: &(dyn std::error::Error + 'static)| {
-        let mut chain = std::iter::successors(Some(error), |error| error.source());
-        let is_permission_denied = chain.any(|cause| {
-            let io = cause.downcast_ref::<io::Error>();
-            io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
-        });
-        (
-            EnrollmentState::Unreadable {
-                cause: error_chain(error),
-                is_permission_denied,
-            },
-            None,
-        )
-    };
     let identity = match data_dir.load_identity(ca) {
         Ok(Some(identity)) => identity,
         Ok(None) => match data_dir.pending_approval() {
             Some(message) => return (EnrollmentState::AwaitingApproval(message), None),
-            None => return (not_enrolled(false), None),
+            None => return (not_enrolled(config, false), None),
         },
         Err(error) => return unreadable(&error),
     };
@@ -265,6 +235,41 @@ fn load_identity(
             .is_some_and(|token| token.read().is_ok()),
     };
     (state, Some(identity))
+}
+
+fn unreadable(
+    error: &(dyn std::error::Error + 'static),
+) -> (EnrollmentState, Option<AgentIdentity>) {
+    let mut chain = std::iter::successors(Some(error), |error| error.source());
+    let is_permission_denied = chain.any(|cause| {
+        let io = cause.downcast_ref::<io::Error>();
+        io.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    });
+    (
+        EnrollmentState::Unreadable {
+            cause: error_chain(error),
+            is_permission_denied,
+        },
+        None,
+    )
+}
+
+/// Describes the token of an agent that has no identity, or has `left` its group.
+fn not_enrolled(config: &AgentConfig, left: bool) -> EnrollmentState {
+    let text = config
+        .token
+        .as_ref()
+        .ok_or(EnrollError::NoToken)
+        .and_then(enroll::read_registration_token);
+    if let Some(token) = text.as_deref().ok().and_then(ServiceAccountToken::parse) {
+        let account = token.account().to_owned();
+        let lifetime = token.check_lifetime(SystemTime::now());
+        return EnrollmentState::HasServiceAccount { account, lifetime };
+    }
+    EnrollmentState::NotEnrolled {
+        left,
+        token: text.map(|text| read_token_claims(&text)),
+    }
 }
 
 fn read_token_claims(text: &str) -> TokenClaims {

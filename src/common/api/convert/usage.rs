@@ -36,28 +36,29 @@ pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {
 ///
 /// Fails if a status is unspecified or unknown.
 pub fn usage_from_proto(report: &v1::SelfReport) -> Result<HostUsage, ConvertError> {
-    let read = |one: &Option<v1::Usage>| -> Result<UsageSample, ConvertError> {
-        let Some(v1::Usage {
-            used,
-            limit,
-            status,
-            since_time,
-        }) = *one
-        else {
-            return Ok(UsageSample::default());
-        };
-        let status = health_status_from_proto(status)?;
-        Ok(UsageSample {
-            used,
-            limit,
-            status,
-            since_ms: time::to_millis(since_time),
-        })
-    };
     Ok(HostUsage {
-        cpu: read(&report.cpu)?,
-        memory: read(&report.memory)?,
-        files: read(&report.files)?,
-        disk: read(&report.disk)?,
+        cpu: sample_from_proto(report.cpu)?,
+        memory: sample_from_proto(report.memory)?,
+        files: sample_from_proto(report.files)?,
+        disk: sample_from_proto(report.disk)?,
+    })
+}
+
+fn sample_from_proto(usage: Option<v1::Usage>) -> Result<UsageSample, ConvertError> {
+    let Some(v1::Usage {
+        used,
+        limit,
+        status,
+        since_time,
+    }) = usage
+    else {
+        return Ok(UsageSample::default());
+    };
+    let status = health_status_from_proto(status)?;
+    Ok(UsageSample {
+        used,
+        limit,
+        status,
+        since_ms: time::to_millis(since_time),
     })
 }

@@ -500,28 +500,31 @@ fn usage_to_proto(usage: &HostUsage) -> Vec<v1::SystemUsage> {
     let measured = UsageMetric::ALL
         .into_iter()
         .filter(|metric| usage.get(*metric).limit > 0);
-    let convert = |metric: UsageMetric| {
-        let v1::Usage {
-            used,
-            limit,
-            status,
-            since_time,
-        } = convert::usage_to_proto(usage.get(metric));
-        let kind = match metric {
-            UsageMetric::Cpu => UsageKind::Cpu,
-            UsageMetric::Memory => UsageKind::Memory,
-            UsageMetric::FileDescriptors => UsageKind::Files,
-            UsageMetric::Disk => UsageKind::Disk,
-        };
-        v1::SystemUsage {
-            kind: kind.into(),
-            used,
-            limit,
-            status,
-            since_time,
-        }
+    measured
+        .map(|metric| metric_to_proto(usage, metric))
+        .collect()
+}
+
+fn metric_to_proto(usage: &HostUsage, metric: UsageMetric) -> v1::SystemUsage {
+    let v1::Usage {
+        used,
+        limit,
+        status,
+        since_time,
+    } = convert::usage_to_proto(usage.get(metric));
+    let kind = match metric {
+        UsageMetric::Cpu => UsageKind::Cpu,
+        UsageMetric::Memory => UsageKind::Memory,
+        UsageMetric::FileDescriptors => UsageKind::Files,
+        UsageMetric::Disk => UsageKind::Disk,
     };
-    measured.map(convert).collect()
+    v1::SystemUsage {
+        kind: kind.into(),
+        used,
+        limit,
+        status,
+        since_time,
+    }
 }
 
 fn unhealthy_resources(view: &RoutingTable, id: AgentId) -> Vec<ResourceHealth> {

@@ -63,29 +63,7 @@ impl Agents for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
-        let apply = |api: ScopedApi, _, params: UpdateAgentRequest| async move {
-            let agent = api.find_agent(&params.agent).await?;
-            let overview = api
-                .load_overview(load_agent_group(&api, &agent).await?)
-                .await?;
-            let update = MetadataUpdate::new(
-                params.display_name.as_deref(),
-                params.external_id.as_deref(),
-                &params.labels,
-            );
-            let store = api.store.checked_for_group(&overview.group)?;
-            let Updated { old, new } = store.agents().update_metadata(agent.id, &update).await?;
-            api.audit.record_lines(old.diff(&new));
-            Ok(agent_to_proto(
-                &api,
-                &overview,
-                &AgentRecord {
-                    metadata: new,
-                    ..agent
-                },
-            ))
-        };
-        self.run_audited_change(request, "agents.update", apply, |params| {
+        self.run_audited_change(request, "agents.update", update_agent, |params| {
             params.agent.clone()
         })
         .await
@@ -95,27 +73,6 @@ impl Agents for AdminServices {
         &self,
         request: Request<SetAgentAdminStateRequest>,
     ) -> RpcResult<ChangeResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: SetAgentAdminStateRequest| async move {
-            let admin_state =
-                convert::admin_state_from_proto(params.admin_state).map_err(|_| {
-                    Problem::invalid_field(
-                        "admin_state",
-                        "expected one of: enabled, draining, disabled",
-                    )
-                })?;
-            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            let is_guarded = admin_state != MemberAdminState::Enabled && !params.force;
-            if is_guarded {
-                ensure_not_last_available(&api, &group, &agent).await?;
-            }
-            change_settings(&api, &group, &actor, agent.id, |config, old| {
-                if is_guarded {
-                    check_not_last_member(&api.routing_table(&group), config, agent.id)?;
-                }
-                Ok(MemberSettings { admin_state, ..old })
-            })
-            .await
-        };
         let subject = |params: &SetAgentAdminStateRequest| {
             let admin_state = convert::admin_state_from_proto(params.admin_state)
                 .map_or("?", |state| state.into_str());
@@ -125,7 +82,7 @@ impl Agents for AdminServices {
                 if params.force { " (forced)" } else { "" }
             )
         };
-        self.run_audited_change(request, "agents.set-admin-state", apply, subject)
+        self.run_audited_change(request, "agents.set-admin-state", set_admin_state, subject)
             .await
     }
 
@@ -140,43 +97,15 @@ impl Agents for AdminServices {
         &self,
         request: Request<SetAgentWeightRequest>,
     ) -> RpcResult<ChangeResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: SetAgentWeightRequest| async move {
-            let Some(weight) = u16::try_from(params.weight)
-                .ok()
-                .filter(|weight| (1..=MAX_WEIGHT).contains(weight))
-            else {
-                let message = format!("must be between 1 and {MAX_WEIGHT}");
-                return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
-            };
-            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            change_settings(&api, &group, &actor, agent.id, |_, old| {
-                Ok(MemberSettings { weight, ..old })
-            })
-            .await
-        };
         let subject =
             |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
-        self.run_audited_change(request, "agents.set-weight", apply, subject)
+        self.run_audited_change(request, "agents.set-weight", set_weight, subject)
             .await
     }
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: SetAgentTierRequest| async move {
-            let Some(tier) = u8::try_from(params.tier)
-                .ok()
-                .filter(|tier| *tier <= MAX_TIER)
-            else {
-                let message = format!("must be between 0 and {MAX_TIER}");
-                return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
-            };
-            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            change_settings(&api, &group, &actor, agent.id, |_, old| {
-                Ok(MemberSettings { tier, ..old })
-            })
-            .await
-        };
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
-        self.run_audited_change(request, "agents.set-tier", apply, subject)
+        self.run_audited_change(request, "agents.set-tier", set_tier, subject)
             .await
     }
 
@@ -186,21 +115,7 @@ impl Agents for AdminServices {
         let apply = |api: ScopedApi, _, params| async move {
             run_drill(&api, fanout, is_forwarded, params).await
         };
-        let subject = |params: &DrillAgentRequest| match params
-            .duration
-            .map_or(0, |duration| duration.seconds)
-        {
-            0 => format!("{} (stopped)", params.agent),
-            seconds => {
-                let mode = if params.disconnect {
-                    "disconnected"
-                } else {
-                    "drained"
-                };
-                format!("{} ({mode} for {seconds}s)", params.agent)
-            }
-        };
-        self.run_audited_change(request, "agents.drill", apply, subject)
+        self.run_audited_change(request, "agents.drill", apply, drill_subject)
             .await
     }
 
@@ -208,25 +123,7 @@ impl Agents for AdminServices {
         &self,
         request: Request<ApproveAgentRequest>,
     ) -> RpcResult<ApproveAgentResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
-            let agent = api.find_agent(&params.agent).await?;
-            let group = load_agent_group(&api, &agent).await?;
-            let agents = api.store.checked_for_group(&group)?.agents();
-            let may_renew = agents.approve_renewal(agent.id, now_s()).await?;
-            if agents.approve(agent.id, now_s()).await? || may_renew {
-                info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
-                return Ok(ApproveAgentResponse {});
-            }
-            // Reload the record, which another admin may have changed meanwhile.
-            let current = api.store.agent(agent.id).await?.unwrap_or(agent);
-            if current.is_revoked() {
-                let message = format!("agent {} has been revoked", current.id);
-                return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
-            }
-            // Approving an agent twice is not an error.
-            Ok(ApproveAgentResponse {})
-        };
-        self.run_audited_change(request, "agents.approve", apply, |params| {
+        self.run_audited_change(request, "agents.approve", approve_agent, |params| {
             params.agent.clone()
         })
         .await
@@ -236,36 +133,13 @@ impl Agents for AdminServices {
         &self,
         request: Request<ClearAgentCloneRequest>,
     ) -> RpcResult<ClearAgentCloneResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: ClearAgentCloneRequest| async move {
-            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-            if api
-                .store
-                .checked_for_group(&group)?
-                .agents()
-                .clear_clone(agent.id)
-                .await?
-            {
-                info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "clone flag cleared");
-                api.audit.record_old_value("cloned");
-            }
-            Ok(ClearAgentCloneResponse {})
-        };
-        self.run_audited_change(request, "agents.clear-clone", apply, |params| {
+        self.run_audited_change(request, "agents.clear-clone", clear_clone_flag, |params| {
             params.agent.clone()
         })
         .await
     }
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
-        let apply = |api: ScopedApi, actor, params: RevokeAgentRequest| async move {
-            adopt_if_forgotten_member(&api, &params.agent).await?;
-            let agent = api.find_agent(&params.agent).await?;
-            if !params.force {
-                ensure_not_last_available(&api, &load_agent_group(&api, &agent).await?, &agent)
-                    .await?;
-            }
-            revoke_agent(&api, &actor, agent).await
-        };
         let subject = |params: &RevokeAgentRequest| {
             format!(
                 "{}{}",
@@ -273,9 +147,168 @@ impl Agents for AdminServices {
                 if params.force { " (forced)" } else { "" }
             )
         };
-        self.run_audited_change(request, "agents.revoke", apply, subject)
+        self.run_audited_change(request, "agents.revoke", revoke_requested_agent, subject)
             .await
     }
+}
+
+fn drill_subject(params: &DrillAgentRequest) -> String {
+    match params.duration.map_or(0, |duration| duration.seconds) {
+        0 => format!("{} (stopped)", params.agent),
+        seconds => {
+            let mode = if params.disconnect {
+                "disconnected"
+            } else {
+                "drained"
+            };
+            format!("{} ({mode} for {seconds}s)", params.agent)
+        }
+    }
+}
+
+async fn update_agent(
+    api: ScopedApi,
+    _: Actor,
+    params: UpdateAgentRequest,
+) -> Result<Agent, Problem> {
+    let agent = api.find_agent(&params.agent).await?;
+    let overview = api
+        .load_overview(load_agent_group(&api, &agent).await?)
+        .await?;
+    let update = MetadataUpdate::new(
+        params.display_name.as_deref(),
+        params.external_id.as_deref(),
+        &params.labels,
+    );
+    let store = api.store.checked_for_group(&overview.group)?;
+    let Updated { old, new } = store.agents().update_metadata(agent.id, &update).await?;
+    api.audit.record_lines(old.diff(&new));
+    Ok(agent_to_proto(
+        &api,
+        &overview,
+        &AgentRecord {
+            metadata: new,
+            ..agent
+        },
+    ))
+}
+
+async fn set_admin_state(
+    api: ScopedApi,
+    actor: Actor,
+    params: SetAgentAdminStateRequest,
+) -> Result<ChangeResponse, Problem> {
+    let admin_state = convert::admin_state_from_proto(params.admin_state).map_err(|_| {
+        Problem::invalid_field(
+            "admin_state",
+            "expected one of: enabled, draining, disabled",
+        )
+    })?;
+    let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+    let is_guarded = admin_state != MemberAdminState::Enabled && !params.force;
+    if is_guarded {
+        ensure_not_last_available(&api, &group, &agent).await?;
+    }
+    change_settings(&api, &group, &actor, agent.id, |config, old| {
+        if is_guarded {
+            check_not_last_member(&api.routing_table(&group), config, agent.id)?;
+        }
+        Ok(MemberSettings { admin_state, ..old })
+    })
+    .await
+}
+
+async fn set_weight(
+    api: ScopedApi,
+    actor: Actor,
+    params: SetAgentWeightRequest,
+) -> Result<ChangeResponse, Problem> {
+    let Some(weight) = u16::try_from(params.weight)
+        .ok()
+        .filter(|weight| (1..=MAX_WEIGHT).contains(weight))
+    else {
+        let message = format!("must be between 1 and {MAX_WEIGHT}");
+        return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
+    };
+    let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+    change_settings(&api, &group, &actor, agent.id, |_, old| {
+        Ok(MemberSettings { weight, ..old })
+    })
+    .await
+}
+
+async fn set_tier(
+    api: ScopedApi,
+    actor: Actor,
+    params: SetAgentTierRequest,
+) -> Result<ChangeResponse, Problem> {
+    let Some(tier) = u8::try_from(params.tier)
+        .ok()
+        .filter(|tier| *tier <= MAX_TIER)
+    else {
+        let message = format!("must be between 0 and {MAX_TIER}");
+        return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
+    };
+    let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+    change_settings(&api, &group, &actor, agent.id, |_, old| {
+        Ok(MemberSettings { tier, ..old })
+    })
+    .await
+}
+
+async fn approve_agent(
+    api: ScopedApi,
+    actor: Actor,
+    params: ApproveAgentRequest,
+) -> Result<ApproveAgentResponse, Problem> {
+    let agent = api.find_agent(&params.agent).await?;
+    let group = load_agent_group(&api, &agent).await?;
+    let agents = api.store.checked_for_group(&group)?.agents();
+    let may_renew = agents.approve_renewal(agent.id, now_s()).await?;
+    if agents.approve(agent.id, now_s()).await? || may_renew {
+        info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
+        return Ok(ApproveAgentResponse {});
+    }
+    // Reload the record, which another admin may have changed meanwhile.
+    let current = api.store.agent(agent.id).await?.unwrap_or(agent);
+    if current.is_revoked() {
+        let message = format!("agent {} has been revoked", current.id);
+        return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
+    }
+    // Approving an agent twice is not an error.
+    Ok(ApproveAgentResponse {})
+}
+
+async fn clear_clone_flag(
+    api: ScopedApi,
+    actor: Actor,
+    params: ClearAgentCloneRequest,
+) -> Result<ClearAgentCloneResponse, Problem> {
+    let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+    if api
+        .store
+        .checked_for_group(&group)?
+        .agents()
+        .clear_clone(agent.id)
+        .await?
+    {
+        info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "clone flag cleared");
+        api.audit.record_old_value("cloned");
+    }
+    Ok(ClearAgentCloneResponse {})
+}
+
+async fn revoke_requested_agent(
+    api: ScopedApi,
+    actor: Actor,
+    params: RevokeAgentRequest,
+) -> Result<RevokeAgentResponse, Problem> {
+    adopt_if_forgotten_member(&api, &params.agent).await?;
+    let agent = api.find_agent(&params.agent).await?;
+    if !params.force {
+        ensure_not_last_available(&api, &load_agent_group(&api, &agent).await?, &agent).await?;
+    }
+    revoke_agent(&api, &actor, agent).await
 }
 
 /// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An

@@ -48,129 +48,21 @@ const MAX_NETWORKS: usize = 64;
 #[tonic::async_trait]
 impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
-        let apply = |api: ScopedApi, actor: Actor, params: CreateCallerRequest| async move {
-            if params.name.starts_with(SCRAM_USER_PREFIX) {
-                let message = format!(
-                    "must not start with `{SCRAM_USER_PREFIX}`, which is reserved for SCRAM logins"
-                );
-                return Err(Problem::invalid_field("name", message));
-            }
-            let scope = match params.customer.as_str() {
-                "" => api.store.scope().clone(),
-                customer => Scope::Customer(api.find_customer(customer).await?.into()),
-            };
-            let allow = parse_grants(&api, &params.allow, &scope).await?;
-            api.check_quota(Quota::Callers, 1).await?;
-            let token = bearer_secret::generate_secret();
-            let created_s = now_s();
-            let scram_verifier = Some(derive_scram_verifier(&token).await?);
-            let caller = CallerRecord {
-                id: CallerId::from_random(rand::rng().random()),
-                name: validate::parse_field("name", &params.name)?,
-                scope,
-                allow,
-                created_s,
-                token_hash: bearer_secret::hash_secret(&token),
-                is_token_declared: false,
-                scram_verifier,
-                expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
-                creator: Some(Creator::from(&actor.0)),
-                dedicated_port: parse_port_sources(&params)?,
-            };
-            let ports = save_caller(&api, None, &caller)
-                .await
-                .map_err(|mut problem| {
-                    let name = caller.label();
-                    if problem.code == Code::AlreadyExists {
-                        problem.message = format!("caller `{name}` already exists");
-                    }
-                    problem
-                })?;
-            api.audit.set_scope(caller.scope.clone());
-            api.audit.record_new_value(format_args!(
-                "caller {}, {}",
-                caller.id,
-                describe_expiry(caller.expires_s)
-            ));
-            params
-                .allow
-                .iter()
-                .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
-            if let Some(sources) = &caller.dedicated_port {
-                // Viewers can read the audit log, so it omits the port numbers.
-                api.audit
-                    .record_new_value(format_args!("dedicated ports, sources {sources}"));
-            }
-            build_token_response(&api, caller, &ports, token).await
-        };
-        self.run_audited_change(request, "callers.create", apply, |params| {
+        self.run_audited_change(request, "callers.create", create_caller, |params| {
             params.name.clone()
         })
         .await
     }
 
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
-        let apply = |api: ScopedApi, _, params: UpdateCallerRequest| async move {
-            let previous = api.find_caller(&params.caller).await?;
-            let mut caller = previous.clone();
-            let groups = api.store.groups().await?;
-            caller_to_proto(&api, &caller, &groups, &[])
-                .allow
-                .iter()
-                .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
-            caller.allow = parse_grants(&api, &params.allow, &caller.scope).await?;
-            // A token that predates the maximum lifetime must not gain access that lasts longer.
-            let expires_s = cap_expiry(
-                caller.expires_s,
-                api.context.config.max_caller_lifetime,
-                now_s(),
-            );
-            if expires_s != caller.expires_s {
-                api.audit
-                    .record_old_value(describe_expiry(caller.expires_s));
-                caller.expires_s = expires_s;
-                api.audit
-                    .record_new_value(describe_expiry(caller.expires_s));
-            }
-            let ports = save_caller(&api, Some(&previous), &caller).await?;
-            let caller = caller_to_proto(&api, &caller, &groups, &ports);
-            caller
-                .allow
-                .iter()
-                .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
-            Ok(caller)
-        };
-        self.run_audited_change(request, "callers.update", apply, |params| {
+        self.run_audited_change(request, "callers.update", update_caller, |params| {
             params.caller.clone()
         })
         .await
     }
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
-        let apply = |api: ScopedApi, actor: Actor, params: RotateCallerRequest| async move {
-            let previous = api.find_caller(&params.caller).await?;
-            api.check_quota(Quota::Callers, previous.is_expired(now_s()).into())
-                .await?;
-            let mut caller = previous.clone();
-            api.audit
-                .record_old_value(describe_expiry(caller.expires_s));
-            let token = bearer_secret::generate_secret();
-            let now_s = now_s();
-            let previous_ttl_s = caller
-                .expires_s
-                .map(|expires_s| expires_s.saturating_sub(caller.created_s));
-            caller.expires_s = caller_token_expiry(&api, params.ttl, previous_ttl_s, now_s)?;
-            caller.creator = Some(Creator::from(&actor.0));
-            caller.token_hash = bearer_secret::hash_secret(&token);
-            caller.created_s = now_s;
-            caller.is_token_declared = false;
-            caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
-            let ports = save_caller(&api, Some(&previous), &caller).await?;
-            api.audit
-                .record_new_value(describe_expiry(caller.expires_s));
-            build_token_response(&api, caller, &ports, token).await
-        };
-        self.run_audited_change(request, "callers.rotate", apply, |params| {
+        self.run_audited_change(request, "callers.rotate", rotate_caller, |params| {
             params.caller.clone()
         })
         .await
@@ -224,22 +116,150 @@ impl Callers for AdminServices {
         &self,
         request: Request<DeleteCallerRequest>,
     ) -> RpcResult<DeleteCallerResponse> {
-        let apply = |api: ScopedApi, _, params: DeleteCallerRequest| async move {
-            let caller = api.find_caller(&params.caller).await?;
-            let store = api.store.checked_for_scope(&caller.scope)?;
-            match caller.dedicated_port {
-                Some(_) => api.context.ingress.release_ports(caller.id).await?,
-                None => store.callers().delete(caller.id).await?,
-            }
-            api.audit
-                .record_old_value(format_args!("caller {}", caller.id));
-            Ok(DeleteCallerResponse {})
-        };
-        self.run_audited_change(request, "callers.delete", apply, |params| {
+        self.run_audited_change(request, "callers.delete", delete_caller, |params| {
             params.caller.clone()
         })
         .await
     }
+}
+
+async fn create_caller(
+    api: ScopedApi,
+    actor: Actor,
+    params: CreateCallerRequest,
+) -> Result<CallerToken, Problem> {
+    if params.name.starts_with(SCRAM_USER_PREFIX) {
+        let message = format!(
+            "must not start with `{SCRAM_USER_PREFIX}`, which is reserved for SCRAM logins"
+        );
+        return Err(Problem::invalid_field("name", message));
+    }
+    let scope = match params.customer.as_str() {
+        "" => api.store.scope().clone(),
+        customer => Scope::Customer(api.find_customer(customer).await?.into()),
+    };
+    let allow = parse_grants(&api, &params.allow, &scope).await?;
+    api.check_quota(Quota::Callers, 1).await?;
+    let token = bearer_secret::generate_secret();
+    let created_s = now_s();
+    let scram_verifier = Some(derive_scram_verifier(&token).await?);
+    let caller = CallerRecord {
+        id: CallerId::from_random(rand::rng().random()),
+        name: validate::parse_field("name", &params.name)?,
+        scope,
+        allow,
+        created_s,
+        token_hash: bearer_secret::hash_secret(&token),
+        is_token_declared: false,
+        scram_verifier,
+        expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
+        creator: Some(Creator::from(&actor.0)),
+        dedicated_port: parse_port_sources(&params)?,
+    };
+    let ports = save_caller(&api, None, &caller)
+        .await
+        .map_err(|mut problem| {
+            let name = caller.label();
+            if problem.code == Code::AlreadyExists {
+                problem.message = format!("caller `{name}` already exists");
+            }
+            problem
+        })?;
+    api.audit.set_scope(caller.scope.clone());
+    api.audit.record_new_value(format_args!(
+        "caller {}, {}",
+        caller.id,
+        describe_expiry(caller.expires_s)
+    ));
+    params
+        .allow
+        .iter()
+        .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
+    if let Some(sources) = &caller.dedicated_port {
+        // Viewers can read the audit log, so it omits the port numbers.
+        api.audit
+            .record_new_value(format_args!("dedicated ports, sources {sources}"));
+    }
+    build_token_response(&api, caller, &ports, token).await
+}
+
+async fn update_caller(
+    api: ScopedApi,
+    _: Actor,
+    params: UpdateCallerRequest,
+) -> Result<Caller, Problem> {
+    let previous = api.find_caller(&params.caller).await?;
+    let mut caller = previous.clone();
+    let groups = api.store.groups().await?;
+    caller_to_proto(&api, &caller, &groups, &[])
+        .allow
+        .iter()
+        .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
+    caller.allow = parse_grants(&api, &params.allow, &caller.scope).await?;
+    // A token that predates the maximum lifetime must not gain access that lasts longer.
+    let expires_s = cap_expiry(
+        caller.expires_s,
+        api.context.config.max_caller_lifetime,
+        now_s(),
+    );
+    if expires_s != caller.expires_s {
+        api.audit
+            .record_old_value(describe_expiry(caller.expires_s));
+        caller.expires_s = expires_s;
+        api.audit
+            .record_new_value(describe_expiry(caller.expires_s));
+    }
+    let ports = save_caller(&api, Some(&previous), &caller).await?;
+    let caller = caller_to_proto(&api, &caller, &groups, &ports);
+    caller
+        .allow
+        .iter()
+        .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
+    Ok(caller)
+}
+
+async fn rotate_caller(
+    api: ScopedApi,
+    actor: Actor,
+    params: RotateCallerRequest,
+) -> Result<CallerToken, Problem> {
+    let previous = api.find_caller(&params.caller).await?;
+    api.check_quota(Quota::Callers, previous.is_expired(now_s()).into())
+        .await?;
+    let mut caller = previous.clone();
+    api.audit
+        .record_old_value(describe_expiry(caller.expires_s));
+    let token = bearer_secret::generate_secret();
+    let now_s = now_s();
+    let previous_ttl_s = caller
+        .expires_s
+        .map(|expires_s| expires_s.saturating_sub(caller.created_s));
+    caller.expires_s = caller_token_expiry(&api, params.ttl, previous_ttl_s, now_s)?;
+    caller.creator = Some(Creator::from(&actor.0));
+    caller.token_hash = bearer_secret::hash_secret(&token);
+    caller.created_s = now_s;
+    caller.is_token_declared = false;
+    caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    let ports = save_caller(&api, Some(&previous), &caller).await?;
+    api.audit
+        .record_new_value(describe_expiry(caller.expires_s));
+    build_token_response(&api, caller, &ports, token).await
+}
+
+async fn delete_caller(
+    api: ScopedApi,
+    _: Actor,
+    params: DeleteCallerRequest,
+) -> Result<DeleteCallerResponse, Problem> {
+    let caller = api.find_caller(&params.caller).await?;
+    let store = api.store.checked_for_scope(&caller.scope)?;
+    match caller.dedicated_port {
+        Some(_) => api.context.ingress.release_ports(caller.id).await?,
+        None => store.callers().delete(caller.id).await?,
+    }
+    api.audit
+        .record_old_value(format_args!("caller {}", caller.id));
+    Ok(DeleteCallerResponse {})
 }
 
 /// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.

@@ -198,32 +198,10 @@ impl Config for AdminServices {
     }
 
     async fn rollback(&self, request: Request<RollbackConfigRequest>) -> RpcResult<ChangeResponse> {
-        let apply = |api: ScopedApi, actor, params: RollbackConfigRequest| async move {
-            let group = api.find_group(&params.group).await?;
-            let document = document_at(&api, &group, params.revision).await?;
-            let changes = |config: &SignedConfig| {
-                Ok(settings_of_document(
-                    config,
-                    &document,
-                    &api.context.config.ingress,
-                ))
-            };
-            let before = api.routing_table(&group);
-            let outcome = ConfigEditor::new(&api, &group, &actor)
-                .for_rollback()
-                .expecting(params.expected_revision)
-                .run(&changes)
-                .await?;
-            let outdated_sessions = count_left_behind(&api, &group, &before).await;
-            Ok(ChangeResponse {
-                revision: outcome.config.revision(),
-                outdated_sessions,
-            })
-        };
         let subject = |params: &RollbackConfigRequest| {
             format!("{} to revision {}", params.group, params.revision)
         };
-        self.run_audited_change(request, "config.rollback", apply, subject)
+        self.run_audited_change(request, "config.rollback", rollback_config, subject)
             .await
     }
 
@@ -250,6 +228,33 @@ impl Config for AdminServices {
         self.run_audited_change(request, "config.apply", run, subject)
             .await
     }
+}
+
+async fn rollback_config(
+    api: ScopedApi,
+    actor: Actor,
+    params: RollbackConfigRequest,
+) -> Result<ChangeResponse, Problem> {
+    let group = api.find_group(&params.group).await?;
+    let document = document_at(&api, &group, params.revision).await?;
+    let changes = |config: &SignedConfig| {
+        Ok(settings_of_document(
+            config,
+            &document,
+            &api.context.config.ingress,
+        ))
+    };
+    let before = api.routing_table(&group);
+    let outcome = ConfigEditor::new(&api, &group, &actor)
+        .for_rollback()
+        .expecting(params.expected_revision)
+        .run(&changes)
+        .await?;
+    let outdated_sessions = count_left_behind(&api, &group, &before).await;
+    Ok(ChangeResponse {
+        revision: outcome.config.revision(),
+        outdated_sessions,
+    })
 }
 
 /// Returns the stored document and its history, newest first. Undoing each record gives the

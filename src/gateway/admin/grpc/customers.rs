@@ -20,6 +20,7 @@ use warren_store::{CustomerRecord, GroupRecord, Scope, Updated, clock::now_s};
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination},
+    auth::Actor,
     error::Problem,
     validate,
 };
@@ -27,31 +28,7 @@ use crate::{
 #[tonic::async_trait]
 impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
-        let apply = |api: ScopedApi, _, params: CreateCustomerRequest| async move {
-            let id = CustomerId::from_random(rand::rng().random());
-            let name = validate::parse_new_name::<CustomerId>(&params.name)?;
-            let metadata = MetadataUpdate::new(
-                Some(&params.display_name),
-                Some(&params.external_id),
-                &params.labels,
-            )
-            .to_metadata()?;
-            let customer = CustomerRecord {
-                metadata,
-                ..CustomerRecord::new(id, name, now_s())
-            };
-            api.store
-                .checked_for_scope(&Scope::All)?
-                .customers()
-                .create(&customer)
-                .await?;
-            api.audit
-                .record_new_value(format_args!("customer {}", customer.id));
-            api.audit
-                .record_lines(Metadata::default().diff(&customer.metadata));
-            Ok(customer_to_proto(&api, customer, &[]))
-        };
-        self.run_audited_change(request, "customers.create", apply, |params| {
+        self.run_audited_change(request, "customers.create", create_customer, |params| {
             params.name.clone()
         })
         .await
@@ -94,38 +71,7 @@ impl Customers for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
-        let apply = |api: ScopedApi, _, params: UpdateCustomerRequest| async move {
-            let id = api.find_customer(&params.customer).await?.id;
-            let groups = api.store.groups().await?;
-            let update = MetadataUpdate::new(
-                params.display_name.as_deref(),
-                params.external_id.as_deref(),
-                &params.labels,
-            );
-            let quotas = parse_quotas(&params.quotas)?;
-            let store = api.store.checked_for_scope(&Scope::All)?;
-            let Updated { old, mut new } = store.customers().update(id, &update).await?;
-            api.audit.record_lines(old.metadata.diff(&new.metadata));
-            if !quotas.0.is_empty() {
-                new = store.customers().update_quotas(id, &quotas).await?.new;
-                api.audit.record_commit();
-                for quota in quotas.0.keys() {
-                    let lines =
-                        [('-', &old), ('+', &new)]
-                            .into_iter()
-                            .filter_map(|(sign, customer)| {
-                                Some(format!(
-                                    "{sign} quota {quota} {}",
-                                    customer.quotas.0.get(quota)?
-                                ))
-                            });
-                    api.audit.record_lines(lines.collect());
-                }
-                api.context.registry.quotas().reload(store).await?;
-            }
-            Ok(customer_to_proto(&api, new, &groups))
-        };
-        self.run_audited_change(request, "customers.update", apply, |params| {
+        self.run_audited_change(request, "customers.update", update_customer, |params| {
             params.customer.clone()
         })
         .await
@@ -135,22 +81,91 @@ impl Customers for AdminServices {
         &self,
         request: Request<DeleteCustomerRequest>,
     ) -> RpcResult<DeleteCustomerResponse> {
-        let apply = |api: ScopedApi, _, params: DeleteCustomerRequest| async move {
-            let customer = api.find_customer(&params.customer).await?;
-            api.store
-                .checked_for_scope(&Scope::All)?
-                .customers()
-                .delete(customer.id, now_s())
-                .await?;
-            api.audit
-                .record_old_value(format_args!("customer {}", customer.id));
-            Ok(DeleteCustomerResponse {})
-        };
-        self.run_audited_change(request, "customers.delete", apply, |params| {
+        self.run_audited_change(request, "customers.delete", delete_customer, |params| {
             params.customer.clone()
         })
         .await
     }
+}
+
+async fn create_customer(
+    api: ScopedApi,
+    _: Actor,
+    params: CreateCustomerRequest,
+) -> Result<Customer, Problem> {
+    let id = CustomerId::from_random(rand::rng().random());
+    let name = validate::parse_new_name::<CustomerId>(&params.name)?;
+    let metadata = MetadataUpdate::new(
+        Some(&params.display_name),
+        Some(&params.external_id),
+        &params.labels,
+    )
+    .to_metadata()?;
+    let customer = CustomerRecord {
+        metadata,
+        ..CustomerRecord::new(id, name, now_s())
+    };
+    api.store
+        .checked_for_scope(&Scope::All)?
+        .customers()
+        .create(&customer)
+        .await?;
+    api.audit
+        .record_new_value(format_args!("customer {}", customer.id));
+    api.audit
+        .record_lines(Metadata::default().diff(&customer.metadata));
+    Ok(customer_to_proto(&api, customer, &[]))
+}
+
+async fn update_customer(
+    api: ScopedApi,
+    _: Actor,
+    params: UpdateCustomerRequest,
+) -> Result<Customer, Problem> {
+    let id = api.find_customer(&params.customer).await?.id;
+    let groups = api.store.groups().await?;
+    let update = MetadataUpdate::new(
+        params.display_name.as_deref(),
+        params.external_id.as_deref(),
+        &params.labels,
+    );
+    let quotas = parse_quotas(&params.quotas)?;
+    let store = api.store.checked_for_scope(&Scope::All)?;
+    let Updated { old, mut new } = store.customers().update(id, &update).await?;
+    api.audit.record_lines(old.metadata.diff(&new.metadata));
+    if !quotas.0.is_empty() {
+        new = store.customers().update_quotas(id, &quotas).await?.new;
+        api.audit.record_commit();
+        for quota in quotas.0.keys() {
+            let lines = [('-', &old), ('+', &new)]
+                .into_iter()
+                .filter_map(|(sign, customer)| {
+                    Some(format!(
+                        "{sign} quota {quota} {}",
+                        customer.quotas.0.get(quota)?
+                    ))
+                });
+            api.audit.record_lines(lines.collect());
+        }
+        api.context.registry.quotas().reload(store).await?;
+    }
+    Ok(customer_to_proto(&api, new, &groups))
+}
+
+async fn delete_customer(
+    api: ScopedApi,
+    _: Actor,
+    params: DeleteCustomerRequest,
+) -> Result<DeleteCustomerResponse, Problem> {
+    let customer = api.find_customer(&params.customer).await?;
+    api.store
+        .checked_for_scope(&Scope::All)?
+        .customers()
+        .delete(customer.id, now_s())
+        .await?;
+    api.audit
+        .record_old_value(format_args!("customer {}", customer.id));
+    Ok(DeleteCustomerResponse {})
 }
 
 fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {

@@ -20,6 +20,7 @@ use warren_tunnel::CloseReason;
 use super::{AdminServices, RpcResult, resources};
 use crate::{
     api::{ScopedApi, group_agent_status::GroupOverview, group_summary::GroupSummary},
+    auth::Actor,
     error::Problem,
     peers::forward::FanoutContext,
     validate,
@@ -36,41 +37,7 @@ use recover::recover_group;
 #[tonic::async_trait]
 impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
-        let apply = |api: ScopedApi, _, params: CreateGroupRequest| async move {
-            let customer = match (params.customer.as_str(), api.store.scope()) {
-                // A user with customer scope can only create groups for that customer.
-                ("", Scope::Customer(own_customer)) => Some(own_customer.clone()),
-                ("", _) => None,
-                (text, _) => Some(api.find_customer(text).await?.into()),
-            };
-            let id = GroupId::from_random(rand::rng().random());
-            let name = validate::parse_new_name::<GroupId>(&params.name)?;
-            let metadata = MetadataUpdate::new(
-                Some(&params.display_name),
-                Some(&params.external_id),
-                &params.labels,
-            )
-            .to_metadata()?;
-            let expected_agents = check_expected_agents(params.expected_agents)?;
-            let group = GroupRecord {
-                metadata,
-                expected_agents,
-                ..GroupRecord::new(id, name, customer, now_s())
-            };
-            api.check_quota(Quota::Groups, 1).await?;
-            api.store
-                .checked_for_group(&group)?
-                .groups()
-                .create(&group)
-                .await?;
-            api.audit.set_scope(Scope::from(&group));
-            api.audit
-                .record_new_value(format_args!("group {}", group.id));
-            api.audit.record_lines(diff_settings(None, &group));
-            api.context.registry.directory().set_group_record(&group);
-            Ok(group_to_proto(&api.build_overview(group, Vec::new())))
-        };
-        self.run_audited_change(request, "groups.create", apply, |params| {
+        self.run_audited_change(request, "groups.create", create_group, |params| {
             params.name.clone()
         })
         .await
@@ -93,27 +60,7 @@ impl Groups for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
-        let apply = |api: ScopedApi, _, params: UpdateGroupRequest| async move {
-            let expected_agents = params
-                .expected_agents
-                .map(check_expected_agents)
-                .transpose()?;
-            let group = api.find_group(&params.group).await?;
-            let update = MetadataUpdate::new(
-                params.display_name.as_deref(),
-                params.external_id.as_deref(),
-                &params.labels,
-            );
-            let store = api.store.checked_for_group(&group)?;
-            let agents = store.agents().list_in_group(group.id).await?;
-            let Updated { old, new } = store
-                .groups()
-                .update(group.id, &update, expected_agents)
-                .await?;
-            api.audit.record_lines(diff_settings(Some(&old), &new));
-            Ok(group_to_proto(&api.build_overview(new, agents)))
-        };
-        self.run_audited_change(request, "groups.update", apply, |params| {
+        self.run_audited_change(request, "groups.update", update_group, |params| {
             params.group.clone()
         })
         .await
@@ -198,6 +145,70 @@ impl Groups for AdminServices {
         })
         .await
     }
+}
+
+async fn create_group(
+    api: ScopedApi,
+    _: Actor,
+    params: CreateGroupRequest,
+) -> Result<Group, Problem> {
+    let customer = match (params.customer.as_str(), api.store.scope()) {
+        // A user with customer scope can only create groups for that customer.
+        ("", Scope::Customer(own_customer)) => Some(own_customer.clone()),
+        ("", _) => None,
+        (text, _) => Some(api.find_customer(text).await?.into()),
+    };
+    let id = GroupId::from_random(rand::rng().random());
+    let name = validate::parse_new_name::<GroupId>(&params.name)?;
+    let metadata = MetadataUpdate::new(
+        Some(&params.display_name),
+        Some(&params.external_id),
+        &params.labels,
+    )
+    .to_metadata()?;
+    let expected_agents = check_expected_agents(params.expected_agents)?;
+    let group = GroupRecord {
+        metadata,
+        expected_agents,
+        ..GroupRecord::new(id, name, customer, now_s())
+    };
+    api.check_quota(Quota::Groups, 1).await?;
+    api.store
+        .checked_for_group(&group)?
+        .groups()
+        .create(&group)
+        .await?;
+    api.audit.set_scope(Scope::from(&group));
+    api.audit
+        .record_new_value(format_args!("group {}", group.id));
+    api.audit.record_lines(diff_settings(None, &group));
+    api.context.registry.directory().set_group_record(&group);
+    Ok(group_to_proto(&api.build_overview(group, Vec::new())))
+}
+
+async fn update_group(
+    api: ScopedApi,
+    _: Actor,
+    params: UpdateGroupRequest,
+) -> Result<Group, Problem> {
+    let expected_agents = params
+        .expected_agents
+        .map(check_expected_agents)
+        .transpose()?;
+    let group = api.find_group(&params.group).await?;
+    let update = MetadataUpdate::new(
+        params.display_name.as_deref(),
+        params.external_id.as_deref(),
+        &params.labels,
+    );
+    let store = api.store.checked_for_group(&group)?;
+    let agents = store.agents().list_in_group(group.id).await?;
+    let Updated { old, new } = store
+        .groups()
+        .update(group.id, &update, expected_agents)
+        .await?;
+    api.audit.record_lines(diff_settings(Some(&old), &new));
+    Ok(group_to_proto(&api.build_overview(new, agents)))
 }
 
 pub(super) async fn delete_group(

@@ -9,7 +9,7 @@ use warren_api::v1::{
 use warren_store::Scope;
 
 use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, error::Problem};
+use crate::{api::ScopedApi, auth::Actor, error::Problem};
 
 #[tonic::async_trait]
 impl Notifications for AdminServices {
@@ -28,28 +28,33 @@ impl Notifications for AdminServices {
     }
 
     async fn test(&self, request: Request<TestReceiverRequest>) -> RpcResult<TestReceiverResponse> {
-        let apply = |api: ScopedApi, _, params: TestReceiverRequest| async move {
-            let warning = api
-                .context
-                .receivers
-                .send_test(&params.receiver)
-                .await
-                .map_err(|error| {
-                    let (code, reason) = match error {
-                        TestNotificationError::UnknownReceiver { .. } => {
-                            (Code::NotFound, "unknown_receiver")
-                        }
-                        TestNotificationError::DeliveryFailed { .. } => {
-                            (Code::FailedPrecondition, "delivery_failed")
-                        }
-                    };
-                    Problem::new(code, reason, error.to_string())
-                })?;
-            Ok(TestReceiverResponse { warning })
-        };
-        self.run_audited_change(request, "notifications.test", apply, |params| {
+        self.run_audited_change(request, "notifications.test", test_receiver, |params| {
             params.receiver.clone()
         })
         .await
     }
+}
+
+async fn test_receiver(
+    api: ScopedApi,
+    _: Actor,
+    params: TestReceiverRequest,
+) -> Result<TestReceiverResponse, Problem> {
+    let warning = api
+        .context
+        .receivers
+        .send_test(&params.receiver)
+        .await
+        .map_err(|error| {
+            let (code, reason) = match error {
+                TestNotificationError::UnknownReceiver { .. } => {
+                    (Code::NotFound, "unknown_receiver")
+                }
+                TestNotificationError::DeliveryFailed { .. } => {
+                    (Code::FailedPrecondition, "delivery_failed")
+                }
+            };
+            Problem::new(code, reason, error.to_string())
+        })?;
+    Ok(TestReceiverResponse { warning })
 }

@@ -176,28 +176,8 @@ impl Resources for AdminServices {
     }
 
     async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: DeleteResourceRequest| async move {
-            let name: Name = validate::parse_field("name", &params.name)?;
-            let group = api.find_group(&params.group).await?;
-            let address = api.context.ingress.address(group.id, &name);
-            let changes = |config: &SignedConfig| match config.resource(&name) {
-                Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
-                None => Err(Problem::not_found("resource", name.as_str())),
-            };
-            let outcome = ConfigEditor::new(&api, &group, &actor)
-                .expecting(params.expected_revision)
-                .run(&changes)
-                .await?;
-            if let Some(address) = address {
-                api.audit.record_old_value(format_args!("listen {address}"));
-            }
-            Ok(ChangeResponse {
-                revision: outcome.config.revision(),
-                outdated_sessions: 0,
-            })
-        };
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "resources.delete", apply, subject)
+        self.run_audited_change(request, "resources.delete", delete_resource, subject)
             .await
     }
 
@@ -207,6 +187,31 @@ impl Resources for AdminServices {
             test_resource(&api, request.into_inner()).await?,
         ))
     }
+}
+
+async fn delete_resource(
+    api: ScopedApi,
+    actor: Actor,
+    params: DeleteResourceRequest,
+) -> Result<ChangeResponse, Problem> {
+    let name: Name = validate::parse_field("name", &params.name)?;
+    let group = api.find_group(&params.group).await?;
+    let address = api.context.ingress.address(group.id, &name);
+    let changes = |config: &SignedConfig| match config.resource(&name) {
+        Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
+        None => Err(Problem::not_found("resource", name.as_str())),
+    };
+    let outcome = ConfigEditor::new(&api, &group, &actor)
+        .expecting(params.expected_revision)
+        .run(&changes)
+        .await?;
+    if let Some(address) = address {
+        api.audit.record_old_value(format_args!("listen {address}"));
+    }
+    Ok(ChangeResponse {
+        revision: outcome.config.revision(),
+        outdated_sessions: 0,
+    })
 }
 
 async fn create_resource(

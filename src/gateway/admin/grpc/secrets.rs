@@ -30,35 +30,8 @@ use crate::{
 #[tonic::async_trait]
 impl Secrets for AdminServices {
     async fn set(&self, request: Request<SetSecretRequest>) -> RpcResult<Secret> {
-        let apply = |api: ScopedApi, actor: Actor, params: SetSecretRequest| async move {
-            let group = api.find_group(&params.group).await?;
-            let name: Name = validate::parse_field("name", &params.name)?;
-            if params.sealed_value.is_empty() {
-                return Err(Problem::invalid_field("sealed_value", "required"));
-            }
-            let sealed = SealedSecret::parse(&params.sealed_value).map_err(|error| {
-                let message = format!("must be encrypted with the site's public key: {error}");
-                Problem::invalid_field("sealed_value", message)
-            })?;
-            check_site_key(
-                sealed.fingerprint,
-                &api.load_overview(group.clone()).await?.site_keys(),
-            )?;
-            retire_current_value(&api, &group, &name, Some(&params.sealed_value)).await?;
-            let secret = Arc::new(StoredSecret {
-                text: params.sealed_value,
-                author: actor.0.label(),
-                at_ms: now_ms(),
-            });
-            let changes =
-                |_: &SignedConfig| Ok(vec![Setting::Secret(name.clone(), Some(secret.clone()))]);
-            ConfigEditor::new(&api, &group, &actor)
-                .run(&changes)
-                .await?;
-            Ok(secret_to_proto(&group, &name, &secret))
-        };
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "secrets.set", apply, subject)
+        self.run_audited_change(request, "secrets.set", set_secret, subject)
             .await
     }
 
@@ -81,28 +54,63 @@ impl Secrets for AdminServices {
         &self,
         request: Request<DeleteSecretRequest>,
     ) -> RpcResult<DeleteSecretResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: DeleteSecretRequest| async move {
-            let group = api.find_group(&params.group).await?;
-            let name: Name = validate::parse_field("name", &params.name)?;
-            retire_current_value(&api, &group, &name, None).await?;
-            let changes =
-                |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
-                    true => Ok(vec![Setting::Secret(name.clone(), None)]),
-                    false => Err(Problem::new(
-                        Code::FailedPrecondition,
-                        "unknown_secret",
-                        format!("secret `{name}` not found"),
-                    )),
-                };
-            ConfigEditor::new(&api, &group, &actor)
-                .run(&changes)
-                .await?;
-            Ok(DeleteSecretResponse {})
-        };
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "secrets.delete", apply, subject)
+        self.run_audited_change(request, "secrets.delete", delete_secret, subject)
             .await
     }
+}
+
+async fn set_secret(
+    api: ScopedApi,
+    actor: Actor,
+    params: SetSecretRequest,
+) -> Result<Secret, Problem> {
+    let group = api.find_group(&params.group).await?;
+    let name: Name = validate::parse_field("name", &params.name)?;
+    if params.sealed_value.is_empty() {
+        return Err(Problem::invalid_field("sealed_value", "required"));
+    }
+    let sealed = SealedSecret::parse(&params.sealed_value).map_err(|error| {
+        let message = format!("must be encrypted with the site's public key: {error}");
+        Problem::invalid_field("sealed_value", message)
+    })?;
+    check_site_key(
+        sealed.fingerprint,
+        &api.load_overview(group.clone()).await?.site_keys(),
+    )?;
+    retire_current_value(&api, &group, &name, Some(&params.sealed_value)).await?;
+    let secret = Arc::new(StoredSecret {
+        text: params.sealed_value,
+        author: actor.0.label(),
+        at_ms: now_ms(),
+    });
+    let changes = |_: &SignedConfig| Ok(vec![Setting::Secret(name.clone(), Some(secret.clone()))]);
+    ConfigEditor::new(&api, &group, &actor)
+        .run(&changes)
+        .await?;
+    Ok(secret_to_proto(&group, &name, &secret))
+}
+
+async fn delete_secret(
+    api: ScopedApi,
+    actor: Actor,
+    params: DeleteSecretRequest,
+) -> Result<DeleteSecretResponse, Problem> {
+    let group = api.find_group(&params.group).await?;
+    let name: Name = validate::parse_field("name", &params.name)?;
+    retire_current_value(&api, &group, &name, None).await?;
+    let changes = |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
+        true => Ok(vec![Setting::Secret(name.clone(), None)]),
+        false => Err(Problem::new(
+            Code::FailedPrecondition,
+            "unknown_secret",
+            format!("secret `{name}` not found"),
+        )),
+    };
+    ConfigEditor::new(&api, &group, &actor)
+        .run(&changes)
+        .await?;
+    Ok(DeleteSecretResponse {})
 }
 
 /// Keeps the current value from being set again later, which would bring back its policy. Fails if

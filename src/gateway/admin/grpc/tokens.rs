@@ -82,39 +82,51 @@ impl Tokens for AdminServices {
         &self,
         request: Request<RotateTokensRequest>,
     ) -> RpcResult<RotateTokensResponse> {
-        let apply = |api: ScopedApi, _, params: RotateTokensRequest| async move {
-            let group = api.find_group(&params.group).await?;
-            let generation = api
-                .store
-                .checked_for_group(&group)?
-                .tokens()
-                .invalidate_all(group.id)
-                .await?;
-            api.audit
-                .record_old_value(format_args!("generation {}", group.generation));
-            api.audit
-                .record_new_value(format_args!("generation {generation}"));
-            Ok(RotateTokensResponse { generation })
-        };
-        self.run_audited_change(request, "tokens.rotate", apply, |params| {
+        self.run_audited_change(request, "tokens.rotate", rotate_tokens, |params| {
             params.group.clone()
         })
         .await
     }
 
     async fn revoke(&self, request: Request<RevokeTokenRequest>) -> RpcResult<RevokeTokenResponse> {
-        let apply = |api: ScopedApi, _, params: RevokeTokenRequest| async move {
-            let (token, group) = api.find_token(&params.id).await?;
-            api.store
-                .checked_for_group(&group)?
-                .tokens()
-                .revoke(token.id, now_s())
-                .await?;
-            Ok(RevokeTokenResponse {})
-        };
-        self.run_audited_change(request, "tokens.revoke", apply, |params| params.id.clone())
-            .await
+        self.run_audited_change(request, "tokens.revoke", revoke_token, |params| {
+            params.id.clone()
+        })
+        .await
     }
+}
+
+async fn rotate_tokens(
+    api: ScopedApi,
+    _: Actor,
+    params: RotateTokensRequest,
+) -> Result<RotateTokensResponse, Problem> {
+    let group = api.find_group(&params.group).await?;
+    let generation = api
+        .store
+        .checked_for_group(&group)?
+        .tokens()
+        .invalidate_all(group.id)
+        .await?;
+    api.audit
+        .record_old_value(format_args!("generation {}", group.generation));
+    api.audit
+        .record_new_value(format_args!("generation {generation}"));
+    Ok(RotateTokensResponse { generation })
+}
+
+async fn revoke_token(
+    api: ScopedApi,
+    _: Actor,
+    params: RevokeTokenRequest,
+) -> Result<RevokeTokenResponse, Problem> {
+    let (token, group) = api.find_token(&params.id).await?;
+    api.store
+        .checked_for_group(&group)?
+        .tokens()
+        .revoke(token.id, now_s())
+        .await?;
+    Ok(RevokeTokenResponse {})
 }
 
 async fn create_token(

@@ -37,44 +37,6 @@ pub(crate) const MAX_TOKEN_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 #[tonic::async_trait]
 impl Users for AdminServices {
     async fn create(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: CreateUserRequest| async move {
-            let scope = resolve_new_user_scope(&api, &params).await?;
-            let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
-            let (secret, token) = generate_token(ttl.unwrap_or_default(), now_s());
-            let user = UserRecord {
-                id: UserId::from_random(rand::rng().random()),
-                name: validate::parse_field("name", &params.name)?,
-                sso_name: None,
-                role: match params.role() {
-                    v1::UserRole::Viewer => UserRole::Viewer,
-                    v1::UserRole::Operator => UserRole::Operator,
-                    v1::UserRole::Admin => UserRole::Admin,
-                    v1::UserRole::Unspecified => {
-                        let message = "expected one of: viewer, operator, admin";
-                        return Err(Problem::invalid_field("role", message));
-                    }
-                },
-                scope,
-                created_s: token.created_s,
-                token,
-                previous_token: None,
-                creator: Some(Creator::from(&actor.0)),
-            };
-            api.check_quota(Quota::Users, 1).await?;
-            api.store
-                .checked_for_scope(&user.scope)?
-                .users()
-                .create(&user)
-                .await?;
-            api.audit.set_scope(user.scope.clone());
-            let expiry = describe_expiry(user.token.expires_s);
-            api.audit
-                .record_new_value(format_args!("user {}, token {expiry}", user.id));
-            Ok(CreateUserResponse {
-                user: Some(user_to_proto(&user, now_s())),
-                token: secret,
-            })
-        };
         let subject = |params: &CreateUserRequest| {
             let scope = [&params.customer, &params.group]
                 .into_iter()
@@ -82,7 +44,7 @@ impl Users for AdminServices {
             let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
             format!("{scope}{} {}", params.name, params.role().json_name())
         };
-        self.run_audited_change(request, "users.create", apply, subject)
+        self.run_audited_change(request, "users.create", create_user, subject)
             .await
     }
 
@@ -121,82 +83,17 @@ impl Users for AdminServices {
     }
 
     async fn renew(&self, request: Request<RenewUserRequest>) -> RpcResult<RenewUserResponse> {
-        let apply = |api: ScopedApi, actor: Actor, params: RenewUserRequest| async move {
-            let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
-            let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
-            let mut user = api.find_user(&params.user).await?;
-            if user.sso_name.is_some() {
-                let message = format!(
-                    "user `{}` signs in with SSO and has no API token to renew",
-                    user.label()
-                );
-                return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
-            }
-            api.audit.record_old_value(format_args!(
-                "token {}",
-                describe_expiry(user.token.expires_s)
-            ));
-            let previous_ttl_s = user
-                .token
-                .expires_s
-                .map(|expires_s| expires_s.saturating_sub(user.token.created_s));
-            let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
-            let is_longer =
-                previous_ttl_s.is_some_and(|previous_s| lifetime_s == 0 || lifetime_s > previous_s);
-            if is_longer && actor.0.id == user.id {
-                return Err(Problem::invalid_field(
-                    "ttl",
-                    "only another admin can make your token last longer",
-                ));
-            }
-            let (secret, token) = generate_token(lifetime_s, now_s());
-            user.rotate_token(token, overlap.unwrap_or_default());
-            // Whoever holds the token could otherwise hide its origin by renewing it.
-            if actor.0.id != user.id {
-                user.creator = Some(Creator::from(&actor.0));
-            }
-            api.store
-                .checked_for_scope(&user.scope)?
-                .users()
-                .update_token(&user)
-                .await?;
-            api.audit.record_new_value(format_args!(
-                "token {}",
-                describe_expiry(user.token.expires_s)
-            ));
-            Ok(RenewUserResponse {
-                user: Some(user_to_proto(&user, now_s())),
-                token: secret,
-            })
-        };
-        self.run_audited_change(request, "users.renew", apply, |params| params.user.clone())
-            .await
+        self.run_audited_change(request, "users.renew", renew_user, |params| {
+            params.user.clone()
+        })
+        .await
     }
 
     async fn delete(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
-        let apply = |api: ScopedApi, _, params: DeleteUserRequest| async move {
-            let id = match api.find_user(&params.user).await {
-                Ok(user) => {
-                    api.store
-                        .checked_for_scope(&user.scope)?
-                        .users()
-                        .delete(user.id, now_s())
-                        .await?;
-                    api.audit
-                        .record_old_value(format_args!("user {}, {}", user.id, user.role));
-                    user.id
-                }
-                Err(problem) if params.revoke_tokens && problem.code == Code::NotFound => {
-                    find_deleted_creator(&api, &params.user)
-                        .await?
-                        .ok_or(problem)?
-                }
-                Err(problem) => return Err(problem),
-            };
-            list_or_revoke_issued_credentials(&api, id, params.revoke_tokens).await
-        };
-        self.run_audited_change(request, "users.delete", apply, |params| params.user.clone())
-            .await
+        self.run_audited_change(request, "users.delete", delete_user, |params| {
+            params.user.clone()
+        })
+        .await
     }
 
     async fn whoami(&self, request: Request<WhoamiRequest>) -> RpcResult<WhoamiResponse> {
@@ -235,6 +132,128 @@ impl Users for AdminServices {
         self.run_audited_change(request, "users.sign-out", apply, |_| String::new())
             .await
     }
+}
+
+async fn create_user(
+    api: ScopedApi,
+    actor: Actor,
+    params: CreateUserRequest,
+) -> Result<CreateUserResponse, Problem> {
+    let scope = resolve_new_user_scope(&api, &params).await?;
+    let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
+    let (secret, token) = generate_token(ttl.unwrap_or_default(), now_s());
+    let user = UserRecord {
+        id: UserId::from_random(rand::rng().random()),
+        name: validate::parse_field("name", &params.name)?,
+        sso_name: None,
+        role: match params.role() {
+            v1::UserRole::Viewer => UserRole::Viewer,
+            v1::UserRole::Operator => UserRole::Operator,
+            v1::UserRole::Admin => UserRole::Admin,
+            v1::UserRole::Unspecified => {
+                let message = "expected one of: viewer, operator, admin";
+                return Err(Problem::invalid_field("role", message));
+            }
+        },
+        scope,
+        created_s: token.created_s,
+        token,
+        previous_token: None,
+        creator: Some(Creator::from(&actor.0)),
+    };
+    api.check_quota(Quota::Users, 1).await?;
+    api.store
+        .checked_for_scope(&user.scope)?
+        .users()
+        .create(&user)
+        .await?;
+    api.audit.set_scope(user.scope.clone());
+    let expiry = describe_expiry(user.token.expires_s);
+    api.audit
+        .record_new_value(format_args!("user {}, token {expiry}", user.id));
+    Ok(CreateUserResponse {
+        user: Some(user_to_proto(&user, now_s())),
+        token: secret,
+    })
+}
+
+async fn renew_user(
+    api: ScopedApi,
+    actor: Actor,
+    params: RenewUserRequest,
+) -> Result<RenewUserResponse, Problem> {
+    let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
+    let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
+    let mut user = api.find_user(&params.user).await?;
+    if user.sso_name.is_some() {
+        let message = format!(
+            "user `{}` signs in with SSO and has no API token to renew",
+            user.label()
+        );
+        return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
+    }
+    api.audit.record_old_value(format_args!(
+        "token {}",
+        describe_expiry(user.token.expires_s)
+    ));
+    let previous_ttl_s = user
+        .token
+        .expires_s
+        .map(|expires_s| expires_s.saturating_sub(user.token.created_s));
+    let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
+    let is_longer =
+        previous_ttl_s.is_some_and(|previous_s| lifetime_s == 0 || lifetime_s > previous_s);
+    if is_longer && actor.0.id == user.id {
+        return Err(Problem::invalid_field(
+            "ttl",
+            "only another admin can make your token last longer",
+        ));
+    }
+    let (secret, token) = generate_token(lifetime_s, now_s());
+    user.rotate_token(token, overlap.unwrap_or_default());
+    // Whoever holds the token could otherwise hide its origin by renewing it.
+    if actor.0.id != user.id {
+        user.creator = Some(Creator::from(&actor.0));
+    }
+    api.store
+        .checked_for_scope(&user.scope)?
+        .users()
+        .update_token(&user)
+        .await?;
+    api.audit.record_new_value(format_args!(
+        "token {}",
+        describe_expiry(user.token.expires_s)
+    ));
+    Ok(RenewUserResponse {
+        user: Some(user_to_proto(&user, now_s())),
+        token: secret,
+    })
+}
+
+async fn delete_user(
+    api: ScopedApi,
+    _: Actor,
+    params: DeleteUserRequest,
+) -> Result<DeleteUserResponse, Problem> {
+    let id = match api.find_user(&params.user).await {
+        Ok(user) => {
+            api.store
+                .checked_for_scope(&user.scope)?
+                .users()
+                .delete(user.id, now_s())
+                .await?;
+            api.audit
+                .record_old_value(format_args!("user {}, {}", user.id, user.role));
+            user.id
+        }
+        Err(problem) if params.revoke_tokens && problem.code == Code::NotFound => {
+            find_deleted_creator(&api, &params.user)
+                .await?
+                .ok_or(problem)?
+        }
+        Err(problem) => return Err(problem),
+    };
+    list_or_revoke_issued_credentials(&api, id, params.revoke_tokens).await
 }
 
 /// Returns the scope of a new user, which defaults to that of its creator.

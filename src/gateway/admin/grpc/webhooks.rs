@@ -46,40 +46,7 @@ const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 #[tonic::async_trait]
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
-        let apply = |api: ScopedApi, actor: Actor, params: CreateWebhookRequest| async move {
-            let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope())
-            {
-                ("", Scope::Customer(own)) => Some(own.clone()),
-                ("", _) => None,
-                (text, _) => Some(api.find_customer(text).await?.into()),
-            };
-            let id = WebhookId::from_random(rand::rng().random());
-            let secret = generate_secret(&api, id)?;
-            let webhook = WebhookRecord {
-                id,
-                customer,
-                url: encrypt_url(&api, id, &params.url)?,
-                event_types: parse_event_types(params.event_types)?,
-                description: parse_description(params.description)?,
-                paused: false,
-                created_s: now_s(),
-                secret: secret.encrypted,
-                previous_secret: String::new(),
-                previous_expires_s: 0,
-                creator: Some(Creator::from(&actor.0)),
-            };
-            api.store
-                .checked_for_scope(&webhook.scope())?
-                .webhooks()
-                .create(&webhook)
-                .await?;
-            api.audit.record_new_value(audit_summary(&api, &webhook));
-            Ok(WebhookSecret {
-                webhook: Some(webhook_to_proto(&api, webhook, 0)),
-                secret: secret.plaintext,
-            })
-        };
-        self.run_audited_change(request, "webhooks.create", apply, |params| {
+        self.run_audited_change(request, "webhooks.create", create_webhook, |params| {
             origin(&params.url)
         })
         .await
@@ -121,30 +88,7 @@ impl Webhooks for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateWebhookRequest>) -> RpcResult<Webhook> {
-        let apply = |api: ScopedApi, actor: Actor, params: UpdateWebhookRequest| async move {
-            let old = api.find_webhook(&params.webhook).await?;
-            let event_types = Some(params.event_types).filter(|types| !types.is_empty());
-            let change = WebhookChange {
-                creator: params.url.is_some().then(|| Creator::from(&actor.0)),
-                url: params
-                    .url
-                    .map(|url| encrypt_url(&api, old.id, &url))
-                    .transpose()?,
-                event_types: event_types.map(parse_event_types).transpose()?,
-                description: params.description.map(parse_description).transpose()?,
-                paused: params.paused,
-            };
-            api.store
-                .checked_for_scope(&old.scope())?
-                .webhooks()
-                .update(old.id, &change, now_ms())
-                .await?;
-            let new = api.find_webhook(&params.webhook).await?;
-            api.audit.record_old_value(audit_summary(&api, &old));
-            api.audit.record_new_value(audit_summary(&api, &new));
-            describe(&api, new).await
-        };
-        self.run_audited_change(request, "webhooks.update", apply, |params| {
+        self.run_audited_change(request, "webhooks.update", update_webhook, |params| {
             params.webhook.clone()
         })
         .await
@@ -154,66 +98,21 @@ impl Webhooks for AdminServices {
         &self,
         request: Request<DeleteWebhookRequest>,
     ) -> RpcResult<DeleteWebhookResponse> {
-        let apply = |api: ScopedApi, _, params: DeleteWebhookRequest| async move {
-            let webhook = api.find_webhook(&params.webhook).await?;
-            api.store
-                .checked_for_scope(&webhook.scope())?
-                .webhooks()
-                .delete(webhook.id)
-                .await?;
-            api.audit.record_old_value(audit_summary(&api, &webhook));
-            Ok(DeleteWebhookResponse {})
-        };
-        self.run_audited_change(request, "webhooks.delete", apply, |params| {
+        self.run_audited_change(request, "webhooks.delete", delete_webhook, |params| {
             params.webhook.clone()
         })
         .await
     }
 
     async fn rotate(&self, request: Request<RotateWebhookRequest>) -> RpcResult<WebhookSecret> {
-        let apply = |api: ScopedApi, _, params: RotateWebhookRequest| async move {
-            let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_OVERLAP)?;
-            let mut webhook = api.find_webhook(&params.webhook).await?;
-            let store = api.store.checked_for_scope(&webhook.scope())?;
-            let secret = generate_secret(&api, webhook.id)?;
-            webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
-                // Another gateway's clock may be behind.
-                0 => 0,
-                overlap_s => now_s() + overlap_s,
-            };
-            let id = webhook.id;
-            let expires_s = webhook.previous_expires_s;
-            // Read first, so that no failure can hide the new secret from the user.
-            let described = describe(&api, webhook).await?;
-            store
-                .webhooks()
-                .rotate_secret(id, &secret.encrypted, expires_s)
-                .await?;
-            Ok(WebhookSecret {
-                webhook: Some(described),
-                secret: secret.plaintext,
-            })
-        };
-        self.run_audited_change(request, "webhooks.rotate", apply, |params| {
+        self.run_audited_change(request, "webhooks.rotate", rotate_webhook, |params| {
             params.webhook.clone()
         })
         .await
     }
 
     async fn test(&self, request: Request<TestWebhookRequest>) -> RpcResult<TestWebhookResponse> {
-        let apply = |api: ScopedApi, _, params: TestWebhookRequest| async move {
-            let webhook = api.find_webhook(&params.webhook).await?;
-            api.context.webhooks.send_test(&webhook).await.map_err(|error| {
-                sampled!(info, webhook = %webhook.id, error = &error as &dyn Error, "webhook test failed");
-                let (code, reason) = match error {
-                    DeliveryError::Overloaded => (Code::ResourceExhausted, "rate_limited"),
-                    _ => (Code::FailedPrecondition, "delivery_failed"),
-                };
-                Problem::new(code, reason, format!("failed to deliver the test event: {error}"))
-            })?;
-            Ok(TestWebhookResponse {})
-        };
-        self.run_audited_change(request, "webhooks.test", apply, |params| {
+        self.run_audited_change(request, "webhooks.test", test_webhook, |params| {
             params.webhook.clone()
         })
         .await
@@ -249,24 +148,154 @@ impl Webhooks for AdminServices {
     }
 
     async fn retry_delivery(&self, request: Request<RetryDeliveryRequest>) -> RpcResult<Delivery> {
-        let apply = |api: ScopedApi, _, params: RetryDeliveryRequest| async move {
-            let webhook = api.find_webhook(&params.webhook).await?;
-            let unknown = || Problem::not_found("delivery", &params.event);
-            let event: EventId = params.event.parse().map_err(|_| unknown())?;
-            let deliveries = api.store.checked_for_scope(&webhook.scope())?.deliveries();
-            let destination = Destination::Webhook(webhook.id);
-            deliveries.retry(&destination, event, now_ms()).await?;
-            deliveries
-                .get(&destination, event)
-                .await?
-                .map(delivery_to_proto)
-                .ok_or_else(unknown)
-        };
         let subject =
             |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
-        self.run_audited_change(request, "webhooks.retry-delivery", apply, subject)
+        self.run_audited_change(request, "webhooks.retry-delivery", retry_delivery, subject)
             .await
     }
+}
+
+async fn create_webhook(
+    api: ScopedApi,
+    actor: Actor,
+    params: CreateWebhookRequest,
+) -> Result<WebhookSecret, Problem> {
+    let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope()) {
+        ("", Scope::Customer(own)) => Some(own.clone()),
+        ("", _) => None,
+        (text, _) => Some(api.find_customer(text).await?.into()),
+    };
+    let id = WebhookId::from_random(rand::rng().random());
+    let secret = generate_secret(&api, id)?;
+    let webhook = WebhookRecord {
+        id,
+        customer,
+        url: encrypt_url(&api, id, &params.url)?,
+        event_types: parse_event_types(params.event_types)?,
+        description: parse_description(params.description)?,
+        paused: false,
+        created_s: now_s(),
+        secret: secret.encrypted,
+        previous_secret: String::new(),
+        previous_expires_s: 0,
+        creator: Some(Creator::from(&actor.0)),
+    };
+    api.store
+        .checked_for_scope(&webhook.scope())?
+        .webhooks()
+        .create(&webhook)
+        .await?;
+    api.audit.record_new_value(audit_summary(&api, &webhook));
+    Ok(WebhookSecret {
+        webhook: Some(webhook_to_proto(&api, webhook, 0)),
+        secret: secret.plaintext,
+    })
+}
+
+async fn update_webhook(
+    api: ScopedApi,
+    actor: Actor,
+    params: UpdateWebhookRequest,
+) -> Result<Webhook, Problem> {
+    let old = api.find_webhook(&params.webhook).await?;
+    let event_types = Some(params.event_types).filter(|types| !types.is_empty());
+    let change = WebhookChange {
+        creator: params.url.is_some().then(|| Creator::from(&actor.0)),
+        url: params
+            .url
+            .map(|url| encrypt_url(&api, old.id, &url))
+            .transpose()?,
+        event_types: event_types.map(parse_event_types).transpose()?,
+        description: params.description.map(parse_description).transpose()?,
+        paused: params.paused,
+    };
+    api.store
+        .checked_for_scope(&old.scope())?
+        .webhooks()
+        .update(old.id, &change, now_ms())
+        .await?;
+    let new = api.find_webhook(&params.webhook).await?;
+    api.audit.record_old_value(audit_summary(&api, &old));
+    api.audit.record_new_value(audit_summary(&api, &new));
+    describe(&api, new).await
+}
+
+async fn delete_webhook(
+    api: ScopedApi,
+    _: Actor,
+    params: DeleteWebhookRequest,
+) -> Result<DeleteWebhookResponse, Problem> {
+    let webhook = api.find_webhook(&params.webhook).await?;
+    api.store
+        .checked_for_scope(&webhook.scope())?
+        .webhooks()
+        .delete(webhook.id)
+        .await?;
+    api.audit.record_old_value(audit_summary(&api, &webhook));
+    Ok(DeleteWebhookResponse {})
+}
+
+async fn rotate_webhook(
+    api: ScopedApi,
+    _: Actor,
+    params: RotateWebhookRequest,
+) -> Result<WebhookSecret, Problem> {
+    let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_OVERLAP)?;
+    let mut webhook = api.find_webhook(&params.webhook).await?;
+    let store = api.store.checked_for_scope(&webhook.scope())?;
+    let secret = generate_secret(&api, webhook.id)?;
+    webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
+        // Another gateway's clock may be behind.
+        0 => 0,
+        overlap_s => now_s() + overlap_s,
+    };
+    let id = webhook.id;
+    let expires_s = webhook.previous_expires_s;
+    // Read first, so that no failure can hide the new secret from the user.
+    let described = describe(&api, webhook).await?;
+    store
+        .webhooks()
+        .rotate_secret(id, &secret.encrypted, expires_s)
+        .await?;
+    Ok(WebhookSecret {
+        webhook: Some(described),
+        secret: secret.plaintext,
+    })
+}
+
+async fn test_webhook(
+    api: ScopedApi,
+    _: Actor,
+    params: TestWebhookRequest,
+) -> Result<TestWebhookResponse, Problem> {
+    let webhook = api.find_webhook(&params.webhook).await?;
+    api.context.webhooks.send_test(&webhook).await.map_err(|error| {
+                sampled!(info, webhook = %webhook.id, error = &error as &dyn Error, "webhook test failed");
+                let (code, reason) = match error {
+                    DeliveryError::Overloaded => (Code::ResourceExhausted, "rate_limited"),
+                    _ => (Code::FailedPrecondition, "delivery_failed"),
+                };
+                Problem::new(code, reason, format!("failed to deliver the test event: {error}"))
+            })?;
+    Ok(TestWebhookResponse {})
+}
+
+async fn retry_delivery(
+    api: ScopedApi,
+    _: Actor,
+    params: RetryDeliveryRequest,
+) -> Result<Delivery, Problem> {
+    let webhook = api.find_webhook(&params.webhook).await?;
+    let unknown = || Problem::not_found("delivery", &params.event);
+    let event: EventId = params.event.parse().map_err(|_| unknown())?;
+    let deliveries = api.store.checked_for_scope(&webhook.scope())?.deliveries();
+    let destination = Destination::Webhook(webhook.id);
+    deliveries.retry(&destination, event, now_ms()).await?;
+    deliveries
+        .get(&destination, event)
+        .await?
+        .map(delivery_to_proto)
+        .ok_or_else(unknown)
 }
 
 /// Validates a URL, and returns it as it is stored.

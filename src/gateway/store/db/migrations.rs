@@ -85,21 +85,23 @@ pub(super) fn sqlite_schema() -> String {
 }
 
 fn build_migrator(steps: &[MigrationFile]) -> Migrator {
-    let step = |(file, text): &MigrationFile| {
-        let (number, description) = file
-            .trim_end_matches(".sql")
-            .split_once('_')
-            .unwrap_or(("", file));
-        let version = number.parse().unwrap_or(i64::MAX);
-        Migration::new(
-            version,
-            description.into(),
-            MigrationType::Simple,
-            text.into_sql_str(),
-            false,
-        )
-    };
-    Migrator::with_migrations(steps.iter().map(step).collect())
+    Migrator::with_migrations(steps.iter().map(to_migration).collect())
+}
+
+/// Takes the version and the description from a file name such as `0001_initial.sql`.
+fn to_migration((file, text): &MigrationFile) -> Migration {
+    let (number, description) = file
+        .trim_end_matches(".sql")
+        .split_once('_')
+        .unwrap_or(("", file));
+    let version = number.parse().unwrap_or(i64::MAX);
+    Migration::new(
+        version,
+        description.into(),
+        MigrationType::Simple,
+        text.into_sql_str(),
+        false,
+    )
 }
 
 #[cfg(test)]

@@ -76,24 +76,7 @@ struct Translator {
 ///
 /// Fails if the file is malformed. Each problem has a line number, and none quotes a value.
 pub(super) fn translate(origin: &str, text: &str, os: AgentOs) -> Result<ImportPlan, ConfigError> {
-    let to_error = |mut findings: Vec<Finding>| {
-        findings.sort_by_key(|finding| finding.line);
-        let problems = findings
-            .into_iter()
-            .map(|Finding { line, key, message }| ConfigProblem {
-                path: key,
-                message,
-                location: ProblemLocation::Line {
-                    file: origin.to_owned(),
-                    line,
-                },
-            });
-        ConfigError {
-            origin: origin.to_owned(),
-            problems: problems.collect(),
-        }
-    };
-    let (root, secrets) = source::parse(text).map_err(|finding| to_error(vec![finding]))?;
+    let (root, secrets) = source::parse(text).map_err(|finding| to_error(origin, vec![finding]))?;
     let plan = ImportPlan::default();
     let names = UniqueNames::default();
     let mut translator = Translator {
@@ -109,7 +92,7 @@ pub(super) fn translate(origin: &str, text: &str, os: AgentOs) -> Result<ImportP
         mut plan, errors, ..
     } = translator;
     if !errors.is_empty() {
-        return Err(to_error(errors));
+        return Err(to_error(origin, errors));
     }
     plan.untranslated.extend(
         root.unread()
@@ -119,6 +102,24 @@ pub(super) fn translate(origin: &str, text: &str, os: AgentOs) -> Result<ImportP
     plan.untranslated.sort_by_key(|finding| finding.line);
     plan.notes.sort_by_key(|finding| finding.line);
     Ok(plan)
+}
+
+fn to_error(origin: &str, mut findings: Vec<Finding>) -> ConfigError {
+    findings.sort_by_key(|finding| finding.line);
+    let problems = findings
+        .into_iter()
+        .map(|Finding { line, key, message }| ConfigProblem {
+            path: key,
+            message,
+            location: ProblemLocation::Line {
+                file: origin.to_owned(),
+                line,
+            },
+        });
+    ConfigError {
+        origin: origin.to_owned(),
+        problems: problems.collect(),
+    }
 }
 
 fn translate_sections(translator: &mut Translator, root: &SourceNode) -> Result<(), ImportError> {

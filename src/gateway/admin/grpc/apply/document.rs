@@ -218,26 +218,31 @@ fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
         return names.map(declare).collect();
     }
     let problems = root.problems();
-    let read = |(name, value): (String, Value)| {
-        let path = format!("customers.{name}");
-        let mut fields = SectionReader::at_path(path.clone(), value, problems);
-        let metadata = DeclaredMetadata::read(&mut fields);
-        fields.finish();
-        let name = name
-            .parse::<Name>()
-            .map_err(|error| problems.report(&path, error))
-            .ok()?;
-        Some(DeclaredCustomer {
-            path,
-            name,
-            metadata,
-        })
-    };
     root.section("customers")
         .entries()
         .into_iter()
-        .filter_map(read)
+        .filter_map(|(name, value)| read_customer(&name, value, problems))
         .collect()
+}
+
+fn read_customer(
+    name: &str,
+    value: Value,
+    problems: &ProblemCollector,
+) -> Option<DeclaredCustomer> {
+    let path = format!("customers.{name}");
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let metadata = DeclaredMetadata::read(&mut fields);
+    fields.finish();
+    let name = name
+        .parse::<Name>()
+        .map_err(|error| problems.report(&path, error))
+        .ok()?;
+    Some(DeclaredCustomer {
+        path,
+        name,
+        metadata,
+    })
 }
 
 fn read_group(

@@ -123,38 +123,9 @@ impl DedicatedPortRepository<'_> {
              FROM ports WHERE version IS NOT NULL ORDER BY version DESC LIMIT 1",
             self.db.unix_time_sql()
         );
-        let read = |row: &DbRow| {
-            let now_s: u64 = row.number("now_s")?;
-            let version: u64 = row.number("version")?;
-            // Until the first save, the latest version tells when the table was last used.
-            let saved = row.get::<Option<String>>("saved")?;
-            let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
-            let numbers: Vec<u64> = saved
-                .split(' ')
-                .map_while(|number| number.parse().ok())
-                .collect();
-            match numbers[..] {
-                [active_s, _, _] if now_s.saturating_sub(active_s) >= max_gap_s => {
-                    Ok(PortActivity {
-                        active_s: now_s,
-                        resumed_s: now_s,
-                        version_before_gap: version,
-                    })
-                }
-                [_, resumed_s, version_before_gap] => Ok(PortActivity {
-                    active_s: now_s,
-                    resumed_s,
-                    version_before_gap,
-                }),
-                _ => Err(StoreError::Corrupt {
-                    what: ACTIVITY_KEY,
-                    found: saved,
-                }),
-            }
-        };
         sql("read the activity of dedicated ports", query)
             .bind(ACTIVITY_KEY)
-            .fetch_optional(self.db, read)
+            .fetch_optional(self.db, |row| read_activity(row, max_gap_s))
             .await
     }
 
@@ -197,6 +168,35 @@ impl DedicatedPortRepository<'_> {
             records: rows.iter().map(read).collect::<Result<_>>()?,
             now_s,
         })
+    }
+}
+
+/// Computes the activity record as of now. A pause of at least `max_gap_s` counts as a gap.
+fn read_activity(row: &DbRow, max_gap_s: u64) -> Result<PortActivity, StoreError> {
+    let now_s: u64 = row.number("now_s")?;
+    let version: u64 = row.number("version")?;
+    // Until the first save, the latest version tells when the table was last used.
+    let saved = row.get::<Option<String>>("saved")?;
+    let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
+    let numbers: Vec<u64> = saved
+        .split(' ')
+        .map_while(|number| number.parse().ok())
+        .collect();
+    match numbers[..] {
+        [active_s, _, _] if now_s.saturating_sub(active_s) >= max_gap_s => Ok(PortActivity {
+            active_s: now_s,
+            resumed_s: now_s,
+            version_before_gap: version,
+        }),
+        [_, resumed_s, version_before_gap] => Ok(PortActivity {
+            active_s: now_s,
+            resumed_s,
+            version_before_gap,
+        }),
+        _ => Err(StoreError::Corrupt {
+            what: ACTIVITY_KEY,
+            found: saved,
+        }),
     }
 }
 
