@@ -26,7 +26,6 @@ mod credentialed_request;
 mod expect_continue;
 mod origin_rewrite;
 mod request_rewrite;
-mod response_rewrite;
 mod untrusted_headers;
 
 pub use auth_header_token::parse_token;

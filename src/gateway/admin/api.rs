@@ -4,14 +4,20 @@ use std::sync::Arc;
 
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_control::runtime::Control;
-use warren_core::id::GatewayId;
+use warren_core::{
+    group::signed_config::{Setting, SignedConfig},
+    id::GatewayId,
+    limits::quota::{Quota, QuotaExceeded},
+};
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
 use crate::{
-    audit::AuditRecorder, auth::Actor, context::AdminContext, peers::forward::FanoutContext,
+    audit::AuditRecorder, auth::Actor, context::AdminContext, error::Problem,
+    peers::forward::FanoutContext,
 };
+use scoped_store::ScopedStore;
 
 pub(crate) mod access_choice;
 pub(crate) mod config_editor;
@@ -19,13 +25,10 @@ pub(crate) mod group_agent_status;
 pub(crate) mod group_summary;
 mod lookup;
 pub(crate) mod pagination;
-mod quotas;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
 mod scoped_store;
 pub(crate) mod scoped_traffic;
-
-use scoped_store::ScopedStore;
 
 /// The admin API as seen by one user, for one request.
 #[derive(Debug, Clone)]
@@ -86,5 +89,52 @@ impl ScopedApi {
             audit: AuditRecorder::default(),
             fanout: None,
         }
+    }
+}
+
+/// Checks the quotas on what a tenant keeps in the store.
+///
+/// They limit the tenant's own users. Requests that are in progress together can each pass a check,
+/// so a tenant can exceed a quota by as many objects as it may have concurrent requests.
+impl ScopedApi {
+    /// Fails if adding `amount` would take the user's tenant beyond `quota`.
+    pub(crate) async fn check_quota(&self, quota: Quota, amount: u64) -> Result<(), Problem> {
+        let scope = self.store.scope();
+        let Some(tenant) = scope.tenant().filter(|_| amount > 0) else {
+            return Ok(());
+        };
+        let limit = self.context.registry.quotas().limit(tenant, quota);
+        let used = self
+            .store
+            .checked_for_scope(scope)?
+            .usage()
+            .measure(tenant, quota)
+            .await?;
+        if used + amount > limit {
+            Err(QuotaExceeded { quota, limit }.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fails if `settings` make the config larger, and the user's tenant has no room for that.
+    pub(crate) async fn check_config_quota(
+        &self,
+        base: &SignedConfig,
+        settings: &[Setting],
+    ) -> Result<(), Problem> {
+        if self.store.scope().tenant().is_none() {
+            return Ok(());
+        }
+        let size =
+            |setting: &Setting| serde_json::to_vec(setting).map_or(0, |text| text.len() as u64);
+        let new: u64 = settings.iter().map(size).sum();
+        let old: u64 = settings
+            .iter()
+            .map(|setting| size(&base.setting(&setting.key())))
+            .sum();
+        // The history has a copy of each change.
+        self.check_quota(Quota::ConfigBytes, 2 * new.saturating_sub(old))
+            .await
     }
 }

@@ -10,26 +10,30 @@
 //! All of them use the [`Authenticator`] and the [`ResourceResolver`]. Each gateway revalidates the
 //! tokens of its connected callers twice a second, and passes any change on to their sessions.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
-    http::{HeaderMap, HeaderValue, Request, Response, header},
+    http::{HeaderMap, HeaderValue, Request, Response, Version, header},
 };
 use hyper::body::Incoming;
 use rustls::ServerConfig;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::debug;
 use warren_core::{
     config::{LoginProtocol, Protocol},
     id::GatewayId,
     net::{resource_hostname::Domain, trusted_proxies::TrustedProxies},
 };
 use warren_identity::{AccessKeys, CookieKey};
-use warren_net::preauth_pool::{Pool, Ticket};
-use warren_protocols::frontend::ClientConnection;
+use warren_net::{
+    preauth_pool::{Pool, Ticket},
+    tls::TlsStream,
+};
+use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 use warren_store::Store;
-use warren_tunnel::{Budget, Config};
+use warren_tunnel::{Budget, Config, accept_websocket::PendingUpgrade};
 
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, Principal},
@@ -38,13 +42,19 @@ use crate::{
         info::ClientInfo,
         tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
     },
-    dispatch::Dispatcher,
+    dispatch::{Dispatcher, SessionPurpose},
     registry::Registry,
     sessions::{ResourceKey, SessionMeters},
 };
+use cli_tunnels::CallerTunnels;
+use error::CallerError;
+use http::HttpFrontend;
+use logins::{LoginRoute, LoginServer};
+use rejections::RejectionReporter;
+use resolve::ResourceResolver;
+use token_auth::Authenticator;
 
 mod cli_tunnels;
-mod connect;
 mod error;
 mod http;
 mod logins;
@@ -57,14 +67,7 @@ mod tests;
 mod token_auth;
 pub mod token_lookup;
 
-use cli_tunnels::CallerTunnels;
-use error::CallerError;
-use http::HttpFrontend;
-use logins::{LoginRoute, LoginServer};
-use rejections::RejectionReporter;
-use resolve::ResourceResolver;
 pub(crate) use sni::SniRoute;
-use token_auth::Authenticator;
 
 /// The path at which callers list the resources that they may use.
 pub(crate) const ENDPOINTS_PATH: &str = "/endpoints";
@@ -437,4 +440,70 @@ pub(crate) enum CallerRequestKind {
     Connect,
     Tunnel,
     Endpoints,
+}
+
+/// Serves HTTP `CONNECT` requests (RFC 9110, section 9.3.6), each of which opens one session.
+///
+/// For a TCP resource, the gateway responds after the agent has reached the target, so the response
+/// can report a failure. Other resources report failures in their own protocol.
+impl Callers {
+    async fn handle_connect(
+        &self,
+        request: &mut Request<Incoming>,
+        principal: Principal,
+        remote_addr: SocketAddr,
+    ) -> Result<Response<Body>, CallerError> {
+        if request.version() != Version::HTTP_11 {
+            return Err(CallerError::HttpVersion);
+        }
+        let authority = request.uri().authority();
+        let (host, port) = authority.map_or(("", None), |authority| {
+            (authority.host(), authority.port_u16())
+        });
+        let services = &self.services;
+        let resource_key = services.resolver.resolve(&principal, host, port)?;
+        let access = services.named_access(
+            resource_key,
+            remote_addr,
+            services.authenticator.revocations.track(principal),
+        );
+        let dispatcher = &services.dispatcher;
+        let tasks = &services.tasks;
+        match access.request.protocol {
+            Some(Protocol::Login(protocol)) => {
+                let upgrading = PendingUpgrade::from_request(request);
+                tasks.spawn(
+                    self.logins
+                        .clone()
+                        .serve_connect(protocol, upgrading, access),
+                );
+            }
+            Some(Protocol::Http) => {
+                tasks.spawn(
+                    self.http
+                        .clone()
+                        .serve_connect(PendingUpgrade::from_request(request), access),
+                );
+            }
+            None => {
+                let opened = dispatcher.open_session(access, SessionPurpose::Plain).await;
+                let session = opened.map_err(CallerError::OpenFailed)?;
+                let upgrading = PendingUpgrade::from_request(request);
+                tasks.spawn(async move {
+                    match upgrading.into_stream::<TlsStream>().await {
+                        Ok(upgraded) => {
+                            let client = ProxyStream::new(upgraded.stream);
+                            session.splice(client, upgraded.read_buf).await;
+                        }
+                        Err(error) => debug!(
+                            %remote_addr,
+                            error = &error as &dyn Error,
+                            "caller disconnected before the CONNECT response was sent"
+                        ),
+                    }
+                });
+            }
+        }
+        Ok(Response::new(Body::empty()))
+    }
 }

@@ -23,7 +23,10 @@ use std::{
 use axum::{
     Router,
     body::Body,
-    http::{Method, Request, Response, StatusCode, Version, header::HOST},
+    http::{
+        Method, Request, Response, StatusCode, Version,
+        header::{HOST, ORIGIN},
+    },
 };
 use http_body_util::Limited;
 use hyper::{body::Incoming, service::service_fn};
@@ -42,15 +45,19 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
-use warren_core::id::Tenant;
-use warren_core::{config::LoginProtocol, id::GatewayId};
+use warren_core::{
+    config::LoginProtocol,
+    id::{GatewayId, Tenant},
+};
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{
     keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener, preauth_pool::Ticket,
-    tls::TlsStream,
+    sampled, tls::TlsStream,
 };
+use warren_protocols::http::BrowserRefusal;
 use warren_tunnel::{
-    accept_websocket::{self, PendingUpgrade},
+    accept_websocket::{self, PendingUpgrade, upgrade},
+    websocket::WebSocketSide,
     websocket_transport,
 };
 
@@ -58,16 +65,16 @@ use crate::{
     callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
     client::{
         address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
+        error_response::text_response,
         info::{ClientInfo, REASON_HEADER},
     },
     ingress::accept,
-    metrics::{RejectionReason, count_rejection},
+    metrics::{RejectionReason, count_rejected_request, count_rejection},
     peering::{PeerGateways, peer_listener::PeerListener},
     tunnels::AgentTunnels,
 };
 
 mod tunnel_routing;
-mod websocket;
 
 /// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
@@ -392,7 +399,7 @@ impl MainListener {
         }
         // A client that treats this port as a plain HTTP proxy sends an absolute URL.
         if request.version() == Version::HTTP_11 && uri.scheme().is_some() {
-            return Some(text_response(
+            return Some(plain_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "this proxy only supports CONNECT (with curl, use --proxytunnel)\n",
             ));
@@ -401,7 +408,7 @@ impl MainListener {
         // pages instead.
         let names_host = uri.host().is_some() || request.headers().contains_key(HOST);
         (!is_gateway_path || !names_host)
-            .then(|| text_response(StatusCode::NOT_FOUND, "not found\n"))
+            .then(|| plain_response(StatusCode::NOT_FOUND, "not found\n"))
     }
 
     async fn route_request(
@@ -451,7 +458,7 @@ impl MainListener {
                 response
             }
             Ok(Err(never)) => match never {},
-            Err(_) => text_response(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
+            Err(_) => plain_response(StatusCode::GATEWAY_TIMEOUT, "request timed out\n"),
         }
     }
 }
@@ -485,7 +492,7 @@ fn record_rejection(reason: RejectionReason, client: &MainPortClient) {
     debug!(remote_addr = %client.info.address, reason = reason.as_str(), "request rejected");
 }
 
-fn text_response(status: StatusCode, text: &'static str) -> Response<Body> {
+fn plain_response(status: StatusCode, text: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
     response
@@ -579,6 +586,83 @@ impl DisconnectReason {
             Self::Evicted | Self::AuthenticationTimeout => RejectionReason::Unauthenticated,
             Self::ConnectionLimit => RejectionReason::ConnectionLimit,
         }
+    }
+}
+
+/// Accepts a TLS connection inside a WebSocket, from a client behind a load balancer that
+/// terminates TLS.
+///
+/// The outer connection grants nothing. The inner one starts unauthenticated, with the same
+/// deadlines and limits as a new TCP connection from the client's address.
+impl MainListener {
+    /// Answers the upgrade request that `client` has sent on behalf of `from`.
+    fn accept_websocket(
+        &self,
+        request: &mut Request<Incoming>,
+        client: &MainPortClient,
+        from: SocketAddr,
+    ) -> Response<Body> {
+        let reject = |status: StatusCode, reason: RejectionReason, text: &str| {
+            count_rejection(reason);
+            sampled!(warn, remote_addr = %from, error = text, "WebSocket transport refused");
+            text_response(status, reason.as_str(), text)
+        };
+        // A web page could otherwise send any request to a private gateway from its visitor's
+        // address.
+        if request.headers().contains_key(ORIGIN) {
+            let refusal = BrowserRefusal::CrossOrigin;
+            count_rejected_request(refusal.reason());
+            return text_response(
+                refusal.status(),
+                refusal.reason(),
+                "web pages cannot use this endpoint",
+            );
+        }
+        if !self.limits.allows_websocket_transport {
+            let text =
+                "the WebSocket transport is disabled; enable `websocket_transport` on the gateway";
+            return reject(
+                StatusCode::NOT_FOUND,
+                RejectionReason::WebSocketDisabled,
+                text,
+            );
+        }
+        match upgrade(request) {
+            Ok((response, pending)) => {
+                *client.accepted_websocket.lock() = Some((pending, from));
+                response
+            }
+            Err(error) => {
+                let text =
+                    format!("{error}; check that the load balancer forwards WebSocket upgrades");
+                reject(
+                    StatusCode::BAD_REQUEST,
+                    RejectionReason::InvalidUpgrade,
+                    &text,
+                )
+            }
+        }
+    }
+
+    /// Serves the connection inside an accepted WebSocket.
+    async fn serve_websocket(self: Arc<Self>, pending: PendingUpgrade, from: SocketAddr) {
+        let mut ticket = self.callers.admit_unauthenticated(from);
+        let handshake = Box::pin(async {
+            let outer = pending.into_stream::<TlsStream>().await;
+            let outer =
+                outer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
+            let transport =
+                websocket_transport::open(outer.stream, &outer.read_buf, WebSocketSide::Server)?;
+            TlsStream::accept(self.tls.clone(), transport).await
+        });
+        let Some(stream) = self.limit_handshake(handshake, from, &mut ticket).await else {
+            return;
+        };
+        let client = MainPortClient {
+            is_in_websocket: true,
+            ..MainPortClient::new(stream.peer_certificates(), from)
+        };
+        self.serve_http(stream, Arc::new(client), ticket).await;
     }
 }
 

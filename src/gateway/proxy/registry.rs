@@ -37,7 +37,6 @@ use crate::sessions::{SessionAttempt, SessionRecord};
 mod agent_usage;
 mod directory;
 mod drill;
-mod exit_detection;
 mod group;
 mod health;
 mod health_registry;
@@ -58,7 +57,7 @@ pub(crate) use agent_usage::CountedSession;
 pub use agent_usage::{AgentUsage, UsageByGroup};
 pub use directory::GroupDirectory;
 pub use drill::{DrillMode, Drills};
-pub(crate) use exit_detection::AgentLiveness;
+pub(crate) use group::AgentLiveness;
 pub(crate) use group::GroupEntry;
 pub use health::{
     EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, evaluate_group,

@@ -13,7 +13,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::SystemTime,
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -24,7 +24,11 @@ use warren_core::{
 use warren_net::line_appender::LineAppender;
 
 use crate::registry::Registry;
-use traffic::{TrafficHistory, TrafficSample};
+use history::SessionHistory;
+use live_record::ActiveSession;
+use rejected::RejectionLimits;
+use search::BATCH_SIZE;
+use traffic::{EdgeKey, EdgeSample, FailureSource, RecentFailure, TrafficHistory, TrafficSample};
 
 mod access_log;
 mod failed_sessions_file;
@@ -40,19 +44,15 @@ mod search;
 mod spans;
 mod text_search;
 pub mod traffic;
-mod traffic_sampling;
 
 pub use access_log::AccessLog;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
-use history::SessionHistory;
-use live_record::ActiveSession;
 pub use metric_handles::SessionMeters;
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
 pub(crate) use record::SessionUsage;
 pub use record::{SessionAttempt, SessionRecord};
 pub use record_updater::SessionRecorder;
 pub use rejected::NO_GROUP;
-use rejected::RejectionLimits;
 pub use search::{SessionCounts, SessionSearch};
 pub(crate) use spans::ForwardAttempt;
 pub use spans::SessionTracer;
@@ -369,6 +369,109 @@ impl OpenSessions {
             &mut self.local
         } else {
             &mut self.forwarded
+        }
+    }
+}
+
+/// Feeds the byte metrics and the traffic history from the sessions' counters.
+///
+/// Open sessions are read periodically, and each session once more when it ends, so copying data
+/// does no extra work.
+impl SessionLog {
+    /// Adds what has happened since the last call to the byte metrics and to the traffic history.
+    pub fn sample_traffic(&self, now_s: u64, group_exists: impl Fn(GroupId) -> bool) {
+        let mut from = Some(0);
+        // Work in batches, so that the lock is not held for long.
+        while let Some(first) = from.take() {
+            let log = &mut *self.state.lock();
+            for (id, active) in log.open.range_mut(first..).take(BATCH_SIZE) {
+                if let Some(edge) = active.count_progress(&mut log.sample) {
+                    edge.sessions += 1;
+                }
+                from = Some(id + 1);
+            }
+        }
+        let sample = std::mem::take(&mut self.state.lock().sample);
+        self.traffic.write().record(sample, now_s, |group| {
+            group == NO_GROUP || group_exists(group)
+        });
+    }
+
+    /// Returns the traffic history of all groups.
+    pub fn traffic(&self) -> &RwLock<TrafficHistory> {
+        &self.traffic
+    }
+
+    /// Adds a failure that has no session record to the traffic history.
+    pub fn record_failure(&self, group: GroupId, failure: RecentFailure) {
+        self.state.lock().sample.add_failure(group, failure);
+    }
+}
+
+impl ActiveSession {
+    /// Counts the rest of a session whose record has its outcome. `is_listed` says whether the
+    /// record is kept.
+    fn count_ended(&mut self, sample: &mut TrafficSample, is_listed: bool) {
+        let Some(edge) = self.count_progress(sample) else {
+            return;
+        };
+        if self.record.outcome.is_failure() {
+            edge.counts.traffic.failed += 1;
+            sample.add_failure(self.group, self.record.to_recent_failure(is_listed));
+        }
+    }
+
+    /// Counts what the session has done since the last call. Returns its edge, or `None` if the
+    /// session belongs in a peer gateway's history.
+    fn count_progress<'a>(&mut self, sample: &'a mut TrafficSample) -> Option<&'a mut EdgeSample> {
+        let (bytes_to_target, bytes_to_caller) = self.update_byte_metrics();
+        if self.is_counted_by_peer() {
+            return None;
+        }
+        let is_open = self.meter.is_some();
+        let key = EdgeKey {
+            agent: self.record.member,
+            resource: self.record.resource.clone(),
+        };
+        let edge = sample.edge(self.group, key);
+        let counts = &mut edge.counts;
+        counts.traffic.bytes_to_target += bytes_to_target;
+        counts.traffic.bytes_to_caller += bytes_to_caller;
+        // Until then, the session may still move to another agent.
+        if !self.is_counted_as_opened && (is_open || self.record.closed.is_some()) {
+            self.is_counted_as_opened = true;
+            counts.traffic.opened += 1;
+            if let Some(attempt) = self.record.attempts.last().filter(|_| is_open) {
+                counts.connected += 1;
+                counts.connect_us += (attempt.after + attempt.took).as_micros() as u64;
+            }
+        }
+        Some(edge)
+    }
+}
+
+impl SessionRecord {
+    /// Describes a failed session or a rejected connection. `is_listed` says whether the record is
+    /// kept.
+    fn to_recent_failure(&self, is_listed: bool) -> RecentFailure {
+        let closed = self
+            .closed
+            .unwrap_or(self.opened)
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        RecentFailure {
+            source: if self.outcome.is_rejection() {
+                FailureSource::Caller
+            } else {
+                FailureSource::Session
+            },
+            resource: (self.group != NO_GROUP).then(|| self.resource.clone()),
+            reason: self.outcome.as_str().to_owned(),
+            message: self.detail.clone(),
+            count: 1,
+            last_ms: closed.as_millis() as u64,
+            session: is_listed.then_some(self.id),
+            actor: self.caller_name.clone().filter(|name| !name.is_empty()),
         }
     }
 }

@@ -5,26 +5,32 @@
 
 use std::{fmt, net::IpAddr, time::Duration};
 
+use http_body_util::{BodyExt, Empty};
+use hyper::{Request, header, http::request};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
-    config::{HttpConfig, HttpTls, LocalService, ResourceKind},
+    config::{HostHeader, HttpCheck, HttpConfig, HttpTls, LocalService, ResourceKind},
     id::Name,
     net::destination::Target,
     secret_policy::{PolicyRefusal, Recipient},
 };
-use warren_net::tls::{self, CertVerification, SocketStream, TargetTlsError};
+use warren_net::tls::{self, CertVerification, SocketStream, TargetTlsError, TlsFailure};
 use warren_protocols::{http::HttpPreface, site_account::LoginError, stream::TargetStream};
 use warren_secrets::{Secret, SecretStore};
 
-use crate::{
-    sessions::local_services::{LocalServiceError, LocalServices},
-    targets::{DialFailure, TargetDialer, logins::LoginFailure},
-};
+use super::{CheckFailure, DialFailure, TargetDialer, logins::LoginFailure};
+use crate::sessions::local_services::{LocalServiceError, LocalServices};
+use connection::{TcpPeer, TlsInfo, UpstreamConnection};
+use credentials::ResourceSecrets;
+use oauth::AccessTokenCache;
+use pool::{ConnectionKey, ConnectionPool};
+use response_counters::ResponseCounters;
+use rotation::CredentialRotations;
+use session_proxy::ProxyState;
 
 mod connection;
 mod credentials;
-mod health_check;
 mod ntlm;
 mod oauth;
 mod pool;
@@ -33,14 +39,6 @@ mod response_counters;
 mod rotation;
 mod session_proxy;
 
-use connection::{TcpPeer, TlsInfo, UpstreamConnection};
-use credentials::ResourceSecrets;
-pub(crate) use health_check::check_plain_http;
-use oauth::AccessTokenCache;
-use pool::{ConnectionKey, ConnectionPool};
-use response_counters::ResponseCounters;
-use rotation::CredentialRotations;
-use session_proxy::ProxyState;
 pub(crate) use session_proxy::{HttpSessionProxy, IsCurrent};
 
 /// Opens connections to applications. Cheap to clone.
@@ -399,4 +397,106 @@ fn login_failure(target: &Target, reason: &str) -> LoginFailure {
         target: target.to_string(),
         source: LoginError::Other(reason.to_owned()),
     }
+}
+
+const USER_AGENT: &str = "warren-health-check";
+
+/// HTTP health checks.
+///
+/// A check never carries the site's credentials, so it cannot lock an account. It reads only the
+/// response's head, and follows no redirect.
+impl ApplicationClient {
+    /// Runs `check` against an HTTP resource, if the policies of its secrets would allow a caller's
+    /// request.
+    pub(crate) async fn check_http(
+        &self,
+        target: &Target,
+        http: &HttpConfig,
+        check: &HttpCheck,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        let application = self.build_application("", target, http, false);
+        let authority = &application.key.authority;
+        let head = build_request(target, authority, check)?;
+        let secrets = self.read_secrets(&application).await?;
+        secrets.check_request(target, &head)?;
+        let stream = self
+            .connect_application(&application, &secrets, time_limit)
+            .await?;
+        // The credential is not sent, but releasing it checks the host and may be what verifies the
+        // server.
+        let peer = stream.tls_peer();
+        self.release_request_credential(
+            &application,
+            &secrets,
+            peer.as_ref(),
+            Some(authority),
+            time_limit,
+        )
+        .await?;
+        send_request(stream, target, head, check, time_limit).await
+    }
+}
+
+/// Runs `check` without TLS on `socket`, a new connection to the target of a TCP resource.
+pub(crate) async fn check_plain_http(
+    socket: TcpStream,
+    target: &Target,
+    check: &HttpCheck,
+    time_limit: Duration,
+) -> Result<(), LoginFailure> {
+    let http = HttpConfig {
+        tls: Some(HttpTls::Off),
+        host: HostHeader::Target,
+        client_certificate: None,
+        credentials: None,
+    };
+    let head = build_request(target, &http.authority_for(target), check)?;
+    send_request(TargetStream::Plain(socket), target, head, check, time_limit).await
+}
+
+fn build_request(
+    target: &Target,
+    authority: &str,
+    check: &HttpCheck,
+) -> Result<request::Parts, LoginFailure> {
+    let request = Request::get(check.path.as_str())
+        .header(header::HOST, authority)
+        .header(header::USER_AGENT, USER_AGENT)
+        .header(header::CONNECTION, "close")
+        .body(())
+        .map_err(|error| login_failure(target, &error.to_string()))?;
+    Ok(request.into_parts().0)
+}
+
+async fn send_request(
+    stream: TargetStream,
+    target: &Target,
+    head: request::Parts,
+    check: &HttpCheck,
+    time_limit: Duration,
+) -> Result<(), LoginFailure> {
+    let exchange = async {
+        let mut connection = UpstreamConnection::handshake(stream, false).await?;
+        let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
+        let response = connection.send(Request::from_parts(head, body)).await?;
+        Ok::<_, hyper::Error>(response.status().as_u16())
+    };
+    let source = match timeout(time_limit, exchange).await {
+        Ok(Ok(status)) if check.status.contains(status) => return Ok(()),
+        Ok(Ok(status)) => CheckFailure::Status {
+            status,
+            expected: check.status,
+        },
+        Ok(Err(error)) => match TlsFailure::find(&error) {
+            // A TLS 1.3 client learns only now that the server has rejected its certificate.
+            Some(failure) => return Err(login_failure(target, &failure.to_string())),
+            None => CheckFailure::InvalidHttp,
+        },
+        Err(_) => CheckFailure::Timeout(time_limit),
+    };
+    Err(LoginFailure::Check {
+        target: target.clone(),
+        source,
+    })
 }

@@ -16,8 +16,8 @@ use std::{
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    BulkLink, BulkRoute, BundleEvent, CreditDue, Lane, PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel,
-    TunnelPhase, operations::MAX_SPARSE_BYTES,
+    BulkLink, BulkRoute, BundleEvent, CreditDue, Lane, MAX_SPARSE_BYTES, PACKET_PAYLOAD_SIZE,
+    SessionPhase, Tunnel, TunnelPhase,
 };
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 

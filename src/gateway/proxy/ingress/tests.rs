@@ -147,7 +147,7 @@ async fn echoes_data(address: SocketAddr) -> bool {
         caller.write_all(b"x").await?;
         caller.read_u8().await
     };
-    tokio::time::timeout(Duration::from_secs(30), talk)
+    timeout(Duration::from_secs(30), talk)
         .await
         .is_ok_and(|result| result.is_ok())
 }
@@ -216,12 +216,10 @@ async fn address_in_use_at_startup_is_bound_once_free() {
     drop(squatter);
     let served = async {
         while !echoes_data(address).await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), served)
-        .await
-        .unwrap();
+    timeout(Duration::from_secs(60), served).await.unwrap();
 }
 
 #[tokio::test]

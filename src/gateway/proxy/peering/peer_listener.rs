@@ -38,9 +38,9 @@ use crate::{
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     peering::{
-        ForwardedName, PeerGateways, TAKE_OVER, forwarded_api,
+        ForwardedName, PeerGateways, REVOCATION_LIST, TAKE_OVER, forwarded_api,
         port_sync::{LEASE_LIST, PORT_SYNC},
-        revocation_relay::{self, REVOCATION_LIST},
+        serve_revocations,
     },
     registry::Registry,
     tunnels::handshake_drain,
@@ -326,7 +326,7 @@ impl PeerListenerInner {
             }
             SessionKind::Control if incoming.request().name == REVOCATION_LIST => {
                 self.tasks
-                    .spawn(revocation_relay::serve(incoming, self.store.clone()));
+                    .spawn(serve_revocations(incoming, self.store.clone()));
             }
             SessionKind::Control if incoming.request().name == TAKE_OVER => {
                 self.tasks

@@ -191,7 +191,7 @@ fn history_evicts_oldest_closed_sessions() {
 #[test]
 fn search_finds_each_session_once_despite_changes() {
     let log = SessionLog::default();
-    let mut open: Vec<_> = (0..3 * search::BATCH_SIZE).map(|_| begin(&log)).collect();
+    let mut open: Vec<_> = (0..3 * BATCH_SIZE).map(|_| begin(&log)).collect();
     let filter = SessionFilter {
         ended: true,
         limit: usize::MAX,
@@ -210,17 +210,14 @@ fn search_finds_each_session_once_despite_changes() {
     );
     let _late = begin(&log);
     let (found, own) = search.finish();
-    assert_eq!(
-        (found.len(), own),
-        (3 * search::BATCH_SIZE, 3 * search::BATCH_SIZE - 1)
-    );
+    assert_eq!((found.len(), own), (3 * BATCH_SIZE, 3 * BATCH_SIZE - 1));
     assert!(
         ids.iter()
             .all(|id| found.iter().filter(|record| record.id == *id).count() == 1)
     );
     assert_eq!(
         log.open_sessions_by_group()[&resource_key().group].local,
-        3 * search::BATCH_SIZE - 1
+        3 * BATCH_SIZE - 1
     );
     let bound = SessionFilter {
         within: Some([GroupId::from_random(9)].into()),
