@@ -167,7 +167,11 @@ impl Notifier {
             // No other gateway can take over, so this only risks a duplicate after a restart.
             self.send_unstored(task, batches);
             self.saved = Some(saved);
-        } else if result? {
+            return Ok(());
+        }
+        // Nothing is saved if another gateway has taken over. The next tick then reloads the state.
+        let is_saved = result?;
+        if is_saved {
             self.saved = Some(state);
             recorded.notify_one();
         }

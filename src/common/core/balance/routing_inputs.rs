@@ -30,11 +30,11 @@ pub struct RoutingInputs {
     pub epoch: u64,
     /// The agreed voters, without revoked ones.
     pub voters: VoterSet,
-    /// The connected agents that may get sessions, if they are members, each with its latest
-    /// arrival.
+    /// The connected agents that may get sessions if they are members. The value changes each time
+    /// the agent connects anew.
     pub routable: BTreeMap<AgentId, u64>,
-    /// For every agent to keep.
+    /// The signed statement of the agreed voters, which the gateway sends to every agent.
     pub signed_voters: Option<Signed<VoterStatement>>,
-    /// For its seed only.
+    /// The grant of a new epoch, which the gateway sends only to the agent that starts that epoch.
     pub grant: Option<SignedGrant>,
 }

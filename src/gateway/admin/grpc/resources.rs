@@ -33,14 +33,13 @@ use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::resource_metadata::check_resource_metadata,
-    api::resource_metadata::update_resource_metadata,
     api::{
         ScopedApi,
         access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
         config_editor::{ConfigEditor, check_listen_allowed, check_revision, parse_listen},
         group_agent_status::GroupOverview,
         pagination::{self, count_u32, group_label_sort_key},
+        resource_metadata::{check_resource_metadata, update_resource_metadata},
     },
     auth::Actor,
     error::Problem,

@@ -60,8 +60,8 @@ impl Predecessors {
         self.0.send_replace(Vec::new());
     }
 
-    /// Supervises each one's sessions until it exits or the result is dropped. Drains those beyond
-    /// the limit.
+    /// Supervises the sessions of each predecessor until that process exits or the result is
+    /// dropped. Drains the predecessors beyond the limit.
     pub(super) fn supervise(self: &Arc<Self>, server: &Server) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for (newer, predecessor) in self.list().into_iter().rev().enumerate() {
@@ -131,8 +131,8 @@ impl Predecessors {
 }
 
 impl Predecessor {
-    /// Returns when it has exited. If that cannot be done, drains it, so that no session escapes
-    /// the rules.
+    /// Supervises the predecessor's sessions until it exits. If supervision fails, drains the
+    /// predecessor, because nothing else would end its sessions when access is removed.
     async fn supervise(&self, server: &Server) {
         let supervising = async {
             server
@@ -168,7 +168,7 @@ impl Predecessor {
         );
     }
 
-    /// Returns the socket on which it responds.
+    /// Returns the socket on which the predecessor responds.
     async fn request(&self, request: ToPredecessor) -> io::Result<UnixStream> {
         let (socket, other_end) = channel::socket_pair()?;
         self.channel.send(&request, &[other_end.as_fd()]).await?;
