@@ -36,7 +36,7 @@ pub(crate) struct GatewayCluster {
 
 impl GatewayCluster {
     /// Starts the gateways, and agents that are configured with all of their URLs. Each agent has
-    /// two tunnels, so a third gateway has to forward sessions.
+    /// two tunnels, so of three gateways, some may have to forward sessions.
     pub(crate) fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
         let mut cluster = Self::without_agents(postgres, gateways);
         let urls: Vec<_> = cluster
@@ -816,8 +816,28 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
 #[ignore = "needs PostgreSQL"]
 fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {
     let postgres = Postgres::start(&[]);
-    let mut cluster = GatewayCluster::new(postgres, 3, 2);
-    let echo = cluster.site.create_resource("echo", target::echo());
+    let mut cluster = GatewayCluster::without_agents(postgres, 3);
+    // Agents choose among their gateways at random. These do not know the third, so it must forward.
+    let second = cluster.others[0].url.clone();
+    for name in ["agent-1", "agent-2"] {
+        cluster
+            .site
+            .add_agent(name, &["--tunnels", "2", "--gateway", &second]);
+    }
+    cluster.site.wait_for_members(2);
+    // If a peer handled this request, it would take 127.0.0.1 for a fixed address instead of each
+    // gateway's own. So name none.
+    let target = target::echo().to_string();
+    let created = cluster.site.run_json(&[
+        "resources",
+        "create",
+        "echo",
+        "--group",
+        GROUP,
+        "--target",
+        &target,
+    ]);
+    let echo = created["listen"].as_str().unwrap().parse().unwrap();
     let addresses = [1, 2, 3].map(|number| address_at_gateway(number, echo));
     for address in addresses {
         eventually("it is served", TIMEOUT, || caller::open_echo(address).ok());
