@@ -4,7 +4,7 @@
 //! |---|---|
 //! | A login protocol, on a resource's port, by SNI or on the main port | [`LoginServer`] |
 //! | HTTP, on a resource's port or by SNI | [`HttpFrontend`] |
-//! | `CONNECT site-1.orders:5432`, for one session | [`connect`] |
+//! | `CONNECT site-1.orders:5432`, for one session | [`Callers`] |
 //! | `GET /tunnel` (`warren connect`), for any number of sessions | [`CallerTunnels`] |
 //!
 //! All of them use the [`Authenticator`] and the [`ResourceResolver`]. Each gateway revalidates the
