@@ -31,7 +31,7 @@ pub struct RoutingInputs {
     /// The agreed voters, without revoked ones.
     pub voters: VoterSet,
     /// The connected agents that may get sessions if they are members. The value changes each time
-    /// the agent connects anew.
+    /// the agent reconnects.
     pub routable: BTreeMap<AgentId, u64>,
     /// The signed statement of the agreed voters, which the gateway sends to every agent.
     pub signed_voters: Option<Signed<VoterStatement>>,

@@ -211,7 +211,7 @@ async fn renew_user(
     }
     let (secret, token) = generate_token(lifetime_s, now_s());
     user.rotate_token(token, overlap.unwrap_or_default());
-    // Whoever holds the token could otherwise hide its origin by renewing it.
+    // The token's holder could otherwise hide its origin by renewing it.
     if actor.0.id != user.id {
         user.creator = Some(Creator::from(&actor.0));
     }
