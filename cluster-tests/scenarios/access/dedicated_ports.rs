@@ -273,7 +273,10 @@ impl TwoGateways {
 #[ignore = "needs PostgreSQL"]
 fn dedicated_port_closes_at_every_gateway() {
     let TwoGateways {
-        site, store_relay, ..
+        site,
+        store_relay,
+        postgres,
+        ..
     } = &TwoGateways::start("16100-16199");
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
     let open_at_both = |address| {
@@ -314,19 +317,21 @@ fn dedicated_port_closes_at_every_gateway() {
     });
     wait_until_closed(expiring.unwrap());
 
-    // A gateway that cannot read the store cannot know whose port it is.
+    // A gateway that cannot read the store learns from the other one which leases have ended.
     let address = lease(site, "lasting", "site/echo", &[]);
-    let [_, (cut_off, mut session)] = open_at_both(address);
+    let [_, (_, mut session)] = open_at_both(address);
     let deleted = open_at_both(lease(site, "deleted-later", "site/echo", &[]));
     store_relay.black_hole(&Direction::BOTH);
-    assert_unserved_after_one_second(&[cut_off]);
-    wait_until_refused(cut_off);
-    // The other gateway tells it which sessions must end.
     site.run_json(&["callers", "delete", "deleted-later"]);
     wait_until_closed(deleted);
     caller::round_trip(&mut session, b"the other sessions continue").unwrap();
-    store_relay.heal();
     open_at_both(address);
+
+    // If no gateway can confirm the lease, its port closes before it can go to another resource.
+    postgres.stop();
+    sleep_until(Instant::now() + Duration::from_secs(8));
+    assert_unserved_after_one_second(&[address, at_second_gateway(address)]);
+    caller::round_trip(&mut session, b"the session outlives the listener").unwrap();
 }
 
 #[test]
@@ -386,7 +391,7 @@ fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
 
 #[test]
 #[ignore = "needs PostgreSQL, and waits for the outage timeout"]
-fn sessions_outlast_only_a_short_outage_of_the_store() {
+fn lease_outlasts_only_a_short_outage_of_the_store() {
     let TwoGateways { site, postgres, .. } =
         &TwoGateways::start_with("16320-16329", "dedicated_port_outage_timeout: 30s");
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
@@ -400,9 +405,12 @@ fn sessions_outlast_only_a_short_outage_of_the_store() {
     };
     let mut session = open();
     postgres.stop();
-    wait_until_refused(address);
-    caller::round_trip(&mut session, b"the session outlives the listener").unwrap();
+    sleep_until(Instant::now() + Duration::from_secs(6));
+    for address in [address, at_second_gateway(address)] {
+        caller::open_echo(address).unwrap();
+    }
     caller::wait_for_close(&mut session, TIMEOUT * 2).unwrap();
+    wait_until_refused(address);
     postgres.launch();
     open();
 }
@@ -441,8 +449,7 @@ fn running_gateways_notice_that_the_store_went_back_in_time() {
          DELETE FROM ports; INSERT INTO ports TABLE old_ports",
     );
     for mut session in lost_sessions {
-        // Shorter than the interval at which gateways read the whole table anyway.
-        caller::wait_for_close(&mut session, TIMEOUT / 2).unwrap();
+        caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     }
     for address in [lost, deleted] {
         wait_until_refused(address);

@@ -227,10 +227,14 @@ fn gateway_restarts_while_postgres_is_unreachable() {
     site.run(&["agents", "revoke", &revoked_id])
         .assert_success();
     let cache = site.path("gateway").join("data").join("store-cache.jsonl");
+    let is_revoked = |line: &str| {
+        let line: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+        line["row"]["id"] == *revoked_id && line["row"]["revoked_s"].is_number()
+    };
     eventually("the local copy has the revocation", TIMEOUT, || {
         fs::read_to_string(&cache)
             .ok()
-            .filter(|text| text.contains(r#""table":"revocations""#))
+            .filter(|text| text.lines().any(is_revoked))
     });
 
     postgres.stop();

@@ -94,22 +94,19 @@ impl ScopedApi {
 
 /// Checks the quotas on what a tenant keeps in the store.
 ///
-/// They limit the tenant's own users. Requests that are in progress together can each pass a check,
-/// so a tenant can exceed a quota by as many objects as it may have concurrent requests.
+/// They limit the tenant's own users.
 impl ScopedApi {
-    /// Fails if adding `amount` would take the user's tenant beyond `quota`.
+    /// Fails if adding `amount` would take the user's tenant beyond `quota`. Concurrent requests can
+    /// each pass this check, so the store repeats it in the request's transactions.
     pub(crate) async fn check_quota(&self, quota: Quota, amount: u64) -> Result<(), Problem> {
         let scope = self.store.scope();
         let Some(tenant) = scope.tenant().filter(|_| amount > 0) else {
             return Ok(());
         };
         let limit = self.context.registry.quotas().limit(tenant, quota);
-        let used = self
-            .store
-            .checked_for_scope(scope)?
-            .usage()
-            .measure(tenant, quota)
-            .await?;
+        let usage = self.store.checked_for_scope(scope)?.usage();
+        usage.enforce(quota, limit);
+        let used = usage.measure(tenant, quota).await?;
         if used + amount > limit {
             Err(QuotaExceeded { quota, limit }.into())
         } else {

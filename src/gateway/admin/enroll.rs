@@ -26,11 +26,7 @@ use warren_control::runtime::{Control, FirstJoin};
 use warren_core::{
     group::instance::{AgentInstance, INSTANCE_HEADER},
     id::{AgentId, GroupId, Name},
-    limits::{
-        keyed_rate_limit::RateLimit,
-        preauth_admission::client_source_address,
-        quota::{Quota, QuotaExceeded},
-    },
+    limits::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address, quota::Quota},
     message_formatting::error_chain,
 };
 use warren_gateway_config::setup::Ca;
@@ -51,9 +47,10 @@ use warren_proxy::{
     },
 };
 use warren_store::{
-    AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer,
+    AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, StoreError,
+    audit_writer,
     clock::{now_ms, now_s},
-    with_cached_reads,
+    with_cached_reads, with_tenant_account,
 };
 use warren_tunnel::CloseReason;
 
@@ -131,19 +128,23 @@ impl EnrollmentService {
         EnrollmentServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
-    /// Fails if the group's tenant has no room for another agent. An agent that repeats its
-    /// enrollment needs none.
-    async fn check_agent_quota(&self, agent: &NewAgent) -> Result<(), Problem> {
+    /// Runs a transaction that enrolls `agent`, unless the group's tenant has no room for another
+    /// agent. An agent that repeats its enrollment needs none.
+    async fn within_agent_quota<T>(
+        &self,
+        agent: &NewAgent,
+        enroll: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
         let tenant = self.registry.directory().tenant(agent.group);
-        for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
-            let limit = self.registry.quotas().limit(tenant, quota);
-            if self.store.usage().measure(tenant, quota).await? >= limit
-                && !self.store.agents().is_enrolled(agent).await?
-            {
-                return Err(QuotaExceeded { quota, limit }.into());
+        let limited = async {
+            for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
+                self.store
+                    .usage()
+                    .enforce(quota, self.registry.quotas().limit(tenant, quota));
             }
-        }
-        Ok(())
+            enroll.await
+        };
+        with_tenant_account(Some(tenant), Box::pin(limited)).await
     }
 
     async fn enroll_agent(
@@ -159,17 +160,11 @@ impl EnrollmentService {
         self.check_rate_limit(claims.id.to_string(), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(&params, &request, claims.group)?;
-        Box::pin(self.check_agent_quota(&new_agent)).await?;
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the
         // log.
         let actor = format!("token {}", claims.id);
-        let enrolled = match (
-            self.store
-                .agents()
-                .enroll(&new_agent, claims.id, now_s())
-                .await?,
-            expired,
-        ) {
+        let enroll = self.store.agents().enroll(&new_agent, claims.id, now_s());
+        let enrolled = match (self.within_agent_quota(&new_agent, enroll).await?, expired) {
             (Ok(enrolled), _) => enrolled,
             (Err(_), Some(expired)) => return Err(self.record_rejected_token(&claims, expired)),
             (Err(rejection), None) => {
@@ -229,13 +224,11 @@ impl EnrollmentService {
         self.check_rate_limit(format!("{group} {}", rule.account), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(params, &request, group)?;
-        Box::pin(self.check_agent_quota(&new_agent)).await?;
         let actor = service_accounts::audit_actor(token);
         let agents = self.store.agents();
-        match agents
-            .enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s())
-            .await?
-        {
+        let enroll =
+            agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s());
+        match self.within_agent_quota(&new_agent, enroll).await? {
             Ok(enrolled) => {
                 self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from)
                     .await

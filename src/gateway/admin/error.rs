@@ -169,6 +169,7 @@ impl From<StoreError> for Problem {
                 ..Self::invalid_field("external_id", message).with_reason("external_id_exists")
             },
             StoreError::InvalidMetadata(error) => error.into(),
+            StoreError::QuotaExceeded(error) => error.into(),
             StoreError::NotFound { what: kind, name } => Self::not_found(kind, &name),
             StoreError::CustomerInUse { .. } => {
                 Self::new(Code::FailedPrecondition, "customer_in_use", message)

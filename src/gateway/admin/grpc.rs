@@ -9,7 +9,7 @@ use tracing::error;
 use warren_api::v1;
 use warren_store::{
     audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address},
-    with_revocations_charged_to,
+    with_tenant_account,
 };
 
 use crate::{
@@ -132,7 +132,7 @@ impl AdminServices {
     ) -> Result<(), Status> {
         let state = self.state.clone();
         let task = async move {
-            let result = with_revocations_charged_to(actor.0.scope.tenant(), change).await;
+            let result = with_tenant_account(actor.0.scope.tenant(), change).await;
             if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }

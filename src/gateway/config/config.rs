@@ -292,7 +292,7 @@ config_section! {
         /// How long a released dedicated port is withheld from other resources.
         #[key(default = "10m", range = "10s"..="1d")]
         pub dedicated_port_quarantine: Duration,
-        /// How long sessions on dedicated ports continue while neither the PostgreSQL store nor a
+        /// How long dedicated ports and their sessions continue while neither the PostgreSQL store nor a
         /// peer gateway can confirm that their callers still exist.
         #[key(default = "10m", range = "10s"..="1d")]
         pub dedicated_port_outage_timeout: Duration,

@@ -19,7 +19,7 @@ use tracing::error;
 use warren_core::id::{GatewayId, GroupId};
 use warren_net::sampled;
 use warren_proxy::{ingress::Ingress, registry::Registry};
-use warren_store::{Store, StoreError, clock::now_ms};
+use warren_store::{Keys, Store, StoreError, Subscription, Table, clock::now_ms};
 
 use crate::{Contacts, GatewayKey, Now};
 
@@ -36,8 +36,9 @@ pub use first_join::FirstJoin;
 pub use group::GroupHandle;
 pub use remove_revoked::{RevokedMemberRemover, remove_member};
 
-/// How often the store is polled for changes, besides its notifications.
-const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between comparisons of the controllers with the registry. They differ only if a request
+/// has raced with the deletion of its group.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 const CONTACTS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The control plane of one gateway. Cheap to clone.
@@ -45,8 +46,9 @@ const CONTACTS_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Control {
     services: Arc<Services>,
     groups: Arc<Mutex<BTreeMap<GroupId, Arc<GroupHandle>>>>,
-    /// The change of each group that [`Self::refresh_all`] has last read.
-    refreshed: Arc<Mutex<BTreeMap<GroupId, u64>>>,
+    changes: Subscription,
+    /// The last known change of each group. Locked while changes are applied.
+    seen: Arc<tokio::sync::Mutex<BTreeMap<GroupId, u64>>>,
 }
 
 /// What the tasks of all groups work with.
@@ -60,6 +62,10 @@ struct Services {
     /// Canceled when the gateway starts to drain.
     drain: CancellationToken,
     started: Instant,
+    /// The groups that have changed since they were last read, and their latest change.
+    stale: Mutex<BTreeMap<GroupId, u64>>,
+    /// The groups whose controllers need the contacts of the other gateways.
+    inquiring: Mutex<BTreeSet<GroupId>>,
 }
 
 /// What a gateway publishes about one group.
@@ -79,6 +85,9 @@ impl Control {
         gateway: GatewayId,
         drain: CancellationToken,
     ) -> Self {
+        let changes = store
+            .changes()
+            .subscribe(&[Table::Groups, Table::GroupStates]);
         let services = Services {
             store,
             registry,
@@ -87,11 +96,14 @@ impl Control {
             gateway,
             drain,
             started: Instant::now(),
+            stale: Mutex::default(),
+            inquiring: Mutex::default(),
         };
         Self {
             services: Arc::new(services),
             groups: Arc::default(),
-            refreshed: Arc::default(),
+            changes,
+            seen: Arc::default(),
         }
     }
 
@@ -121,14 +133,14 @@ impl Control {
     ///
     /// Fails if the store is unavailable. A group that cannot be read is skipped.
     pub async fn load_all(&self) -> Result<(), StoreError> {
-        for group in self
+        let mut seen = self.seen.lock().await;
+        *seen = self
             .services
             .store
             .group_states()
-            .list_changes()
-            .await?
-            .into_keys()
-        {
+            .list_changes(&Keys::All)
+            .await?;
+        for (&group, _) in seen.iter().filter(|(_, change)| **change != 0) {
             match self.group(group).load_at_startup().await {
                 Err(error @ StoreError::Corrupt { .. }) => {
                     error!(%group, error = &error as &dyn Error, "failed to read the group's config");
@@ -150,16 +162,15 @@ impl Control {
         if !self.services.store.is_shared() {
             return Ok(());
         }
-        let changes = self.services.store.group_states().list_changes().await?;
-        for (group, change) in &changes {
-            if self.refreshed.lock().get(group) != Some(change) {
-                match self.group(*group).refresh().await {
-                    Ok(_) | Err(StoreError::Corrupt { .. }) => {}
-                    Err(error) => return Err(error),
-                }
+        self.services.store.changes().poll().await?;
+        self.apply_changes().await?;
+        let stale: Vec<_> = self.services.stale.lock().keys().copied().collect();
+        for group in stale {
+            match self.group(group).refresh().await {
+                Ok(_) | Err(StoreError::Corrupt { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
-        *self.refreshed.lock() = changes;
         Ok(())
     }
 
@@ -170,44 +181,51 @@ impl Control {
     }
 
     async fn follow_store(&self) {
-        let store = &self.services.store;
-        let mut notifications = store.changes().subscribe();
-        let mut ticks = interval(SYNC_INTERVAL);
+        let mut changes = self.changes.clone();
+        let mut ticks = interval(CLEANUP_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut seen_counter = None;
-        let mut seen = BTreeMap::new();
         loop {
             tokio::select! {
-                // The sender is dropped only when the store closes during shutdown.
-                Ok(()) = notifications.changed() => {}
+                // The store's monitor reports an outage, and the changes come again.
+                () = changes.changed() => drop(self.apply_changes().await),
                 _ = ticks.tick() => self.follow_registry(),
             }
-            // The store's monitor reports an outage. After one, the store may be another, with the
-            // same counter.
-            let counter = store.changes().counter().await.ok();
-            if counter.is_none() || counter == seen_counter {
-                seen_counter = counter;
-                continue;
-            }
-            let Ok(changes) = store.group_states().list_changes().await else {
-                continue;
-            };
-            let groups: BTreeSet<_> = changes.keys().chain(seen.keys()).copied().collect();
-            for group in groups
-                .into_iter()
-                .filter(|group| changes.get(group) != seen.get(group))
-            {
-                // A row is gone if the group was deleted, or if the store was restored.
-                let running = self.groups.lock().get(&group).cloned();
-                if let Some(handle) =
-                    running.or_else(|| changes.contains_key(&group).then(|| self.group(group)))
-                {
-                    handle.update(|controller, _| controller.on_store_changed());
-                }
-            }
-            seen_counter = counter;
-            seen = changes;
         }
+    }
+
+    /// Starts, stops and notifies the controllers of the groups that have changed.
+    async fn apply_changes(&self) -> Result<(), StoreError> {
+        let mut seen = self.seen.lock().await;
+        let changes = self.changes.take();
+        let groups = changes
+            .keys(Table::Groups)
+            .union(changes.keys(Table::GroupStates));
+        let current = self
+            .services
+            .store
+            .group_states()
+            .list_changes(&groups)
+            .await?;
+        changes.finish();
+        let candidates = match groups {
+            Keys::All => seen.keys().copied().collect(),
+            Keys::Only(groups) => groups,
+        };
+        for deleted in candidates
+            .into_iter()
+            .filter(|group| !current.contains_key(group))
+        {
+            seen.remove(&deleted);
+            self.remove_group(deleted);
+        }
+        for (group, change) in current {
+            let handle = self.group(group);
+            if seen.insert(group, change).unwrap_or(0) != change {
+                self.services.stale.lock().insert(group, change);
+                handle.update(|controller, _| controller.on_store_changed());
+            }
+        }
+        Ok(())
     }
 
     /// Starts the controllers of new groups, and stops those of deleted ones.
@@ -257,12 +275,17 @@ impl Control {
         let decode = |bytes: &Vec<u8>| serde_json::from_slice(bytes).unwrap_or_default();
         let peers: Vec<BTreeMap<GroupId, PublishedContacts>> = peers.iter().map(decode).collect();
         let mut published = BTreeMap::new();
-        for handle in self.handles() {
+        let mut inquired = self.services.inquiring.lock().clone();
+        inquired.extend(peers.iter().flat_map(BTreeMap::keys));
+        for group in inquired {
+            let Some(handle) = self.groups.lock().get(&group).cloned() else {
+                continue;
+            };
             let answers: Vec<_> = peers
                 .iter()
                 .filter_map(|peer| peer.get(&handle.id))
                 .collect();
-            let is_inquiry = handle.is_inquiring();
+            let is_inquiry = self.services.inquiring.lock().contains(&group);
             if !is_inquiry && !answers.iter().any(|answer| answer.is_inquiry) {
                 continue;
             }

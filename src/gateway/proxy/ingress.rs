@@ -201,7 +201,7 @@ impl Ingress {
             host,
             range,
             dead_peer_timeout,
-            dedicated: dedicated::DedicatedPorts::new(config),
+            dedicated: dedicated::DedicatedPorts::new(config, &store),
             store,
             registry,
             dispatcher,

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::future::join_all;
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::{
@@ -352,43 +352,21 @@ pub(crate) fn parse_resource_path(text: &str) -> Option<(GroupId, Name)> {
     Some((group.parse().ok()?, resource.parse().ok()?))
 }
 
-/// Name of the control session. The request is a row number, as 8 bytes in network order. The
-/// response is [`RESPONSE_PREFIX`] and the rows from there, or empty if this gateway cannot read
-/// the store either.
+/// Name of the control session. The request is a period in milliseconds, as 8 bytes in network
+/// order. The response is [`RESPONSE_PREFIX`] and the revocations that this gateway has learned of
+/// within that period.
 pub(crate) const REVOCATION_LIST: &str = "list-revocations";
 const RESPONSE_PREFIX: &str = "ok\n";
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Lets a gateway that has lost the store read new revocations and locks through a peer that has
-/// not.
-impl PeerGateways {
-    /// Returns the rows from the first peer that can read them.
-    pub(crate) async fn fetch_revocations(&self, first_row: u64) -> Option<String> {
-        let requests = self
-            .reachable()
-            .into_iter()
-            .map(|peer| timeout(TIMEOUT, request(peer.tunnel, first_row)));
-        let mut requests: FuturesUnordered<_> = requests.collect();
-        while let Some(response) = requests.next().await {
-            if let Ok(Some(rows)) = response {
-                return Some(rows);
-            }
-        }
-        None
-    }
-}
-
 pub(crate) async fn serve_revocations(incoming: IncomingSession, store: Store) {
     let mut session = incoming.accept();
     let respond = async {
-        let rows = store
-            .revocations()
-            .export_rows(session.read_u64().await.ok()?)
-            .await
-            .ok()?;
+        let period = Duration::from_millis(session.read_u64().await.ok()?);
+        let lines = store.revocations().journal().export_recent(period);
         session
-            .send_bytes(format!("{RESPONSE_PREFIX}{rows}").into())
+            .send_bytes(format!("{RESPONSE_PREFIX}{lines}").into())
             .await
             .ok()
     };
@@ -397,13 +375,21 @@ pub(crate) async fn serve_revocations(incoming: IncomingSession, store: Store) {
     session.close_gracefully().await;
 }
 
-async fn request(tunnel: TunnelHandle, first_row: u64) -> Option<String> {
+/// Lets a gateway that has lost the store learn of new revocations and locks from a peer.
+pub(crate) async fn fetch_revocations(tunnel: TunnelHandle, period: Duration) -> Option<String> {
+    let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
+    timeout(TIMEOUT, request_revocations(tunnel, period_ms))
+        .await
+        .ok()?
+}
+
+async fn request_revocations(tunnel: TunnelHandle, period_ms: u64) -> Option<String> {
     let open = OpenRequest {
         name: REVOCATION_LIST.to_owned(),
         ..OpenRequest::control()
     };
     let mut session = tunnel.open(open).await.ok()?;
-    session.write_u64(first_row).await.ok()?;
+    session.write_u64(period_ms).await.ok()?;
     session.finish();
     let mut response = String::new();
     AsyncReadExt::take(&mut session, MAX_RESPONSE_BYTES)

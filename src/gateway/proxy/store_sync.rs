@@ -1,90 +1,108 @@
 //! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared
 //! store.
 //!
-//! Users, tokens and agents are read from the store on every use. Revocations, locks, quotas and
-//! group names are cached, and are reloaded when the store's change counter moves. PostgreSQL sends
-//! a notification for each change, and the counter is also polled twice a second. Each round also
-//! compares the store with this gateway's revocation journal. During an outage, the journal is kept
-//! up to date through a peer gateway.
+//! Users and tokens are read from the store on every use. Groups, agents, revocations, locks and
+//! quotas are cached, and follow the store's change feed. Each round also compares the store with
+//! this gateway's revocation journal. During an outage, the journal is kept up to date through the
+//! peer gateways.
 
-use std::{collections::BTreeSet, error::Error, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    time::Duration,
+};
 
-use tokio::time::{MissedTickBehavior, interval};
+use crate::{
+    peering::{PeerGateways, fetch_revocations},
+    registry::Registry,
+    tunnels::clone_detection::IdentityEvent,
+};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
-use warren_core::{id::GroupId, status::ConditionKind};
+use warren_core::{
+    id::{GatewayId, GroupId},
+    status::ConditionKind,
+};
 use warren_net::sampled;
 use warren_store::{
-    AgentRevocation, Credential, GroupRecord, Store, StoreError, audit_writer,
+    Credential, GroupRecord, Keys, Store, StoreError, Subscription, Table, audit_writer,
     repository::revocations::ReappliedRevocations, with_cached_reads,
 };
 use warren_tunnel::CloseReason;
 
-use crate::{peering::PeerGateways, registry::Registry, tunnels::clone_detection::IdentityEvent};
+/// Interval between rounds without changes.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// The peer gateways are asked for revocations once the store has not been read for this long.
+const MAX_STALENESS: Duration = Duration::from_millis(750);
+/// Added to the period that a peer gateway is asked about, for the time that the request takes.
+const RELAY_OVERLAP: Duration = Duration::from_secs(5);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Reloads cached state from the store whenever the store changes.
+/// Updates cached state whenever the store changes.
 #[derive(Debug)]
 pub struct StoreSync {
     store: Store,
     registry: Registry,
     peers: PeerGateways,
-    /// The last revocation that was read.
-    last_revocation: Option<AgentRevocation>,
-    change_counter: Option<u64>,
-    /// The last row from a peer gateway that has been applied.
-    last_relayed_row: Option<u64>,
-    /// The last read failed. Used to log an outage only once.
-    store_unavailable: bool,
+    changes: Subscription,
+    /// Separate, because the local copy of the store does not have this table.
+    revocations: Subscription,
+    /// Everything that was committed before this time has been applied.
+    synced_at: Option<Instant>,
+    /// When each peer gateway was last asked for its revocations, if it answered.
+    relayed_at: BTreeMap<GatewayId, Instant>,
+    /// Whether a peer gateway has sent revocations that have not been applied.
+    has_relayed: bool,
+    are_locks_stale: bool,
 }
 
 impl StoreSync {
     pub fn new(store: Store, registry: Registry, peers: PeerGateways) -> Self {
+        let tables = &[Table::Customers, Table::Groups, Table::Agents, Table::Locks];
         Self {
+            changes: store.changes().subscribe(tables),
+            revocations: store.changes().subscribe(&[Table::RevokedCredentials]),
             store,
             registry,
             peers,
-            last_revocation: None,
-            change_counter: None,
-            last_relayed_row: None,
-            store_unavailable: false,
+            synced_at: None,
+            relayed_at: BTreeMap::new(),
+            has_relayed: false,
+            are_locks_stale: false,
         }
     }
 
-    /// Syncs on every change notification and poll interval. Never returns.
+    /// Never returns.
     pub async fn run(mut self) {
-        let mut notifications = self.store.changes().subscribe();
-        let mut ticks = interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_failed = false;
         loop {
-            tokio::select! {
-                // The sender is dropped only when the store closes during shutdown.
-                Ok(()) = notifications.changed() => {}
-                _ = ticks.tick() => {}
+            let changed = async {
+                tokio::select! {
+                    () = self.changes.changed() => {}
+                    () = self.revocations.changed() => {}
+                }
+            };
+            let _ = timeout(ROUND_INTERVAL, changed).await;
+            // The feed's reader waits for a store that does not respond, so this task need not.
+            if self.store.changes().read_at() > self.synced_at {
+                let result = self.sync_once().await;
+                if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
+                    warn!(
+                        error = error as &dyn Error,
+                        "failed to read changes from the store; sessions are not affected"
+                    );
+                }
+                has_failed = result.is_err();
             }
-            match self.sync_once().await {
-                Ok(()) if self.store_unavailable => {
-                    self.store_unavailable = false;
-                    info!("store is available again");
-                }
-                Ok(()) => {}
-                Err(error) => {
-                    if !std::mem::replace(&mut self.store_unavailable, true) {
-                        warn!(
-                            error = &error as &dyn Error,
-                            "failed to read changes from the store; sessions are not affected"
-                        );
-                    }
-                    self.sync_through_peer().await;
-                }
+            if self.synced_at.is_none_or(|at| at.elapsed() > MAX_STALENESS) {
+                self.sync_through_peers().await;
             }
         }
     }
 
-    /// Reloads the cached state if the store has changed.
+    /// Applies the changes that the feed has read.
     pub async fn sync_once(&mut self) -> Result<(), StoreError> {
-        // Read the counter first, so that changes made during the reload trigger another one.
-        let change_counter = self.store.changes().counter_without_group_states().await?;
+        let changes = self.changes.take();
         // A store that is read-only must not hold up the rest. The journal rejects revoked tokens
         // meanwhile.
         let journal = Box::pin(self.sync_revocation_journal()).await;
@@ -95,53 +113,80 @@ impl StoreSync {
                 "failed to sync the revocation journal, retrying"
             );
         }
-        if self.change_counter == Some(change_counter) {
-            return Ok(());
+        if changes.affects(Table::Locks) || self.are_locks_stale {
+            self.registry.reload_locks(&self.store).await?;
+            // The locks depend on the journal, so they must be reloaded once it has caught up.
+            self.are_locks_stale = journal.is_err();
         }
-        self.disconnect_revoked_agents().await?;
-        self.registry.reload_locks(&self.store).await?;
-        self.registry.quotas().reload(&self.store).await?;
-        self.sync_groups().await?;
-        // The locks depend on the journal, so they must be reloaded once it has caught up.
-        self.change_counter = journal.is_ok().then_some(change_counter);
+        self.registry
+            .quotas()
+            .reload(&self.store, &changes.keys(Table::Customers))
+            .await?;
+        let groups = changes.keys(Table::Groups);
+        self.sync_groups(&groups).await?;
+        self.sync_agents(&groups.union(changes.keys(Table::Agents)))
+            .await?;
+        self.synced_at = changes.read_at();
+        changes.finish();
         Ok(())
     }
 
     /// Learns of revoked tokens and agents, and of locks, without the store.
-    async fn sync_through_peer(&mut self) {
-        let revocations = self.store.revocations();
-        let Some(rows) = self.peers.fetch_revocations(revocations.next_row()).await else {
-            return;
-        };
-        revocations.import_rows(&rows).await;
-        if self.last_relayed_row == Some(revocations.next_row()) {
-            return;
+    async fn sync_through_peers(&mut self) {
+        let journal = self.store.revocations().journal();
+        let asked_at = Instant::now();
+        let requests = self.peers.reachable().into_iter().map(|peer| {
+            let since = self
+                .synced_at
+                .max(self.relayed_at.get(&peer.gateway).copied());
+            let period = since.map_or(Duration::MAX, |since| since.elapsed() + RELAY_OVERLAP);
+            async move { Some((peer.gateway, fetch_revocations(peer.tunnel, period).await?)) }
+        });
+        let mut requests: FuturesUnordered<_> = requests.collect();
+        while let Some(response) = requests.next().await {
+            if let Some((gateway, lines)) = response {
+                self.has_relayed |= journal.import(&lines).await;
+                self.relayed_at.insert(gateway, asked_at);
+            }
+            if self.has_relayed {
+                self.has_relayed = !self.apply_journal().await;
+            }
         }
+    }
+
+    /// Disconnects the agents that the journal has as revoked, and applies its locks. Returns
+    /// whether that has succeeded.
+    async fn apply_journal(&self) -> bool {
+        let journal = self.store.revocations().journal();
         for tunnel in self.registry.all_tunnels() {
-            if revocations
-                .journal()
-                .contains(&Credential::Agent(tunnel.agent))
-            {
+            if journal.contains(&Credential::Agent(tunnel.agent)) {
                 self.registry
                     .disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Revoked);
             }
         }
-        match with_cached_reads(self.registry.reload_locks(&self.store)).await {
-            Ok(()) => self.last_relayed_row = Some(revocations.next_row()),
-            Err(error) => sampled!(
+        let reloaded = with_cached_reads(self.registry.reload_locks(&self.store)).await;
+        if let Err(error) = &reloaded {
+            sampled!(
                 warn,
-                error = &error as &dyn Error,
+                error = error as &dyn Error,
                 "failed to apply the locks from a peer gateway, retrying"
-            ),
+            );
         }
+        reloaded.is_ok()
     }
 
     /// Copies new revocations to the journal, and applies those that the store has lost.
     async fn sync_revocation_journal(&self) -> Result<(), StoreError> {
         let detail = "revoking credentials again, because the store has forgotten their revocation";
+        let revocations = self.store.revocations();
+        let stored = self.revocations.take();
+        let read_at = stored.read_at();
+        revocations.read_changes(&stored).await?;
+        stored.finish();
         let mut is_first_batch = true;
         loop {
-            let ReappliedRevocations { count, changes } = self.store.revocations().sync().await?;
+            let ReappliedRevocations { count, changes } =
+                revocations.reapply_missing(read_at).await?;
             if count == 0 {
                 return Ok(());
             }
@@ -169,41 +214,47 @@ impl StoreSync {
         }
     }
 
-    async fn disconnect_revoked_agents(&mut self) -> Result<(), StoreError> {
-        let after = self
-            .last_revocation
-            .map_or(0, |last| last.number.saturating_sub(1));
-        let mut revocations = self.store.agents().revocations_after(after).await?;
-        if self.last_revocation.is_some() && revocations.first() != self.last_revocation.as_ref() {
-            // The store was restored from a backup, and is reusing sequence numbers.
-            revocations = self.store.agents().revocations_after(0).await?;
-        }
-        let known = std::mem::replace(&mut self.last_revocation, revocations.last().copied());
-        for AgentRevocation { group, agent, .. } in
-            revocations.into_iter().filter(|read| Some(*read) != known)
-        {
-            let closed = self
-                .registry
-                .disconnect_agent(group, agent, CloseReason::Revoked);
-            if closed > 0 {
-                info!(%group, %agent, tunnels = closed, "agent was revoked; closing its tunnels");
+    async fn sync_agents(&self, groups: &Keys<GroupId>) -> Result<(), StoreError> {
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
+        for agent in self.store.agents().list_changed(groups).await? {
+            if agent.is_revoked() && !self.registry.is_revoked(agent.id) {
+                let closed =
+                    self.registry
+                        .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
+                if closed > 0 {
+                    info!(group = %agent.group, agent = %agent.id, tunnels = closed, "agent was revoked; closing its tunnels");
+                }
             }
+            by_group.entry(agent.group).or_default().push(agent);
+        }
+        for group in self.known_groups(groups) {
+            let mut agents = by_group.remove(&group).unwrap_or_default();
+            agents.sort_by_key(|agent| (agent.enrolled_s, agent.id));
+            self.registry.health().set_enrolled_agents(group, &agents);
         }
         Ok(())
     }
 
-    async fn sync_groups(&mut self) -> Result<(), StoreError> {
+    async fn sync_groups(&self, groups: &Keys<GroupId>) -> Result<(), StoreError> {
         // List the known groups first, so that one created during the read is not mistaken for a
         // deleted one.
-        let known = self
-            .registry
-            .directory()
-            .stored_group_ids()
-            .into_iter()
-            .collect();
-        let groups = self.store.groups().list().await?;
-        self.apply_groups(known, &groups);
+        let known = self.known_groups(groups);
+        let stored = self.store.groups().list_changed(groups).await?;
+        self.apply_groups(known, &stored);
         Ok(())
+    }
+
+    /// Returns those of `groups` that the registry has.
+    fn known_groups(&self, groups: &Keys<GroupId>) -> BTreeSet<GroupId> {
+        let directory = self.registry.directory();
+        match groups {
+            Keys::All => directory.stored_group_ids().into_iter().collect(),
+            Keys::Only(ids) => ids
+                .iter()
+                .copied()
+                .filter(|id| directory.is_stored(*id))
+                .collect(),
+        }
     }
 
     /// Applies a list of groups. `known` has the groups that this gateway knew before it read the

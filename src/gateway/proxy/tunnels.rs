@@ -306,7 +306,7 @@ impl AgentTunnelsInner {
                 Ok(record)
             }
             // The local copy may not have the agent yet, so only the database can call it unknown.
-            Ok(_) => match self.store.changes().counter().await {
+            Ok(_) => match self.store.agents().get(identity.agent).await {
                 Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
                 Err(error) => Err(AgentTunnelRejection::Store(error)),
             },

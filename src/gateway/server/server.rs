@@ -392,7 +392,6 @@ impl Gateway {
         let owner_tasks = [
             apply_file::run(admin.clone(), applying).boxed(),
             publish_ca::run(admin).boxed(),
-            background::poll_enrolled_agents(components.clone()).boxed(),
             AgentMonitor::new(
                 registry.clone(),
                 store.clone(),

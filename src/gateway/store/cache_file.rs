@@ -1,25 +1,53 @@
-//! The file in which a gateway keeps a copy of a shared store, so that it can start during an
-//! outage.
+//! The file in which a gateway keeps a copy of a shared store, for outages of the database.
 //!
-//! The file is an [export](crate::StoreExport) without the audit log. Keys in it are encrypted with
-//! the operator key, and tokens are only hashes.
+//! It is a log in JSON Lines. All rows come first, and then one batch for each round of changes:
+//!
+//! ```text
+//! {"table":"callers","key":"clr-…"}        the rows with this key are deleted, or follow
+//! {"table":"callers","row":{"id":"clr-…",…}}
+//! {"read_s":1800000000}                    the end of a batch, and when the copy was current
+//! ```
+//! Keys in it are encrypted with the operator key, and tokens are only hashes.
 
 use std::{
-    fs,
-    hash::{DefaultHasher, Hash, Hasher},
-    io,
-    path::{Path, PathBuf},
+    collections::BTreeMap,
+    error::Error,
+    fs::{self, File},
+    io::{self, Read, Seek, Write},
+    path::PathBuf,
     time::Duration,
 };
 
-use thiserror::Error;
-use warren_identity::owner_only_file::{self, KeyFileError};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json};
+use warren_identity::owner_only_file;
 
-use crate::import_export::{ExportFormatError, StoreExport};
+use crate::{
+    Changes, Keys, Result, Store, Table,
+    db::{DbRow, SqlValue, Statement, sql},
+    import_export::{TableSchema, cached_table},
+};
 
-const MAX_FILE_BYTES: u64 = 256 << 20;
-/// An unchanged copy is rewritten after this fraction of its maximum age, to renew its timestamp.
-const REWRITES_PER_MAX_AGE: u64 = 100;
+/// The tables in the copy.
+pub(crate) const COPIED_TABLES: &[Table] = &[
+    Table::Settings,
+    Table::Customers,
+    Table::Groups,
+    Table::Tokens,
+    Table::Agents,
+    Table::GroupStates,
+    Table::ConfigEntries,
+    Table::ResourceMetadata,
+    Table::Locks,
+    Table::Users,
+    Table::ConsoleSessions,
+    Table::Callers,
+    Table::Ports,
+    Table::Gateways,
+];
+/// The log starts over once its batches are larger than both this and its first part.
+const MIN_GROWTH_BYTES: usize = 8 << 20;
 
 /// Where a gateway caches a shared store, and for how long it trusts the copy.
 #[derive(Debug, Clone)]
@@ -29,85 +57,255 @@ pub struct StoreCacheConfig {
     pub max_age: Duration,
 }
 
-#[derive(Debug, Error)]
-pub(crate) enum CacheFileError {
-    #[error("failed to read `{}`", path.display())]
-    Read { path: PathBuf, source: io::Error },
-    #[error(transparent)]
-    Write(#[from] KeyFileError),
-    #[error("the copy of the store is larger than {} MiB", MAX_FILE_BYTES >> 20)]
-    TooLarge,
-    #[error("the copy of the store {0}")]
-    Format(ExportFormatError),
-    #[error("the copy of the store is older than store_cache_max_age")]
-    Expired,
+/// The log. Its methods block.
+#[derive(Debug)]
+pub(crate) struct CopyLog {
+    first_bytes: usize,
+    content: Mutex<LogContent>,
 }
 
-/// Identifies what was last written to the file.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SavedCopy {
-    rows_hash: u64,
-    created_s: u64,
+#[derive(Debug, Default)]
+struct LogContent {
+    /// The file, and how much of it is valid. It stays readable if another process replaces it.
+    file: Option<(File, usize)>,
+    /// What follows that part. It is empty unless the file cannot be written.
+    unsaved: String,
 }
 
-impl StoreCacheConfig {
-    /// Reads the copy, and returns it with the time at which it expires, in Unix seconds.
-    pub(crate) fn load(&self, now_s: u64) -> Result<(StoreExport, u64), CacheFileError> {
-        let failed = |source| CacheFileError::Read {
-            path: self.path.clone(),
-            source,
-        };
-        if fs::metadata(&self.path).map_err(failed)?.len() > MAX_FILE_BYTES {
-            return Err(CacheFileError::TooLarge);
-        }
-        let text = fs::read_to_string(&self.path).map_err(failed)?;
-        let (export, created_s) =
-            StoreExport::from_cache_text(&text).map_err(CacheFileError::Format)?;
-        let expires_s = created_s.saturating_add(self.max_age.as_secs());
-        if now_s < expires_s {
-            Ok((export, expires_s))
-        } else {
-            Err(CacheFileError::Expired)
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum LogLine {
+    Row {
+        table: String,
+        row: Map<String, Json>,
+    },
+    Key {
+        table: String,
+        key: String,
+    },
+    End {
+        read_s: u64,
+    },
+}
+
+impl CopyLog {
+    /// Starts a log in memory, with a result of [`Store::copy_rows`].
+    pub(crate) fn new(rows: String, read_s: u64) -> Self {
+        let unsaved = rows + &LogLine::End { read_s }.to_text();
+        Self {
+            first_bytes: unsaved.len(),
+            content: Mutex::new(LogContent {
+                file: None,
+                unsaved,
+            }),
         }
     }
 
-    /// Atomically replaces the file, unless `saved` shows that it is up to date.
-    ///
-    /// If the rows have changed and cannot be written, the file is removed, because it may lack a
-    /// revocation.
+    /// Opens the file of an earlier process. Returns it with the time at which it was current.
+    pub(crate) fn open(config: &StoreCacheConfig) -> io::Result<(Self, u64)> {
+        let file = File::open(&config.path)?;
+        let size = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+        let content = LogContent {
+            file: Some((file, size)),
+            unsaved: String::new(),
+        };
+        let log = Self {
+            first_bytes: size,
+            content: Mutex::new(content),
+        };
+        let (_, read_s) = log.replay()?;
+        Ok((log, read_s))
+    }
+
+    /// Adds a result of [`Store::copy_rows`], in memory.
+    pub(crate) fn add_batch(&self, rows: &str, read_s: u64) {
+        let unsaved = &mut self.content.lock().unsaved;
+        *unsaved += rows;
+        *unsaved += &LogLine::End { read_s }.to_text();
+    }
+
+    /// Returns whether a new log would be much smaller.
+    pub(crate) fn is_overgrown(&self) -> bool {
+        let content = self.content.lock();
+        let size = content.file.as_ref().map_or(0, |(_, size)| *size) + content.unsaved.len();
+        size > self.first_bytes + self.first_bytes.max(MIN_GROWTH_BYTES)
+    }
+
+    /// Moves what is in memory to the file. If that fails, the file is removed, because it may lack
+    /// a revocation.
     pub(crate) fn save(
         &self,
-        export: &StoreExport,
-        saved: SavedCopy,
-        now_s: u64,
-    ) -> Result<SavedCopy, CacheFileError> {
-        let text = export.to_text(now_s);
-        let mut hasher = DefaultHasher::new();
-        text.split_once('\n')
-            .map(|(_, rows)| rows)
-            .hash(&mut hasher);
-        let copy = SavedCopy {
-            rows_hash: hasher.finish(),
-            created_s: now_s,
+        config: &StoreCacheConfig,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut content = self.content.lock();
+        if content.append(config).is_ok() {
+            return Ok(());
+        }
+        *content = LogContent {
+            unsaved: content.read()?,
+            file: None,
         };
-        let is_unchanged = copy.rows_hash == saved.rows_hash;
-        let is_recent =
-            now_s.abs_diff(saved.created_s) < self.max_age.as_secs() / REWRITES_PER_MAX_AGE;
-        if is_unchanged && is_recent && self.path.exists() {
-            return Ok(saved);
+        let write = || owner_only_file::write_private(&config.path, content.unsaved.as_bytes());
+        if write().is_err() {
+            // On a full disk, this may free enough space.
+            drop(fs::remove_file(&config.path));
+            write()?;
         }
-        let written = write_file(&self.path, &text);
-        if written.is_err() && !is_unchanged && fs::remove_file(&self.path).is_ok() {
-            // On a full disk, that may have freed enough space.
-            return write_file(&self.path, &text).map(|()| copy);
+        let file = File::options().read(true).append(true).open(&config.path)?;
+        *content = LogContent {
+            file: Some((file, content.unsaved.len())),
+            unsaved: String::new(),
+        };
+        Ok(())
+    }
+
+    /// Returns an `INSERT` statement for each current row, and when they were current. Ignores a
+    /// last batch that is incomplete.
+    pub(crate) fn replay(&self) -> io::Result<(Vec<Statement>, u64)> {
+        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "the file has an invalid line");
+        let text = self.content.lock().read()?;
+        let (complete, _) = text.rsplit_once('\n').ok_or_else(invalid)?;
+        let mut lines: Vec<_> = complete.lines().collect();
+        let last = lines
+            .iter()
+            .rposition(|line| line.starts_with(r#"{"read_s""#));
+        lines.truncate(last.ok_or_else(invalid)? + 1);
+        let mut rows = BTreeMap::<_, Vec<Statement>>::new();
+        let mut current_s = 0;
+        for line in lines {
+            match serde_json::from_str(line)? {
+                LogLine::Key { table, key } => drop(rows.remove(&(table, key))),
+                LogLine::Row { table, row } => {
+                    let (key, insert) = to_insert(&table, row).ok_or_else(invalid)?;
+                    rows.entry((table, key)).or_default().push(insert);
+                }
+                LogLine::End { read_s } => current_s = read_s,
+            }
         }
-        written.map(|()| copy)
+        Ok((rows.into_values().flatten().collect(), current_s))
     }
 }
 
-fn write_file(path: &Path, text: &str) -> Result<(), CacheFileError> {
-    if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(CacheFileError::TooLarge);
+impl LogContent {
+    fn read(&self) -> io::Result<String> {
+        let mut bytes = Vec::new();
+        if let Some((file, size)) = &self.file {
+            (&*file).rewind()?;
+            file.take(*size as u64).read_to_end(&mut bytes)?;
+        }
+        Ok(String::from_utf8_lossy(&bytes).into_owned() + &self.unsaved)
     }
-    Ok(owner_only_file::write_private(path, text.as_bytes())?)
+
+    fn append(&mut self, config: &StoreCacheConfig) -> io::Result<()> {
+        let (file, size) = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
+        // The successor in a hot restart that failed may have replaced the file.
+        if fs::metadata(&config.path)?.len() != *size as u64 {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        file.write_all(self.unsaved.as_bytes())?;
+        file.sync_data()?;
+        *size += std::mem::take(&mut self.unsaved).len();
+        Ok(())
+    }
+}
+
+impl LogLine {
+    fn to_text(&self) -> String {
+        // Serialization fails only for map keys that are not strings.
+        serde_json::to_string(self).unwrap_or_default() + "\n"
+    }
+}
+
+impl Store {
+    /// Reads the rows that have changed as lines of the log, or all rows without `changes`.
+    pub(crate) async fn copy_rows(&self, changes: Option<&Changes>) -> Result<String> {
+        let schemas = COPIED_TABLES
+            .iter()
+            .filter_map(|table| Some((*table, cached_table(table.into())?)));
+        let mut text = String::new();
+        let Some(changes) = changes else {
+            let export = self
+                .export_tables(schemas.map(|(_, schema)| schema).collect())
+                .await?;
+            text.extend(
+                export
+                    .rows
+                    .into_iter()
+                    .map(|(schema, row)| format_row(schema, &row)),
+            );
+            return Ok(text);
+        };
+        for (table, schema) in schemas.collect::<Vec<_>>() {
+            let Keys::Only(keys) = changes.keys::<String>(table) else {
+                continue;
+            };
+            let mut values = Vec::<SqlValue>::new();
+            for key in keys {
+                values.push(match table {
+                    Table::Ports => key.parse::<u64>().ok().into(),
+                    _ => key.as_str().into(),
+                });
+                let table = schema.name.to_owned();
+                text += &LogLine::Key { table, key }.to_text();
+            }
+            let columns = schema.column_list();
+            let select = format!(
+                "SELECT {columns} FROM {} WHERE {} IN (?)",
+                schema.name,
+                key_column(table)
+            );
+            let read = |row: &DbRow| Ok(format_row(schema, &schema.read_row(row)?));
+            text.extend(
+                sql("copy the store", select)
+                    .fetch_by_keys(&self.database, values, read)
+                    .await?,
+            );
+        }
+        Ok(text)
+    }
+}
+
+/// Returns the column that the triggers put into the change feed.
+const fn key_column(table: Table) -> &'static str {
+    match table {
+        Table::Settings => "key",
+        Table::Agents | Table::GroupStates | Table::ConfigEntries | Table::ResourceMetadata => {
+            "group_id"
+        }
+        Table::ConsoleSessions => "user_id",
+        Table::Ports => "port",
+        Table::RevokedCredentials => "number",
+        Table::Customers
+        | Table::Groups
+        | Table::Tokens
+        | Table::Locks
+        | Table::Users
+        | Table::Callers
+        | Table::Gateways => "id",
+    }
+}
+
+fn format_row(schema: &TableSchema, row: &[SqlValue]) -> String {
+    let mut row = schema.row_to_json(row);
+    if schema.name == <&str>::from(Table::Gateways) {
+        // The copy does not follow heartbeats.
+        row.insert("last_seen_s".to_owned(), 0.into());
+    }
+    let table = schema.name.to_owned();
+    LogLine::Row { table, row }.to_text()
+}
+
+/// Returns the row's key in the change feed, and the statement that inserts it.
+fn to_insert(table: &str, row: Map<String, Json>) -> Option<(String, Statement)> {
+    let key = match row.get(key_column(table.parse().ok()?))? {
+        Json::String(text) => text.clone(),
+        number => number.to_string(),
+    };
+    let schema = cached_table(table)?;
+    let insert = schema.insert_statement("copy the store", &schema.row_from_json(row, 0).ok()?);
+    // Rows are read at different times, so two can have the same name for a moment.
+    Some((
+        key,
+        insert.with_text_replaced("INSERT", "INSERT OR REPLACE"),
+    ))
 }

@@ -23,13 +23,15 @@ use sqlx::{
     pool::{PoolConnection, PoolOptions},
     sqlite::SqliteError,
 };
-use tokio::time::timeout;
+use tokio::{sync::Notify, time::timeout};
 use tracing::debug;
 use warren_identity::owner_only_file;
 
 use crate::{
-    Result, Revocation, RevocationJournal, StoreError, StoreLocation, clock::now_s,
+    Result, Revocation, RevocationJournal, StoreError, StoreLocation,
+    clock::now_s,
     location::PostgresUrl,
+    repository::usage::{self, QuotaCheck},
 };
 
 mod batched_fsync;
@@ -41,6 +43,7 @@ mod replica;
 mod row;
 mod sqlite;
 mod statement;
+mod write_lock;
 
 use batched_fsync::Wal;
 pub(crate) use list_cache::{ListCache, ListCaches};
@@ -48,6 +51,7 @@ pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
+pub(crate) use write_lock::{Owner, WriteLock};
 
 /// Timeout for getting a connection from the pool.
 pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -58,17 +62,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Timeout for the statements of an export or import.
 const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Begins a PostgreSQL transaction under a global lock, so that writes run one at a time as on
-/// SQLite. Reads then stay valid until the commit, and sequence numbers increase in commit order.
-/// The lock ID is arbitrary.
-const BEGIN_WRITE: &str =
-    "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(7022364301)";
+/// Each statement then sees what was committed while the transaction waited for its lock.
+const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 const BEGIN_SNAPSHOT_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
 /// The SQLSTATE codes besides class 08 that mean "unavailable": too many connections; a server that
-/// is starting or stopping; and a statement, lock or transaction timeout.
-const UNAVAILABLE_SQLSTATES: [&str; 7] = [
-    "53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03",
+/// is starting or stopping; a statement, lock or transaction timeout; and a deadlock.
+const UNAVAILABLE_SQLSTATES: [&str; 8] = [
+    "53300", "57P01", "57P02", "57P03", "57014", "55P03", "25P03", "40P01",
 ];
 /// The SQLSTATE codes `read_only_sql_transaction` and `disk_full`.
 const READ_ONLY_SQLSTATES: [&str; 2] = ["25006", "53100"];
@@ -97,6 +98,8 @@ pub(crate) struct Database {
     pool: DatabasePool,
     fallback: Arc<OutageFallback>,
     journal: RevocationJournal,
+    /// Notified after each write of this process.
+    written: Arc<Notify>,
 }
 
 #[derive(Debug, Clone)]
@@ -134,6 +137,7 @@ pub(crate) struct Transaction {
     database: Database,
     operation: &'static str,
     revocations: Vec<Revocation>,
+    quota_checks: Vec<QuotaCheck>,
 }
 
 impl StoreError {
@@ -164,6 +168,7 @@ impl Database {
             pool,
             fallback: Arc::default(),
             journal: RevocationJournal::default(),
+            written: Arc::default(),
         })
     }
 
@@ -174,6 +179,7 @@ impl Database {
             pool,
             fallback: Arc::default(),
             journal: RevocationJournal::default(),
+            written: Arc::default(),
         }
     }
 
@@ -289,7 +295,7 @@ impl Database {
         let text = if self.is_sqlite() {
             "PRAGMA user_version = 0"
         } else {
-            "UPDATE change_counter SET number = number"
+            "UPDATE settings SET value = value WHERE key = (SELECT min(key) FROM settings)"
         };
         self.acquire(operation)
             .await?
@@ -334,14 +340,36 @@ impl Database {
         })
     }
 
-    /// Begins a write transaction. It takes the write lock up front, so it never has to be retried
-    /// after a conflict.
-    pub(crate) async fn begin(&self, operation: &'static str) -> Result<Transaction> {
-        let begin = match &self.pool {
-            DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE",
-            DatabasePool::Postgres(..) => BEGIN_WRITE,
-        };
-        Transaction::begin(self.clone(), operation, begin).await
+    /// Begins a write transaction. It takes its lock up front, so it never has to be retried after
+    /// a conflict. If the request has to stay within a quota, it locks that tenant exclusively.
+    pub(crate) fn begin(
+        &self,
+        operation: &'static str,
+        lock: WriteLock,
+    ) -> BoxFuture<'_, Result<Transaction>> {
+        Box::pin(async move {
+            let mut checks = usage::quota_checks();
+            let for_quota = checks
+                .first()
+                .map(|check| WriteLock::Exclusive(check.tenant.into()));
+            let mut commands = vec![BEGIN_WRITE.to_owned()];
+            commands.extend(
+                for_quota
+                    .into_iter()
+                    .chain([lock])
+                    .filter_map(WriteLock::to_sql),
+            );
+            let begin = match &self.pool {
+                DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE".to_owned(),
+                DatabasePool::Postgres(..) => commands.join("; "),
+            };
+            let mut tx = Transaction::begin(self.clone(), operation, &begin).await?;
+            for check in &mut checks {
+                check.start(&mut tx).await?;
+            }
+            tx.quota_checks = checks;
+            Ok(tx)
+        })
     }
 
     /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an
@@ -359,7 +387,7 @@ impl Database {
     /// Begins a write transaction for an import, with a long timeout and deferred foreign key
     /// checks.
     pub(crate) async fn begin_import(&self, operation: &'static str) -> Result<Transaction> {
-        let mut tx = self.begin(operation).await?;
+        let mut tx = self.begin(operation, WriteLock::Named("settings")).await?;
         tx.use_bulk_timeout().await?;
         let defer = match &self.pool {
             DatabasePool::Sqlite(..) => "PRAGMA defer_foreign_keys = ON",
@@ -382,8 +410,14 @@ impl Database {
         matches!(self.pool, DatabasePool::Sqlite(..))
     }
 
-    /// Waits until all committed changes are on disk. PostgreSQL already guarantees that on commit.
-    pub(crate) async fn sync_to_disk(&self, operation: &'static str) -> Result<()> {
+    /// Waits until this process has written to the database since the last call.
+    pub(crate) async fn wait_for_write(&self) {
+        self.written.notified().await;
+    }
+
+    /// Follows each commit. Waits until it is on disk, which PostgreSQL already guarantees.
+    pub(crate) async fn finish_write(&self, operation: &'static str) -> Result<()> {
+        self.written.notify_one();
         match &self.pool {
             DatabasePool::Sqlite(_, wal) => wal
                 .sync()
@@ -402,11 +436,7 @@ impl Database {
 }
 
 impl Transaction {
-    async fn begin(
-        database: Database,
-        operation: &'static str,
-        begin: &'static str,
-    ) -> Result<Self> {
+    async fn begin(database: Database, operation: &'static str, begin: &str) -> Result<Self> {
         let mut guard = database.acquire(operation).await?;
         guard.in_transaction = true;
         guard.execute_raw(operation, begin).await?;
@@ -415,10 +445,17 @@ impl Transaction {
             database,
             operation,
             revocations: Vec::new(),
+            quota_checks: Vec::new(),
         })
     }
 
+    /// Fails with [`StoreError::QuotaExceeded`] instead if the transaction has taken the request's
+    /// tenant beyond a quota.
     pub(crate) async fn commit(mut self) -> Result<()> {
+        for check in std::mem::take(&mut self.quota_checks) {
+            let checked = Box::pin(check.finish(&mut self)).await;
+            (self, ()) = self.continue_if_ok(checked).await?;
+        }
         let database = self.database.clone();
         let operation = self.operation;
         let revocations = std::mem::take(&mut self.revocations);
@@ -429,7 +466,7 @@ impl Transaction {
             database.journal.add_committed(revocations);
             Box::pin(database.journal.save()).await;
         }
-        database.sync_to_disk(operation).await
+        database.finish_write(operation).await
     }
 
     pub(crate) fn add_to_journal_on_commit(&mut self, revocation: Revocation) {
@@ -440,29 +477,24 @@ impl Transaction {
         &self.database.journal
     }
 
-    /// Commits a change to data that gateways cache, and notifies them.
-    pub(crate) async fn commit_and_notify(mut self) -> Result<()> {
-        let operation = self.operation;
-        sql(operation, "UPDATE change_counter SET number = number + 1")
-            .execute(&mut self)
-            .await?;
-        if !self.database.is_sqlite() {
-            // PostgreSQL delivers the notification only if the transaction commits.
-            sql(operation, "SELECT pg_notify($1, '') IS NULL AS sent")
-                .bind(listen_notify::CHANNEL)
-                .fetch_rows(&mut self)
-                .await?;
+    /// Takes another lock. To avoid deadlocks, a tenant's lock must come before a named one.
+    pub(crate) async fn lock(&mut self, lock: WriteLock) -> Result<()> {
+        match lock.to_sql().filter(|_| !self.database.is_sqlite()) {
+            Some(text) => self.guard.execute_raw(self.operation, &text).await,
+            None => Ok(()),
         }
-        self.commit().await
     }
 
-    /// Like [`Self::commit_and_notify`], but rolls back if nothing has `changed`.
-    pub(crate) async fn commit_and_notify_if(self, changed: bool) -> Result<()> {
-        if changed {
-            self.commit_and_notify().await
-        } else {
-            self.rollback().await
+    /// Locks a value that several tenants may want, such as an external ID.
+    pub(crate) async fn lock_value(&mut self, value: &str) -> Result<()> {
+        if self.database.is_sqlite() {
+            return Ok(());
         }
+        let lock = sql(
+            self.operation,
+            "SELECT pg_advisory_xact_lock(hashtextextended($1, 1))",
+        );
+        lock.bind(value).execute(self).await.map(drop)
     }
 
     pub(crate) async fn rollback(self) -> Result<()> {

@@ -1,6 +1,7 @@
 //! The store's error type.
 
 use thiserror::Error;
+use warren_core::limits::quota::QuotaExceeded;
 use warren_core::metadata::MetadataError;
 
 /// A store error. Nothing was changed, except possibly after [`StoreError::Unavailable`].
@@ -23,6 +24,8 @@ pub enum StoreError {
     TokenRevoked,
     #[error("too many webhooks: the limit is {limit} per customer, and {limit} for all groups")]
     TooManyWebhooks { limit: u32 },
+    #[error(transparent)]
+    QuotaExceeded(#[from] QuotaExceeded),
     /// The database was unreachable, read-only or full. After a timeout, the statement may still
     /// have run.
     #[error("failed to {operation}: the store's database is unavailable")]

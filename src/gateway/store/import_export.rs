@@ -45,12 +45,12 @@ pub enum ExportFormatError {
 /// The content of a store at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreExport {
-    rows: Vec<(&'static TableSchema, Vec<SqlValue>)>,
+    pub(crate) rows: Vec<(&'static TableSchema, Vec<SqlValue>)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct TableSchema {
-    name: &'static str,
+pub(crate) struct TableSchema {
+    pub(crate) name: &'static str,
     order: &'static str,
     columns: &'static [(&'static str, ColumnType)],
     /// Whether the table has an auto-incremented `number` column.
@@ -91,7 +91,7 @@ const fn auto_increment_table(
     }
 }
 
-static TABLES: [TableSchema; 22] = [
+static TABLES: [TableSchema; 21] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -190,14 +190,9 @@ static TABLES: [TableSchema; 22] = [
         ],
     ),
     auto_increment_table(
-        "revocations",
-        &[("number", Number), ("agent", Text), ("at_s", Number)],
-    ),
-    auto_increment_table(
         "revoked_credentials",
         &[
             ("number", Number),
-            ("nonce", Number),
             ("credential", Text),
             ("created_ms", Number),
             ("effective_s", Number),
@@ -394,8 +389,7 @@ static TABLES: [TableSchema; 22] = [
     ),
 ];
 
-/// A gateway's local copy of the store lists the other gateways too. It has no heartbeat times,
-/// which would change it every second.
+/// A gateway's local copy of the store lists the other gateways too.
 static CACHED_GATEWAYS: TableSchema = table(
     "gateways",
     "id",
@@ -408,20 +402,12 @@ static CACHED_GATEWAYS: TableSchema = table(
     ],
 );
 
-/// The tables in a gateway's local copy of the store.
-fn cached_tables() -> Vec<&'static TableSchema> {
-    const OMITTED: [&str; 8] = [
-        "audit",
-        "config_history",
-        "revoked_credentials",
-        "notifier_state",
-        "webhooks",
-        "lifecycle_states",
-        "events",
-        "deliveries",
-    ];
-    let needed = TABLES.iter().filter(|table| !OMITTED.contains(&table.name));
-    needed.chain([&CACHED_GATEWAYS]).collect()
+/// Returns the columns of a table in a gateway's local copy of the store.
+pub(crate) fn cached_table(name: &str) -> Option<&'static TableSchema> {
+    TABLES
+        .iter()
+        .chain([&CACHED_GATEWAYS])
+        .find(|table| table.name == name)
 }
 
 /// The ephemeral tables, which are not exported.
@@ -429,7 +415,7 @@ fn cached_tables() -> Vec<&'static TableSchema> {
 const EPHEMERAL_TABLES: [&str; 7] = [
     "list_version",
     "idempotency_keys",
-    "change_counter",
+    "changes",
     "gateways",
     "gateway_contacts",
     "leases",
@@ -465,21 +451,10 @@ impl Store {
         self.export_tables(TABLES.iter().collect()).await
     }
 
-    /// Like [`Self::export`], with the tables that a gateway needs during an outage.
-    pub(crate) async fn export_for_cache(&self) -> Result<StoreExport> {
-        let mut export = self.export_tables(cached_tables()).await?;
-        for (_, row) in export
-            .rows
-            .iter_mut()
-            .filter(|(table, _)| table.name == CACHED_GATEWAYS.name)
-        {
-            row.pop();
-            row.push(SqlValue::Number(Some(0)));
-        }
-        Ok(export)
-    }
-
-    async fn export_tables(&self, tables: Vec<&'static TableSchema>) -> Result<StoreExport> {
+    pub(crate) async fn export_tables(
+        &self,
+        tables: Vec<&'static TableSchema>,
+    ) -> Result<StoreExport> {
         let op = "export the store";
         let mut tx = self.database.begin_export(op).await?;
         let mut rows = Vec::new();
@@ -512,9 +487,6 @@ impl Store {
         for (table, row) in &export.rows {
             table.insert_statement(op, row).execute(&mut tx).await?;
         }
-        sql(op, "UPDATE change_counter SET number = number + 1")
-            .execute(&mut tx)
-            .await?;
         for table in TABLES
             .iter()
             .filter(|table| table.has_sequence && !self.database.is_sqlite())
@@ -547,7 +519,7 @@ impl TableSchema {
         )
     }
 
-    fn insert_statement(&self, op: &'static str, row: &[SqlValue]) -> Statement {
+    pub(crate) fn insert_statement(&self, op: &'static str, row: &[SqlValue]) -> Statement {
         let placeholders: Vec<String> = (1..=self.columns.len())
             .map(|index| format!("${index}"))
             .collect();
@@ -561,12 +533,12 @@ impl TableSchema {
             .fold(sql(op, text), |insert, value| insert.bind(value.clone()))
     }
 
-    fn column_list(&self) -> String {
+    pub(crate) fn column_list(&self) -> String {
         let names: Vec<&str> = self.columns.iter().map(|(name, _)| *name).collect();
         names.join(", ")
     }
 
-    fn read_row(&self, row: &DbRow) -> Result<Vec<SqlValue>> {
+    pub(crate) fn read_row(&self, row: &DbRow) -> Result<Vec<SqlValue>> {
         let value = |&(name, kind): &(&'static str, ColumnType)| {
             Ok(match kind {
                 Text => SqlValue::Text(row.get(name)?),
@@ -577,7 +549,7 @@ impl TableSchema {
         self.columns.iter().map(value).collect()
     }
 
-    fn row_to_json(&self, row: &[SqlValue]) -> Map<String, Json> {
+    pub(crate) fn row_to_json(&self, row: &[SqlValue]) -> Map<String, Json> {
         let cell = |value: &SqlValue| match value {
             SqlValue::Text(text) => Json::from(text.clone()),
             SqlValue::Number(number) => Json::from(*number),
@@ -590,7 +562,7 @@ impl TableSchema {
             .collect()
     }
 
-    fn row_from_json(
+    pub(crate) fn row_from_json(
         &self,
         mut row: Map<String, Json>,
         line: usize,
@@ -665,27 +637,6 @@ impl StoreExport {
     ///
     /// Fails if the text is truncated or malformed, or has another format version.
     pub fn from_text(text: &str) -> Result<Self, ExportFormatError> {
-        Self::parse(text, &TABLES.iter().collect::<Vec<_>>()).map(|(export, _)| export)
-    }
-
-    /// Parses a gateway's local copy of the store. Returns it with its creation time in Unix
-    /// seconds.
-    pub(crate) fn from_cache_text(text: &str) -> Result<(Self, u64), ExportFormatError> {
-        Self::parse(text, &cached_tables())
-    }
-
-    /// Returns one `INSERT` statement per row.
-    pub(crate) fn to_inserts(&self) -> Vec<Statement> {
-        self.rows
-            .iter()
-            .map(|(table, row)| table.insert_statement("copy the store", row))
-            .collect()
-    }
-
-    fn parse(
-        text: &str,
-        tables: &[&'static TableSchema],
-    ) -> Result<(Self, u64), ExportFormatError> {
         let mut lines = text
             .lines()
             .enumerate()
@@ -693,31 +644,30 @@ impl StoreExport {
         let head = lines
             .next()
             .and_then(|(_, line)| serde_json::from_str(line).ok());
-        let created_s = match head {
+        match head {
             Some(ExportLine::Head {
                 format,
                 version: VERSION,
-                created_s,
                 ..
-            }) if format == FORMAT => created_s,
+            }) if format == FORMAT => {}
             Some(ExportLine::Head {
                 format, version, ..
             }) if format == FORMAT => {
                 return Err(ExportFormatError::Version { found: version });
             }
             _ => return Err(ExportFormatError::MissingHeader),
-        };
+        }
         let mut rows = Vec::new();
         for (line, text) in lines {
             let wrong = |reason: String| ExportFormatError::InvalidLine { line, reason };
             match serde_json::from_str(text).map_err(|error| wrong(error.to_string()))? {
                 ExportLine::Row { table, row } => {
-                    let known = tables.iter().copied().find(|known| known.name == table);
+                    let known = TABLES.iter().find(|known| known.name == table);
                     let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
                     rows.push((table, table.row_from_json(row, line)?));
                 }
                 ExportLine::End { end } if end.rows == rows.len() => {
-                    return Ok((Self { rows }, created_s));
+                    return Ok(Self { rows });
                 }
                 ExportLine::End { end } => {
                     return Err(ExportFormatError::Count {

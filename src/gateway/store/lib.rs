@@ -4,9 +4,13 @@
 //! and each group's signed config. Health is not stored: it lives in each group's Raft log.
 //!
 //! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as
-//! using a token or bootstrapping a group, is therefore decided by a single statement.
+//! using a token or bootstrapping a group, is therefore decided by a single statement, or under
+//! the lock of its tenant.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -14,6 +18,7 @@ use warren_net::line_appender::LineAppender;
 
 pub mod audit_writer;
 mod cache_file;
+mod change_feed;
 pub mod clock;
 mod db;
 mod error;
@@ -27,6 +32,7 @@ mod revocation_journal;
 pub mod testing;
 
 pub use cache_file::StoreCacheConfig;
+pub use change_feed::{ChangeFeed, Changes, Keys, Subscription, Table};
 pub use db::with_cached_reads;
 use db::{ChangeListener, Database, ListCaches, ListenerTimeouts};
 pub use error::{Result, StoreError};
@@ -35,17 +41,19 @@ pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
-pub use repository::revocations::with_revocations_charged_to;
+pub use repository::usage::with_tenant_account;
 pub use revocation_journal::RevocationJournal;
 
 /// A handle to the store. Clones share one connection pool.
 #[derive(Debug, Clone)]
 pub struct Store {
     database: Database,
+    change_feed: ChangeFeed,
     change_listener: ChangeListener,
     list_caches: Arc<ListCaches>,
     health: watch::Sender<StoreHealth>,
     audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
+    has_successor: Arc<AtomicBool>,
 }
 
 impl Store {
@@ -90,11 +98,13 @@ impl Store {
 
     fn new(database: Database) -> Self {
         Self {
+            change_feed: ChangeFeed::new(database.clone()),
             database,
             change_listener: ChangeListener::default(),
             list_caches: Arc::default(),
             health: watch::Sender::default(),
             audit_file: Arc::default(),
+            has_successor: Arc::default(),
         }
     }
 
@@ -103,6 +113,17 @@ impl Store {
             self.change_listener
                 .start(url.clone(), ListenerTimeouts::default());
         }
+    }
+
+    /// Returns the feed of the rows that this or any other process changes.
+    pub const fn changes(&self) -> &ChangeFeed {
+        &self.change_feed
+    }
+
+    /// Leaves the revocation journal's file and the local copy's file to this process's successor.
+    pub async fn hand_over_files(&self) {
+        self.has_successor.store(true, Relaxed);
+        self.database.journal().close_file().await;
     }
 
     /// Waits for running statements and closes the store, for all clones.

@@ -322,15 +322,6 @@ pub enum EnrollRejection {
     TooManyPending(u32),
 }
 
-/// An entry in the list of revoked agents.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AgentRevocation {
-    /// A sequence number that increases with each revocation.
-    pub number: u64,
-    pub group: GroupId,
-    pub agent: AgentId,
-}
-
 /// A registration token. The token text itself is not stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRecord {

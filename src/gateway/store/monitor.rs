@@ -11,7 +11,13 @@
 //! database because the disk is full or read-only, the replica is read from the database file
 //! itself.
 
-use std::{error::Error, fs, time::Duration};
+use std::{
+    error::Error,
+    fs, io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use thiserror::Error;
@@ -23,8 +29,8 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    Result, Store, StoreError, StoreLocation,
-    cache_file::{CacheFileError, SavedCopy, StoreCacheConfig},
+    Result, Store, StoreError, StoreLocation, Subscription,
+    cache_file::{COPIED_TABLES, CopyLog, StoreCacheConfig},
     clock::now_s,
     db::{Database, Replica, sql, with_cached_reads},
 };
@@ -32,14 +38,15 @@ use crate::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between test writes while the database accepts them.
 const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between refreshes of the replica without a change notification, which can be lost.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval at which a replica without changes is marked as current.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// The file gets that mark after this fraction of its maximum age.
+const SAVES_PER_MAX_AGE: u32 = 100;
+/// Interval between attempts to write a file that could not be written.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after a refresh is this many times as long as the refresh took, within the bounds
-/// below.
-const REFRESH_PAUSE_FACTOR: u32 = 10;
-const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(100);
-const MAX_REFRESH_PAUSE: Duration = Duration::from_secs(10);
+/// The pause after a refresh, so that the file is synced once for many changes.
+const REFRESH_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the database can do, according to the last probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,15 +66,20 @@ pub enum StoreHealth {
 enum CopyError {
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("failed to read `{}`", path.display())]
+    Read { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    File(#[from] CacheFileError),
+    Write(Box<dyn Error + Send + Sync>),
+    #[error("the copy of the store is older than store_cache_max_age")]
+    Expired,
     #[error("timed out reading the store")]
     Timeout(#[from] Elapsed),
     #[error("failed to save the copy of the store")]
     Task(#[from] JoinError),
 }
 
-/// Probes the database and keeps the replica current. Without it, a store never changes its health.
+/// Probes the database, reads the change feed and keeps the replica current. Without it, a store
+/// never changes its health.
 #[derive(Debug)]
 pub struct StoreMonitor {
     prober: StoreProber,
@@ -87,8 +99,12 @@ struct StoreProber {
 struct ReplicaRefresher {
     store: Store,
     cache: StoreCacheConfig,
-    changes: watch::Receiver<u64>,
-    saved: SavedCopy,
+    changes: Subscription,
+    log: Option<Arc<CopyLog>>,
+    /// When the file must be written even without changes.
+    next_save: Instant,
+    /// The file could not be written, and the log is in memory.
+    is_unsaved: bool,
     /// The last refresh failed. Used to log that only once.
     failed: bool,
 }
@@ -150,9 +166,16 @@ impl Store {
         match location {
             StoreLocation::Sqlite(_) => Ok(self.load_replica_from_sqlite(location).await?),
             StoreLocation::Postgres(_) => {
-                let (export, expires_s) = cache.load(now_s())?;
+                let (log, read_s) = CopyLog::open(cache).map_err(|source| CopyError::Read {
+                    path: cache.path.clone(),
+                    source,
+                })?;
+                let expires_s = read_s.saturating_add(cache.max_age.as_secs());
+                if cache.max_age.is_zero() || expires_s <= now_s() {
+                    return Err(CopyError::Expired);
+                }
                 self.database
-                    .set_replica(Some(Replica::new(export.to_inserts(), expires_s)));
+                    .set_replica(Some(Replica::new(Arc::new(log), expires_s)));
                 Ok(())
             }
         }
@@ -170,16 +193,16 @@ impl Store {
             return Ok(());
         }
         let file = Self::new(Database::for_unwritable_sqlite(path));
-        let export = match file.database.is_migrated().await {
-            Ok(true) => file.export_for_cache().await,
+        let rows = match file.database.is_migrated().await {
+            Ok(true) => file.copy_rows(None).await,
             Ok(false) => Err(StoreError::SchemaMismatch {
                 path: location.to_string(),
             }),
             Err(error) => Err(error),
         };
         file.close().await;
-        self.database
-            .set_replica(Some(Replica::new(export?.to_inserts(), u64::MAX)));
+        let log = Arc::new(CopyLog::new(rows?, now_s()));
+        self.database.set_replica(Some(Replica::new(log, u64::MAX)));
         Ok(())
     }
 
@@ -212,7 +235,7 @@ impl StoreMonitor {
                 drop(fs::remove_file(&cache.path));
             }
             let is_down = store.database.is_down();
-            let changes = store.changes().subscribe();
+            let changes = store.changes().subscribe(COPIED_TABLES);
             let mut prober = StoreProber {
                 store: store.clone(),
                 location,
@@ -223,11 +246,15 @@ impl StoreMonitor {
                 store,
                 cache,
                 changes,
-                saved: SavedCopy::default(),
+                log: None,
+                next_save: Instant::now(),
+                is_unsaved: false,
                 failed: false,
             };
             if !is_down {
                 prober.probe().await;
+                // If this fails, subscribers get another reset with the first successful read.
+                drop(prober.store.changes().poll().await);
                 refresher.refresh().await;
             }
             Self { prober, refresher }
@@ -237,7 +264,14 @@ impl StoreMonitor {
     /// Runs until it is dropped.
     pub fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            tokio::join!(self.prober.run(), self.refresher.run());
+            let store = self.prober.store.clone();
+            let feed = store.changes();
+            tokio::join!(
+                self.prober.run(),
+                self.refresher.run(),
+                feed.follow(&store.change_listener),
+                feed.prune()
+            );
         })
     }
 }
@@ -283,7 +317,11 @@ impl StoreProber {
             database.connect_and_migrate(&self.location).await?;
             self.needs_migration = false;
         }
-        sql("probe the store", "SELECT number FROM change_counter")
+        let read_at = self.store.changes().read_at();
+        if read_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL / 2) {
+            return Ok(());
+        }
+        sql("probe the store", "SELECT key FROM settings LIMIT 1")
             .fetch_rows(database)
             .await
             .map(drop)
@@ -296,29 +334,23 @@ impl StoreProber {
         {
             debug!(error = &error as &dyn Error, "failed to copy the store");
         }
-        drop(with_cached_reads(self.store.changes().counter()).await);
+        drop(with_cached_reads(self.store.settings().get("")).await);
     }
 }
 
 impl ReplicaRefresher {
     async fn run(mut self) {
         while self.is_enabled() {
-            drop(timeout(REFRESH_INTERVAL, self.changes.changed()).await);
-            // A notification can arrive before the next probe ends the outage.
-            while self.store.database.is_down() {
-                sleep(PROBE_INTERVAL).await;
+            drop(timeout(RENEWAL_INTERVAL, self.changes.changed()).await);
+            if !self.store.database.is_down() {
+                self.refresh().await;
             }
-            let started = Instant::now();
-            self.refresh().await;
-            sleep(
-                (started.elapsed() * REFRESH_PAUSE_FACTOR)
-                    .clamp(MIN_REFRESH_PAUSE, MAX_REFRESH_PAUSE),
-            )
+            sleep(if self.failed {
+                PROBE_INTERVAL
+            } else {
+                REFRESH_PAUSE
+            })
             .await;
-            if self.failed {
-                sleep(PROBE_INTERVAL).await;
-                self.changes.mark_changed();
-            }
         }
     }
 
@@ -337,23 +369,57 @@ impl ReplicaRefresher {
                 "failed to update the local copy of the store, retrying"
             );
         }
-        self.failed = result.is_err();
+        self.failed = result.is_err() || self.is_unsaved;
     }
 
     async fn copy_store(&mut self) -> Result<(), CopyError> {
-        self.changes.mark_unchanged();
-        let created_s = now_s();
-        let export = timeout(REFRESH_TIMEOUT, self.store.export_for_cache()).await??;
-        let cache = self.cache.clone();
-        let saved = self.saved;
-        let database = self.store.database.clone();
-        let saving = spawn_blocking(move || {
-            let expires_s = created_s + cache.max_age.as_secs();
-            database.set_replica(Some(Replica::new(export.to_inserts(), expires_s)));
-            cache.save(&export, saved, created_s)
-        });
-        self.saved = saving.await??;
+        let changes = self.changes.take();
+        let age = changes.read_at().map(|at| at.elapsed()).unwrap_or_default();
+        let read_s = now_s().saturating_sub(age.as_secs());
+        let current = self
+            .log
+            .clone()
+            .filter(|log| !changes.is_reset() && !log.is_overgrown());
+        let copying = self.store.copy_rows(current.is_some().then_some(&changes));
+        let rows = timeout(REFRESH_TIMEOUT, copying).await??;
+        changes.finish();
+
+        let has_rows = current.is_none() || !rows.is_empty();
+        let is_due = Instant::now() >= self.next_save;
+        let log = match current {
+            Some(log) if has_rows || is_due => {
+                log.add_batch(&rows, read_s);
+                log
+            }
+            Some(log) => log,
+            None => self
+                .log
+                .insert(Arc::new(CopyLog::new(rows, read_s)))
+                .clone(),
+        };
+        let expires_s = read_s + self.cache.max_age.as_secs();
+        self.store
+            .database
+            .set_replica(Some(Replica::new(log.clone(), expires_s)));
+        if is_due || has_rows && !self.is_unsaved {
+            self.save(log).await?;
+        }
         Ok(())
+    }
+
+    async fn save(&mut self, log: Arc<CopyLog>) -> Result<(), CopyError> {
+        if self.store.has_successor.load(Relaxed) {
+            return Ok(());
+        }
+        let cache = self.cache.clone();
+        let saved = spawn_blocking(move || log.save(&cache)).await?;
+        self.is_unsaved = saved.is_err();
+        self.next_save = Instant::now()
+            + match saved {
+                Ok(()) => self.cache.max_age / SAVES_PER_MAX_AGE,
+                Err(_) => SAVE_RETRY_INTERVAL,
+            };
+        saved.map_err(CopyError::Write)
     }
 }
 

@@ -10,7 +10,6 @@ pub mod agents;
 pub mod alert_observations;
 pub mod audit_log;
 pub mod callers;
-pub mod changes;
 pub mod customers;
 mod enrollment;
 pub mod gateways;
@@ -115,15 +114,6 @@ impl Store {
     /// The ports that belong to individual callers.
     pub fn dedicated_ports(&self) -> dedicated_ports::DedicatedPortRepository<'_> {
         dedicated_ports::DedicatedPortRepository { db: &self.database }
-    }
-
-    /// Detects changes to the data that gateways cache: revocations, groups, their configs,
-    /// settings and the list of gateways.
-    pub fn changes(&self) -> changes::ChangeFeed<'_> {
-        changes::ChangeFeed {
-            db: &self.database,
-            listener: &self.change_listener,
-        }
     }
 
     /// The gateways that share this store.

@@ -10,7 +10,8 @@
 //! for no expiry.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cmp::Reverse,
+    collections::BTreeMap,
     error::Error,
     fs::{self, OpenOptions},
     io::{self, Write},
@@ -20,7 +21,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
 use tracing::warn;
 use warren_core::id::{LockId, Tenant};
 use warren_identity::owner_only_file::{KeyFileError, write_private};
@@ -30,6 +34,8 @@ use crate::{Credential, LockRecord, Revocation};
 
 /// How long a change waits for the file. The database already has the revocation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of revocations that are sent to another gateway at once.
+const MAX_EXPORTED: usize = 20_000;
 
 /// The revocations that this process has made or read. Clones share one journal.
 #[derive(Debug, Clone, Default)]
@@ -41,21 +47,15 @@ pub struct RevocationJournal {
 
 #[derive(Debug, Default)]
 struct JournalState {
-    records: BTreeSet<Revocation>,
+    /// Each with the time at which this process learned of it.
+    records: BTreeMap<Revocation, Instant>,
     /// An index of the locks in `records` that have not been removed.
     locks: BTreeMap<LockId, LockRecord>,
-    /// The records that no read has found in the database.
-    unconfirmed: BTreeSet<Revocation>,
+    /// The records that no read has found in the database. Those with a time were committed by
+    /// then, so an earlier read may not have had them.
+    unconfirmed: BTreeMap<Revocation, Option<Instant>>,
     /// The records that are not in the file.
     unsaved: Vec<Revocation>,
-    last_read: Option<RowPosition>,
-}
-
-/// Identifies a row of the database. A database that has gone back in time uses the numbers again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RowPosition {
-    pub(crate) number: u64,
-    pub(crate) nonce: u64,
 }
 
 #[derive(Debug)]
@@ -91,13 +91,14 @@ impl RevocationJournal {
         for revocation in lines.iter().flatten() {
             state.insert_saved(revocation);
         }
-        state.unconfirmed = state.records.clone();
+        drop(state);
+        self.mark_unconfirmed();
         Ok(())
     }
 
     /// Keeps later revocations only in memory, because the file now belongs to this process's
     /// successor.
-    pub async fn close_file(&self) {
+    pub(crate) async fn close_file(&self) {
         *self.file.lock().await = None;
     }
 
@@ -108,6 +109,7 @@ impl RevocationJournal {
         let mut own = state
             .records
             .range(first..)
+            .map(|(record, _)| record)
             .take_while(|record| record.credential == *credential);
         own.any(|record| record.effective_s <= now_s)
     }
@@ -135,65 +137,92 @@ impl RevocationJournal {
         known.chain(kept).collect()
     }
 
-    /// Adds revocations that this process has just committed. They are unconfirmed until they are
-    /// read back, because the database can lose them in between.
-    pub(crate) fn add_committed(&self, revocations: Vec<Revocation>) {
-        let mut state = self.state.lock();
-        for revocation in revocations {
-            if state.insert(&revocation) {
-                state.unconfirmed.insert(revocation);
-            }
-        }
-    }
-
-    /// Returns the row at which the next read must start.
-    pub(crate) fn last_read(&self) -> Option<RowPosition> {
-        self.state.lock().last_read
-    }
-
-    /// Adds the rows of a read that started at [`Self::last_read`]. A row from a newer version has
-    /// no revocation.
-    ///
-    /// Returns `false` if the database no longer has that row, in which case reading must start
-    /// over.
-    pub(crate) fn add_rows(&self, rows: Vec<(RowPosition, Option<Revocation>)>) -> bool {
-        let mut state = self.state.lock();
-        if state.last_read.is_some()
-            && state.last_read != rows.first().map(|(position, _)| *position)
-        {
-            state.last_read = None;
-            state.unconfirmed = state.records.clone();
-            return false;
-        }
-        for (position, revocation) in rows {
-            state.last_read = Some(position);
-            if let Some(revocation) = revocation {
-                state.insert(&revocation);
-                state.unconfirmed.remove(&revocation);
-            }
-        }
-        true
-    }
-
-    /// Returns up to `limit` revocations that still matter and that the database did not have at
-    /// the last read.
-    pub(crate) fn list_missing(&self, now_s: u64, limit: usize) -> Vec<Revocation> {
+    /// Returns the revocations that this process has learned of within `period`, as lines, for a
+    /// gateway that cannot read the database. If there are too many, the oldest are left out.
+    pub fn export_recent(&self, period: Duration) -> String {
+        let since = Instant::now().checked_sub(period);
         let state = self.state.lock();
+        let mut recent: Vec<_> = state
+            .records
+            .iter()
+            .filter(|(_, at)| Some(**at) >= since)
+            .collect();
+        recent.sort_by_key(|(_, at)| Reverse(**at));
+        recent
+            .into_iter()
+            .take(MAX_EXPORTED)
+            .map(|(record, _)| format_line(record))
+            .collect()
+    }
+
+    /// Adds the result of another gateway's [`Self::export_recent`]. Returns whether any of it is
+    /// new.
+    pub async fn import(&self, lines: &str) -> bool {
+        let has_new =
+            self.add_committed(lines.split_inclusive('\n').filter_map(parse_line).collect());
+        self.save().await;
+        has_new
+    }
+
+    /// Adds revocations that were just committed. They are unconfirmed until they are read back,
+    /// because the database can lose them in between. Returns whether any is new.
+    pub(crate) fn add_committed(&self, mut revocations: Vec<Revocation>) -> bool {
+        let mut state = self.state.lock();
+        revocations.retain(|revocation| state.insert(revocation));
+        let has_new = !revocations.is_empty();
+        let now = Some(Instant::now());
         state
             .unconfirmed
+            .extend(revocations.into_iter().map(|revocation| (revocation, now)));
+        has_new
+    }
+
+    /// Adds revocations that the database has.
+    pub(crate) fn add_stored(&self, revocations: impl IntoIterator<Item = Revocation>) {
+        let mut state = self.state.lock();
+        for revocation in revocations {
+            state.insert(&revocation);
+            state.unconfirmed.remove(&revocation);
+        }
+    }
+
+    /// Forgets which revocations the database has, because it may have gone back in time.
+    pub(crate) fn mark_unconfirmed(&self) {
+        let mut state = self.state.lock();
+        state.unconfirmed = state
+            .records
+            .keys()
+            .map(|record| (record.clone(), None))
+            .collect();
+    }
+
+    /// Returns up to `limit` revocations that still matter, and that the database did not have
+    /// although it was read at `read_at`.
+    pub(crate) fn list_missing(
+        &self,
+        read_at: Option<Instant>,
+        now_s: u64,
+        limit: usize,
+    ) -> Vec<Revocation> {
+        let state = self.state.lock();
+        let missing = state
+            .unconfirmed
             .iter()
-            .filter(|record| !record.is_expired(now_s))
+            .filter(|(record, at)| **at <= read_at && !record.is_expired(now_s));
+        missing
             .take(limit)
-            .cloned()
+            .map(|(record, _)| record.clone())
             .collect()
     }
 
     pub(crate) fn forget_expired(&self, before_s: u64) {
         let mut state = self.state.lock();
-        state.records.retain(|record| !record.is_expired(before_s));
+        state
+            .records
+            .retain(|record, _| !record.is_expired(before_s));
         state
             .unconfirmed
-            .retain(|record| !record.is_expired(before_s));
+            .retain(|record, _| !record.is_expired(before_s));
         state.unsaved.retain(|record| !record.is_expired(before_s));
     }
 
@@ -240,7 +269,11 @@ impl JournalState {
             Credential::Lock(id) => drop(self.locks.remove(id)),
             _ => {}
         }
-        self.records.insert(revocation.clone())
+        let is_new = !self.records.contains_key(revocation);
+        if is_new {
+            self.records.insert(revocation.clone(), Instant::now());
+        }
+        is_new
     }
 
     fn is_unlocked(&self, id: LockId) -> bool {
@@ -248,7 +281,7 @@ impl JournalState {
         self.records
             .range(&first..)
             .next()
-            .is_some_and(|record| record.credential == first.credential)
+            .is_some_and(|(record, _)| record.credential == first.credential)
     }
 }
 
@@ -264,7 +297,7 @@ impl JournalFile {
             self.line_count = Some(line_count + unsaved.len());
             return Ok(());
         }
-        let records: Vec<_> = state.lock().records.iter().cloned().collect();
+        let records: Vec<_> = state.lock().records.keys().cloned().collect();
         if let Err(error) = write_private(&self.path, format_lines(&records).as_bytes()) {
             state.lock().unsaved.extend(unsaved);
             return Err(error);
@@ -284,7 +317,7 @@ fn format_lines(records: &[Revocation]) -> String {
     records.iter().map(format_line).collect()
 }
 
-pub(crate) fn format_line(
+fn format_line(
     Revocation {
         credential,
         created_ms,
@@ -296,7 +329,7 @@ pub(crate) fn format_line(
     format!("{created_ms} {effective_s} {expires_s} {credential}\n")
 }
 
-pub(crate) fn parse_line(line: &str) -> Option<Revocation> {
+fn parse_line(line: &str) -> Option<Revocation> {
     let mut fields = line.strip_suffix('\n')?.splitn(4, ' ');
     let created_ms = fields.next()?.parse().ok()?;
     let effective_s = fields.next()?.parse().ok()?;
@@ -345,7 +378,7 @@ mod tests {
         fs::write(&path, text.trim_end()).unwrap();
         add(&open(&path).await, &records[2..]).await;
         assert_eq!(
-            open(&path).await.list_missing(0, 9),
+            open(&path).await.list_missing(None, 0, 9),
             [records[0].clone(), records[2].clone()]
         );
     }
@@ -358,7 +391,10 @@ mod tests {
         add(&journal, &[revocation(1, None)]).await;
         fs::create_dir(dir.path().join("later")).unwrap();
         journal.save().await;
-        assert_eq!(open(&path).await.list_missing(0, 9), [revocation(1, None)]);
+        assert_eq!(
+            open(&path).await.list_missing(None, 0, 9),
+            [revocation(1, None)]
+        );
     }
 
     #[tokio::test]
@@ -376,22 +412,23 @@ mod tests {
         journal.forget_expired(5);
         add(&journal, &[revocation(10, None)]).await;
         assert_eq!(
-            open(&path).await.list_missing(0, 99),
+            open(&path).await.list_missing(None, 0, 99),
             [revocation(10, None)]
         );
     }
 
-    #[test]
-    fn row_with_a_reused_number_restarts_the_read() {
+    #[tokio::test]
+    async fn revocation_is_missing_only_if_a_later_read_lacks_it() {
         let journal = RevocationJournal::default();
-        let row =
-            |number, nonce, byte| (RowPosition { number, nonce }, Some(revocation(byte, None)));
-        assert!(journal.add_rows(vec![row(1, 10, 1), row(2, 20, 2)]));
-        assert!(journal.add_rows(vec![row(2, 20, 2)]));
-        assert_eq!(journal.list_missing(0, 9), []);
-        // The database lost both rows. It got a new one, and the second from another gateway.
-        assert!(!journal.add_rows(vec![row(2, 40, 2)]));
-        assert!(journal.add_rows(vec![row(1, 30, 3), row(2, 40, 2)]));
-        assert_eq!(journal.list_missing(0, 9), [revocation(1, None)]);
+        let before = Instant::now().checked_sub(Duration::from_millis(1));
+        add(&journal, &[revocation(1, None), revocation(2, None)]).await;
+        assert_eq!(journal.list_missing(before, 0, 9), []);
+        journal.add_stored([revocation(2, None)]);
+        assert_eq!(
+            journal.list_missing(Some(Instant::now()), 0, 9),
+            [revocation(1, None)]
+        );
+        journal.mark_unconfirmed();
+        assert_eq!(journal.list_missing(before, 0, 9).len(), 2);
     }
 }

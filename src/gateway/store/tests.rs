@@ -15,6 +15,8 @@ use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, T
 
 use super::*;
 
+mod change_feed;
+mod concurrency;
 mod dedicated_ports;
 mod export_import;
 mod group_states;
@@ -24,6 +26,8 @@ mod revocations;
 mod tls;
 mod webhooks;
 
+use change_feed::{deleted_revocation_is_a_reset, feed_names_the_rows_that_changed};
+use concurrency::{racing_writers_never_exceed_a_quota, racing_writers_never_share_a_port_or_name};
 use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
     resources_and_callers_cannot_take_each_others_ports,
@@ -138,7 +142,7 @@ on_each_store![
     agent_needs_approval_if_token_requires_it,
     each_invalid_token_has_distinct_rejection,
     one_of_concurrent_commits_wins,
-    revocations_are_permanent_and_ordered,
+    agent_revocations_are_permanent,
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired,
     revoked_token_cannot_be_declared_again,
@@ -156,7 +160,10 @@ on_each_store![
     previous_token_is_found_after_renewal,
     audit_log_is_paginated_and_filtered,
     audit_log_expires_by_age_then_evicts_largest_source,
-    change_counter_tracks_only_cached_data,
+    feed_names_the_rows_that_changed,
+    deleted_revocation_is_a_reset,
+    racing_writers_never_exceed_a_quota,
+    racing_writers_never_share_a_port_or_name,
     gateways_are_listed_until_deregistered,
     one_of_concurrent_site_records_wins,
     contacts_are_listed_for_each_live_peer,
@@ -293,7 +300,6 @@ async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {
         store.settings().get("k").await.unwrap().as_deref(),
         Some("one")
     );
-    let before = store.changes().counter().await.unwrap();
     assert!(
         !store
             .settings()
@@ -302,7 +308,6 @@ async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {
             .unwrap(),
         "the expected value is stale"
     );
-    assert_eq!(store.changes().counter().await.unwrap(), before);
     assert!(
         store
             .settings()
@@ -314,7 +319,6 @@ async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {
         store.settings().get("k").await.unwrap().as_deref(),
         Some("two")
     );
-    assert_ne!(store.changes().counter().await.unwrap(), before);
 }
 
 async fn names_are_unique_per_owner_and_reusable_after_deletion(fixture: TestStore) {
@@ -612,7 +616,7 @@ async fn each_invalid_token_has_distinct_rejection(fixture: TestStore) {
     );
 }
 
-async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
+async fn agent_revocations_are_permanent(fixture: TestStore) {
     let store = &fixture.store;
     let site = create_group(store, 1).await;
     let token_id = create_token(store, 1, &site, None).await;
@@ -643,27 +647,13 @@ async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
         ),
         ("ab", NOW + 9, Some(NOW))
     );
-    let first = store.agents().revocations_after(0).await.unwrap();
-    assert_eq!(
-        first
-            .iter()
-            .map(|reported| (reported.group, reported.agent))
-            .collect::<Vec<_>>(),
-        [(site.id, one)]
-    );
     assert_eq!(store.groups().delete(site.id, NOW).await.unwrap(), [two]);
-    let changes = store
+    let agents = store
         .agents()
-        .revocations_after(first[0].number)
+        .list_changed(&Keys::Only([site.id].into()))
         .await
         .unwrap();
-    assert_eq!(
-        changes
-            .iter()
-            .map(|revocation| revocation.agent)
-            .collect::<Vec<_>>(),
-        [two]
-    );
+    assert_eq!(agents.iter().filter(|agent| agent.is_revoked()).count(), 2);
     let unknown = AgentId::from_random(77);
     assert!(matches!(
         store.agents().revoke(unknown, NOW).await,
@@ -689,11 +679,14 @@ async fn only_swept_agents_are_purged(fixture: TestStore) {
             .await
             .unwrap();
     }
+    for (before_s, due) in [(NOW, &[][..]), (NOW + 1, &[swept])] {
+        let listed = store.agents().list_swept(before_s, 9).await.unwrap();
+        assert_eq!(listed.iter().map(|agent| agent.id).collect::<Vec<_>>(), due);
+    }
     for id in ids {
         store.agents().purge_swept(id).await.unwrap();
         assert_eq!(store.agents().get(id).await.unwrap().is_none(), id == swept);
     }
-    assert_eq!(store.agents().revocations_after(0).await.unwrap().len(), 1);
 }
 
 async fn last_admin_cannot_be_deleted(fixture: TestStore) {
@@ -1421,42 +1414,6 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore)
     );
 }
 
-async fn change_counter_tracks_only_cached_data(fixture: TestStore) {
-    let store = &fixture.store;
-    let mut last = store.changes().counter().await.unwrap();
-    let mut changes = async || {
-        let now = store.changes().counter().await.unwrap();
-        std::mem::replace(&mut last, now) != now
-    };
-    let site = create_group(store, 1).await;
-    assert!(changes().await, "a group");
-    let token_id = create_token(store, 1, &site, None).await;
-    let agent = enroll_agent(store, 1, &site, token_id).await;
-    store.audit_log().append(&audit_entry(1)).await.unwrap();
-    assert!(!changes().await, "gateways do not cache these");
-    store.agents().revoke(agent, NOW).await.unwrap();
-    assert!(changes().await, "a revocation");
-    store.agents().revoke(agent, NOW).await.unwrap();
-    assert!(!changes().await, "it was already revoked");
-    let others = store
-        .changes()
-        .counter_without_group_states()
-        .await
-        .unwrap();
-    commit(store, site.id, &Default::default(), "db", ":5000").await;
-    assert!(changes().await, "a config");
-    assert_eq!(
-        store
-            .changes()
-            .counter_without_group_states()
-            .await
-            .unwrap(),
-        others
-    );
-    store.groups().delete(site.id, NOW).await.unwrap();
-    assert!(changes().await, "a deleted group");
-}
-
 async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
     let store = &fixture.store;
     let gateway = |number: u64, url: &str| GatewayRecord {
@@ -1466,7 +1423,6 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
         version: "1".to_owned(),
         heartbeat_age_s: 0,
     };
-    let first = store.changes().counter().await.unwrap();
     store
         .gateways()
         .heartbeat(&gateway(1, "https://a"))
@@ -1482,17 +1438,17 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
         .heartbeat(&gateway(1, "https://c"))
         .await
         .unwrap();
-    let reported = store.changes().counter().await.unwrap();
-    assert_eq!(reported, first + 3);
+    let changes = store.changes().subscribe(&[Table::Gateways]);
+    change_feed::read(store, &changes).await.finish();
     store
         .gateways()
         .heartbeat(&gateway(1, "https://c"))
         .await
         .unwrap();
-    assert_eq!(
-        store.changes().counter().await.unwrap(),
-        reported,
-        "an unchanged heartbeat notifies no one"
+    let heartbeat = change_feed::read(store, &changes).await;
+    assert!(
+        !heartbeat.affects(Table::Gateways),
+        "an unchanged heartbeat is no change"
     );
     let listed = store.gateways().list().await.unwrap();
     assert!(listed.iter().all(GatewayRecord::is_alive));
@@ -1505,7 +1461,12 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
         .await
         .unwrap();
     assert_eq!(store.gateways().list().await.unwrap().len(), 1);
-    assert_eq!(store.changes().counter().await.unwrap(), reported + 1);
+    assert_eq!(
+        change_feed::read(store, &changes)
+            .await
+            .affects(Table::Gateways),
+        store.is_shared()
+    );
     assert!(
         !GatewayRecord {
             heartbeat_age_s: 11,
@@ -1602,22 +1563,6 @@ async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {
     store.gateways().deregister(one.id).await.unwrap();
     assert_eq!(store.observations().list().await.unwrap().len(), 1);
     assert_eq!(store.observations().get(one.id).await.unwrap(), None);
-}
-
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn change_by_other_gateway_triggers_notification() {
-    let fixture = TestStore::postgres().await;
-    let other = Store::open(&fixture.location).await.unwrap();
-    let mut notifications = other.changes().subscribe();
-    // A notification is always sent once the listener has connected.
-    notifications.changed().await.unwrap();
-    notifications.mark_unchanged();
-    create_group(&fixture.store, 1).await;
-    tokio::time::timeout(std::time::Duration::from_secs(5), notifications.changed())
-        .await
-        .unwrap()
-        .unwrap();
 }
 
 async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {

@@ -16,7 +16,7 @@ use warren_core::{
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_proxy::ingress::{IngressError, bind::parse_listen_address};
-use warren_store::{AuditRecord, GroupRecord, Scope, UserRole, audit_writer};
+use warren_store::{AuditRecord, GroupRecord, Scope, StoreError, UserRole, audit_writer};
 
 use super::ScopedApi;
 use crate::{auth::Actor, error::Problem};
@@ -268,7 +268,9 @@ impl From<CommitError> for Problem {
         let error = match error {
             CommitError::Edit(error) => error,
             CommitError::Port(error) => return error.into(),
-            CommitError::Read(error) => return error.into(),
+            CommitError::Read(error) | CommitError::Write(error @ StoreError::QuotaExceeded(_)) => {
+                return error.into();
+            }
             // A read-only database has certainly not committed anything.
             CommitError::Write(error) if error.is_read_only() => return error.into(),
             CommitError::Write(error) => return Self::from(error).after_possible_change(),

@@ -28,7 +28,7 @@ use warren_identity::{
 };
 use warren_net::kubernetes::{KubernetesApi, KubernetesError};
 use warren_store::{
-    Store,
+    Store, Subscription, Table,
     audit_writer::{self, AuditDropReason, count_dropped_entries},
 };
 
@@ -81,8 +81,7 @@ enum FetchKeysError {
 /// The rules of all groups, by cluster, with the parsed keys of each remote cluster.
 #[derive(Debug, Default)]
 struct RuleIndex {
-    /// The store's change counter when the rules were read.
-    version: u64,
+    stored: BTreeMap<GroupId, String>,
     local: Vec<(GroupId, ServiceAccountRule)>,
     remote: BTreeMap<RemoteCluster, (Jwks, Vec<(GroupId, ServiceAccountRule)>)>,
 }
@@ -107,9 +106,38 @@ struct RejectionAuditLimits {
 pub(super) struct ServiceAccountVerifier {
     store: Store,
     api: Option<KubernetesApi>,
-    index: Mutex<Arc<RuleIndex>>,
+    changes: Subscription,
+    /// Locked while it is updated.
+    index: tokio::sync::Mutex<Arc<RuleIndex>>,
     local: Arc<tokio::sync::Mutex<LocalCluster>>,
     audit_limits: Mutex<RejectionAuditLimits>,
+}
+
+impl RuleIndex {
+    fn new(stored: BTreeMap<GroupId, String>) -> Result<Self, Problem> {
+        let mut index = Self::default();
+        for (&group, rules) in &stored {
+            for rule in ServiceAccountRule::decode_all(rules)? {
+                let Some(cluster) = &rule.cluster else {
+                    index.local.push((group, rule));
+                    continue;
+                };
+                let parse = || {
+                    (
+                        parse_cluster_keys(&cluster.keys).unwrap_or_default(),
+                        Vec::new(),
+                    )
+                };
+                index
+                    .remote
+                    .entry(cluster.clone())
+                    .or_insert_with(parse)
+                    .1
+                    .push((group, rule));
+            }
+        }
+        Ok(Self { stored, ..index })
+    }
 }
 
 impl ServiceAccountVerifier {
@@ -122,7 +150,8 @@ impl ServiceAccountVerifier {
         Self {
             store: context.store.clone(),
             api: context.config.kubernetes.api(),
-            index: Mutex::default(),
+            changes: context.store.changes().subscribe(&[Table::Groups]),
+            index: tokio::sync::Mutex::default(),
             local: Arc::default(),
             audit_limits: Mutex::new(audit_limits),
         }
@@ -172,38 +201,21 @@ impl ServiceAccountVerifier {
     }
 
     async fn load_rules(&self) -> Result<Arc<RuleIndex>, Problem> {
-        let version = self.store.changes().counter_without_group_states().await?;
-        let cached = self.index.lock().clone();
-        if cached.version == version {
-            return Ok(cached);
+        self.store.changes().poll().await?;
+        let mut cached = self.index.lock().await;
+        let changes = self.changes.take();
+        if !changes.affects(Table::Groups) {
+            return Ok(cached.clone());
         }
-        let mut index = RuleIndex {
-            version,
-            ..RuleIndex::default()
-        };
-        for (group, stored) in self.store.groups().list_service_accounts().await? {
-            for rule in ServiceAccountRule::decode_all(&stored)? {
-                let Some(cluster) = &rule.cluster else {
-                    index.local.push((group, rule));
-                    continue;
-                };
-                let parse = || {
-                    (
-                        parse_cluster_keys(&cluster.keys).unwrap_or_default(),
-                        Vec::new(),
-                    )
-                };
-                index
-                    .remote
-                    .entry(cluster.clone())
-                    .or_insert_with(parse)
-                    .1
-                    .push((group, rule));
-            }
+        let groups = changes.keys(Table::Groups);
+        let mut stored = cached.stored.clone();
+        groups.remove_from(&mut stored);
+        stored.extend(self.store.groups().list_service_accounts(&groups).await?);
+        if stored != cached.stored {
+            *cached = Arc::new(RuleIndex::new(stored)?);
         }
-        let index = Arc::new(index);
-        *self.index.lock() = index.clone();
-        Ok(index)
+        changes.finish();
+        Ok(cached.clone())
     }
 
     /// Returns whether the gateway's own cluster signed `token`, or `None` if its keys are

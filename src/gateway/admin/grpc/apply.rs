@@ -31,7 +31,7 @@ use warren_proxy::{
     registry::Registry,
 };
 use warren_store::{
-    CallerRecord, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
+    CallerRecord, Keys, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
 };
 
 use super::callers::derive_scram_verifier;
@@ -368,7 +368,7 @@ async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
     if store.is_shared() {
         connected = store.agents().connected_to_any_gateway().await?;
     }
-    let rules = store.groups().list_service_accounts().await?;
+    let rules = store.groups().list_service_accounts(&Keys::All).await?;
     let agents = api.store.agents().await?;
     let records = api.store.groups().await?;
     let mut groups = Vec::new();

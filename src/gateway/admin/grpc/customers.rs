@@ -15,7 +15,7 @@ use warren_core::{
     limits::quota::{MAX_LIMIT, Quota, Quotas},
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
 };
-use warren_store::{CustomerRecord, GroupRecord, Scope, Updated, clock::now_s};
+use warren_store::{CustomerRecord, GroupRecord, Keys, Scope, Updated, clock::now_s};
 
 use super::{AdminServices, RpcResult};
 use crate::{
@@ -147,7 +147,12 @@ async fn update_customer(
                 });
             api.audit.record_lines(lines.collect());
         }
-        api.context.registry.quotas().reload(store).await?;
+        let changed = Keys::Only([new.id].into());
+        api.context
+            .registry
+            .quotas()
+            .reload(store, &changed)
+            .await?;
     }
     Ok(customer_to_proto(&api, new, &groups))
 }

@@ -167,7 +167,12 @@ impl TestGateway {
     pub(crate) async fn stored_resource_count(&self) -> usize {
         let states = self.context.store.group_states();
         let mut count = 0;
-        for group in states.list_changes().await.unwrap().into_keys() {
+        for group in states
+            .list_changes(&warren_store::Keys::All)
+            .await
+            .unwrap()
+            .into_keys()
+        {
             count += states
                 .load(group, &Arc::default())
                 .await

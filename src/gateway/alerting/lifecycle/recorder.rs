@@ -15,7 +15,9 @@ use warren_core::{
     id::{GatewayId, GroupId, Name},
     metadata::Metadata,
 };
-use warren_store::{GroupSubjects, LifecycleChange, NewEvent, Result, clock::now_ms};
+use warren_store::{
+    GroupSubjects, LifecycleChange, NewEvent, Result, Subscription, Table, clock::now_ms,
+};
 
 use super::{
     event::{EventData, EventObject, ObjectMetadata, RESOURCE_DELETED},
@@ -41,7 +43,7 @@ struct Recorder<'a> {
     started: Instant,
     clock: TrackerClock,
     /// The store's change counter when deleted groups were last listed.
-    change_counter: Option<u64>,
+    group_changes: Subscription,
     metadata_refreshed: Instant,
 }
 
@@ -93,6 +95,7 @@ impl<'a> Recorder<'a> {
                 },
             )
         });
+        let group_changes = task.store.changes().subscribe(&[Table::Groups]);
         Ok(Self {
             task,
             groups: groups.collect(),
@@ -103,7 +106,7 @@ impl<'a> Recorder<'a> {
                 now_ms: 0,
                 disrupted_ms: 0,
             },
-            change_counter: None,
+            group_changes,
             metadata_refreshed: Instant::now(),
         })
     }
@@ -178,20 +181,18 @@ impl<'a> Recorder<'a> {
     }
 
     async fn list_deleted_groups(&mut self) -> Result<Vec<GroupId>> {
-        let counter = self
-            .task
-            .store
-            .changes()
-            .counter_without_group_states()
-            .await?;
-        if self.change_counter.replace(counter) == Some(counter) {
+        let changes = self.group_changes.take();
+        if !changes.affects(Table::Groups) {
             return Ok(Vec::new());
         }
-        self.task
+        let deleted = self
+            .task
             .store
             .lifecycle_events()
             .list_deleted_groups()
-            .await
+            .await?;
+        changes.finish();
+        Ok(deleted)
     }
 
     /// Returns the groups whose state must be saved, each with no transitions.

@@ -2,7 +2,7 @@
 //! applies its decisions.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, btree_map::Entry},
     error::Error,
     sync::{
         Arc,
@@ -73,7 +73,7 @@ pub struct GroupHandle {
     /// Held from the read of the store to the write, so that this gateway's requests do not
     /// conflict.
     pub(super) turn: tokio::sync::Mutex<()>,
-    /// Limits the config changes that agents cause, since each is written to the store and notifies
+    /// Limits the config changes that agents cause, since each is written to the store and read by
     /// every gateway.
     pub(super) declarations: Mutex<RateLimit<()>>,
     stop: CancellationToken,
@@ -88,7 +88,6 @@ struct HandleState {
     decision: RoutingInputs,
     /// Each agent's last members with their digest, which is worth computing only once.
     members: BTreeMap<AgentId, ReportedMembers>,
-    is_inquiring: bool,
 }
 
 impl GroupHandle {
@@ -98,7 +97,6 @@ impl GroupHandle {
             controller,
             decision: RoutingInputs::default(),
             members: BTreeMap::new(),
-            is_inquiring: false,
         };
         let handle = Arc::new(Self {
             id,
@@ -134,7 +132,14 @@ impl GroupHandle {
     /// Fails if the store is unavailable. Its local copy is never used.
     pub async fn refresh(&self) -> Result<Arc<SignedConfig>, StoreError> {
         let known = self.read(|controller| controller.config().clone());
-        self.on_loaded(self.store().group_states().load(self.id, &known).await?)
+        let change = self.services.stale.lock().get(&self.id).copied();
+        let loaded = self.on_loaded(self.store().group_states().load(self.id, &known).await?);
+        if let Entry::Occupied(latest) = self.services.stale.lock().entry(self.id)
+            && Some(*latest.get()) == change
+        {
+            latest.remove();
+        }
+        loaded
     }
 
     /// Waits until `condition` holds, and returns `false` if `deadline` comes first.
@@ -206,10 +211,6 @@ impl GroupHandle {
         &self.services.store
     }
 
-    pub(super) fn is_inquiring(&self) -> bool {
-        self.state.lock().is_inquiring
-    }
-
     pub(super) fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
@@ -229,6 +230,8 @@ impl GroupHandle {
     pub(super) fn stop(&self) {
         let _state = self.state.lock();
         self.stop.cancel();
+        self.services.stale.lock().remove(&self.id);
+        self.services.inquiring.lock().remove(&self.id);
         self.services
             .ingress
             .close_stale_ports(self.id, &SignedConfig::default());
@@ -252,7 +255,10 @@ impl GroupHandle {
                         async move { audit::report(handle.store(), handle.id, notice).await },
                     );
                 }
-                state.is_inquiring = state.controller.needs_peer_contacts();
+                match state.controller.needs_peer_contacts() {
+                    true => self.services.inquiring.lock().insert(self.id),
+                    false => self.services.inquiring.lock().remove(&self.id),
+                };
                 state.controller.next_poll_ms(now)
             };
             tokio::select! {

@@ -9,10 +9,10 @@
 //! chooses ports ([`lease`]), and follows the store's changes ([`sync`]).
 //!
 //! A port has no credential of its own, so serving it from an outdated copy could connect one
-//! customer's client to another customer's resource. A gateway with a shared store therefore opens
-//! a session only if it read the table less than [`MAX_STALENESS`] before the connection arrived,
-//! which is shorter than the time before a port is reused. [`outage`] decides how long the open
-//! sessions continue without the store.
+//! customer's client to another customer's resource. The store gives a released port to another
+//! resource only after its quarantine. A gateway that cannot read the store therefore serves its
+//! leases for less than that time after they were last verified, by the store or through a peer
+//! ([`outage`]).
 
 use std::{
     collections::BTreeMap,
@@ -23,13 +23,16 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, time::timeout};
 use tokio_util::sync::DropGuard;
 use warren_core::config::{Protocol, ResourceType};
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::listener::Listener;
 use warren_net::sampled;
-use warren_store::{DedicatedPort, PortHolder, PortOwner, PortRecord, StoreError, clock::now_s};
+use warren_store::{
+    DedicatedPort, PortHolder, PortOwner, PortRecord, Store, StoreError, StoreHealth, Subscription,
+    Table, clock::now_s,
+};
 
 use super::{
     IngressInner,
@@ -52,8 +55,13 @@ mod sync;
 pub use lease::LeaseError;
 use restore::LeaseSuspension;
 
-/// How old a gateway's copy of the table may be when a connection arrives.
+/// If a gateway's copy of the table is older when a connection arrives, it tries to update it first.
 const MAX_STALENESS: Duration = Duration::from_millis(900);
+/// How long the connection waits for that.
+const UPDATE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A quarantine counts from the start of the transaction that releases the port, not from its
+/// commit. Leases close this much before it can end, or after half of a short one.
+const QUARANTINE_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct DedicatedPorts {
@@ -62,6 +70,9 @@ pub(super) struct DedicatedPorts {
     outage_timeout: Duration,
     /// Set before the first stored lease is served.
     suspension: OnceLock<LeaseSuspension>,
+    changes: Subscription,
+    /// When a peer gateway was last asked to confirm the leases, if it answered.
+    confirmed_at: Mutex<Option<Instant>>,
     state: Mutex<DedicatedState>,
 }
 
@@ -71,6 +82,8 @@ struct DedicatedState {
     host: IpAddr,
     /// Has the ports in the range. Its clock is the store's at the last read.
     allocator: PortAllocator,
+    /// How far the store's clock is ahead of this host's, modulo 2⁶⁴.
+    clock_offset_s: u64,
     /// The latest known change of each port, including those outside the range.
     versions: BTreeMap<u16, u64>,
     /// The ports that the store has assigned to a caller, who may have expired.
@@ -89,28 +102,22 @@ struct LeasedPort {
 }
 
 impl DedicatedPorts {
-    pub(super) fn new(config: &IngressConfig) -> Self {
-        let IngressConfig {
-            host,
-            dedicated_ports: range,
-            dedicated_port_quarantine: quarantine,
-            ..
-        } = *config;
-        let allocator = PortAllocator::new(range, quarantine.as_secs(), 0);
-        let state = DedicatedState {
-            range,
-            host,
-            allocator,
-            versions: BTreeMap::new(),
-            leased: BTreeMap::new(),
-        };
+    pub(super) fn new(config: &IngressConfig, store: &Store) -> Self {
         Self {
-            range,
-            quarantine,
+            range: config.dedicated_ports,
+            quarantine: config.dedicated_port_quarantine,
             outage_timeout: config.dedicated_port_outage_timeout,
             suspension: OnceLock::new(),
-            state: Mutex::new(state),
+            changes: store.changes().subscribe(&[Table::Ports]),
+            confirmed_at: Mutex::default(),
+            state: Mutex::new(DedicatedState::new(config)),
         }
+    }
+
+    /// Returns how long after their last verification the leases take new connections.
+    fn max_unverified_age(&self) -> Duration {
+        let safe = self.quarantine - QUARANTINE_MARGIN.min(self.quarantine / 2);
+        self.outage_timeout.min(safe)
     }
 }
 
@@ -121,6 +128,18 @@ impl Drop for LeasedPort {
 }
 
 impl DedicatedState {
+    fn new(config: &IngressConfig) -> Self {
+        let range = config.dedicated_ports;
+        Self {
+            range,
+            host: config.host,
+            allocator: PortAllocator::new(range, config.dedicated_port_quarantine.as_secs(), 0),
+            clock_offset_s: 0,
+            versions: BTreeMap::new(),
+            leased: BTreeMap::new(),
+        }
+    }
+
     /// Applies a record from the store, unless a later change of its port is already known.
     fn apply(&mut self, record: &PortRecord) {
         let DedicatedPort {
@@ -182,22 +201,29 @@ impl DedicatedState {
 }
 
 impl IngressInner {
-    /// Binds the ports of valid leases that are not listening.
-    fn bind_leased_ports(self: &Arc<Self>, state: &mut DedicatedState) {
+    /// Binds those of `ports` that have a valid lease and are not listening.
+    fn bind_leased_ports(
+        self: &Arc<Self>,
+        state: &mut DedicatedState,
+        ports: impl IntoIterator<Item = u16>,
+    ) {
         let now_s = now_s();
         let now = Instant::now();
         let Some(suspension) = self.dedicated.suspension.get() else {
             return;
         };
-        for (port, leased) in &mut state.leased {
-            let address = SocketAddr::new(self.host, *port);
+        for port in ports {
+            let Some(leased) = state.leased.get_mut(&port) else {
+                continue;
+            };
+            let address = SocketAddr::new(self.host, port);
             // The request that has reserved a port brings its own listener.
             let is_settled =
                 leased.listening.is_some() || self.reserved.lock().contains_key(&address);
             if is_settled || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
                 continue;
             }
-            if suspension.applies_to(state.versions.get(port).copied(), now) {
+            if suspension.applies_to(state.versions.get(&port).copied(), now) {
                 continue;
             }
             match bind::bind_resource_port(address, self.dead_peer_timeout) {
@@ -233,7 +259,7 @@ impl IngressInner {
         });
     }
 
-    /// Serves a connection once it is certain that the port still belongs to this lease.
+    /// Serves a connection once it is certain that the port has not gone to another resource.
     fn accept_if_current(
         self: &Arc<Self>,
         socket: TcpStream,
@@ -247,11 +273,6 @@ impl IngressInner {
         if is_same_protocol && self.is_port_table_fresh(MAX_STALENESS) {
             return self.accept_for_lease(socket, from, lease.clone(), protocol);
         }
-        let max_age = if is_same_protocol {
-            MAX_STALENESS
-        } else {
-            Duration::ZERO
-        };
         let Some(callers) = self.logins.get() else {
             return;
         };
@@ -259,11 +280,11 @@ impl IngressInner {
         let lease = lease.clone();
         let mut ticket = callers.admit_unauthenticated(from);
         self.tasks.spawn(async move {
-            let is_fresh = tokio::select! {
-                is_fresh = inner.dispatcher.peers().port_sync().wait_until_fresh(max_age) => is_fresh,
+            let is_verified = tokio::select! {
+                is_verified = inner.verify_leases(is_same_protocol) => is_verified,
                 () = ticket.evicted() => false,
             };
-            if is_fresh {
+            if is_verified {
                 *lease.protocol.lock() = protocol;
                 return inner.accept_for_lease(socket, from, lease, protocol);
             }
@@ -273,6 +294,26 @@ impl IngressInner {
                 "the gateway could not verify the dedicated port, because its store is not responding";
             inner.dispatcher.sessions().record_rejection(Some(&lease.key), from, reason, detail);
         });
+    }
+
+    /// Tries to update the copy of the table. Returns whether a connection can be served.
+    async fn verify_leases(&self, is_same_protocol: bool) -> bool {
+        let port_sync = self.dispatcher.peers().port_sync();
+        let max_age = self.dedicated.max_unverified_age();
+        if !is_same_protocol {
+            return port_sync.wait_until_fresh(Duration::ZERO).await;
+        }
+        // The lease may have been released, so a store that is only slow is worth a short wait.
+        if !matches!(self.store.health(), StoreHealth::Unreachable { .. }) {
+            let _ = timeout(UPDATE_TIMEOUT, port_sync.wait_until_fresh(MAX_STALENESS)).await;
+        }
+        self.are_leases_verified(max_age)
+    }
+
+    /// Returns whether the store or a peer gateway has confirmed the leases within `max_age`.
+    fn are_leases_verified(&self, max_age: Duration) -> bool {
+        let confirmed_at = *self.dedicated.confirmed_at.lock();
+        self.is_port_table_fresh(max_age) || confirmed_at.is_some_and(|at| at.elapsed() <= max_age)
     }
 
     fn accept_for_lease(
@@ -354,9 +395,7 @@ mod tests {
     }
 
     fn empty_state() -> DedicatedState {
-        DedicatedPorts::new(&GatewayConfig::default().ingress)
-            .state
-            .into_inner()
+        DedicatedState::new(&GatewayConfig::default().ingress)
     }
 
     #[test]
@@ -385,12 +424,12 @@ mod tests {
         for restored in [vec![record(3, Some(1))], vec![record(4, None)], Vec::new()] {
             let mut state = empty_state();
             state.apply(&record(5, Some(2)));
-            state.replace_all(&restored, 4);
+            state.replace(&restored, &[(PORT, 4)].into());
             assert!(
                 state.leased.contains_key(&PORT),
                 "the port was leased during the read"
             );
-            state.replace_all(&restored, 5);
+            state.replace(&restored, &[(PORT, 5)].into());
             assert!(
                 state.leased.is_empty(),
                 "the previous caller does not get the port back either"

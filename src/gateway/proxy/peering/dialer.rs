@@ -23,7 +23,7 @@ use warren_net::{
     handover::Generation,
     tls::TlsFailure,
 };
-use warren_store::{Store, StoreError, StoreHealth, with_cached_reads};
+use warren_store::{Store, StoreError, StoreHealth, Table, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::{DialedStream, dial_with_server_name},
@@ -129,16 +129,15 @@ impl PeerConnector {
     /// Dials every live gateway until `stop` is canceled. Established tunnels are left for
     /// [`PeerGateways::drain`].
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut notifications = self.store.changes().subscribe();
+        let mut changes = self.store.changes().subscribe(&[Table::Gateways]);
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                () = stop.cancelled() => break,
-                _ = ticks.tick() => {}
-                // The sender is dropped only when the store closes during shutdown.
-                Ok(()) = notifications.changed() => {}
-            }
+                            () = stop.cancelled() => break,
+                            _ = ticks.tick() => {}
+            () = changes.changed() => changes.take().finish(),
+                        }
             let refreshed = tokio::select! {
                 () = stop.cancelled() => break,
                 refreshed = self.refresh_peers() => refreshed,

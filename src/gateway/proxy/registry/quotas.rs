@@ -7,7 +7,7 @@ use warren_core::{
     id::{CustomerId, Tenant},
     limits::quota::{Quota, Quotas},
 };
-use warren_store::{Store, StoreError};
+use warren_store::{Keys, Store, StoreError};
 
 /// Returned by [`Registry::quotas`](super::Registry::quotas).
 #[derive(Debug, Default)]
@@ -27,17 +27,24 @@ impl QuotaTable {
         *self.defaults.write() = defaults;
     }
 
-    /// Reads the limits that customers have of their own.
+    /// Reads the limits that `customers` have of their own.
     ///
     /// # Errors
     ///
     /// Fails if the store cannot be read, in which case the known limits stay in effect.
-    pub async fn reload(&self, store: &Store) -> Result<(), StoreError> {
-        let customers = store.customers().list_with_quotas().await?;
-        *self.by_customer.write() = customers
-            .into_iter()
-            .map(|customer| (customer.id, customer.quotas))
-            .collect();
+    pub async fn reload(
+        &self,
+        store: &Store,
+        customers: &Keys<CustomerId>,
+    ) -> Result<(), StoreError> {
+        let stored = store.customers().list_with_quotas(customers).await?;
+        let mut by_customer = self.by_customer.write();
+        customers.remove_from(&mut by_customer);
+        by_customer.extend(
+            stored
+                .into_iter()
+                .map(|customer| (customer.id, customer.quotas)),
+        );
         Ok(())
     }
 

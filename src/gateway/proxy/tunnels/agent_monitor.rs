@@ -21,7 +21,7 @@ use warren_core::{
     status::ConditionKind,
 };
 use warren_store::{
-    AgentRecord, Result, Store,
+    AgentRecord, Keys, Result, Store, Subscription, Table,
     clock::{format_timestamp, now_s},
 };
 use warren_tunnel::CloseReason;
@@ -39,8 +39,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// After a longer pause between two ticks, the gateway no longer knows how long agents have been
 /// offline.
 const MAX_TICK_GAP: Duration = Duration::from_secs(15);
-/// Maximum age of the agent records, for changes that the store does not announce.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between the checks that neither a change nor a tunnel prompts.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between searches for groups whose voters the store has forgotten.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval at which the last-seen time of connected agents is refreshed.
@@ -49,13 +49,13 @@ const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(300);
 const RESTORED_CONDITION_S: u64 = 86_400;
 /// How long status shows that the store had gone back in time.
 const ROLLBACK_CONDITION: Duration = Duration::from_secs(3_600);
-/// Maximum number of tunnels that are checked for a clone per reload.
+/// Maximum number of tunnels that are checked for a clone per tick.
 const MAX_CLONE_CHECKS: usize = 64;
 /// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run
 /// behind.
 const SWEPT_RETENTION_S: u64 = 86_400;
-/// Maximum number of records that are deleted per reload.
-const MAX_PURGES: usize = 100;
+/// Maximum number of records that are deleted per review.
+const MAX_PURGES: u32 = 100;
 
 /// One tunnel of each agent that is connected to this gateway.
 type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
@@ -70,7 +70,9 @@ pub struct AgentMonitor {
     ephemeral_timeout: Duration,
     /// The agents that are not revoked, by group.
     groups: BTreeMap<GroupId, BTreeMap<AgentId, AgentRecord>>,
-    change_counter: u64,
+    /// The groups with an agent that is ephemeral, was restored or lacks its peer address.
+    watched: BTreeSet<GroupId>,
+    changes: Subscription,
     /// The agents that were connected to this gateway when that was last saved, with their boot
     /// IDs.
     published: BTreeMap<AgentId, u64>,
@@ -78,7 +80,7 @@ pub struct AgentMonitor {
     seen: BTreeSet<AgentId>,
     /// The agents of the groups that have ephemeral agents.
     presence: BTreeMap<AgentId, AgentPresence>,
-    reloaded_at: Option<Instant>,
+    reviewed_at: Option<Instant>,
     addresses_checked_at: Option<Instant>,
     last_seen_saved_at: Option<Instant>,
     rolled_back_at: Option<Instant>,
@@ -108,9 +110,12 @@ fn is_peer_address(address: &str) -> bool {
     !address.contains(char::is_control) && address.parse::<Target>().is_ok()
 }
 
-fn is_swept_and_expired(agent: &AgentRecord, now_s: u64) -> bool {
-    agent.is_swept()
-        && now_s > agent.not_after_s.max(agent.revoked_s().unwrap_or(now_s)) + SWEPT_RETENTION_S
+fn needs_watching(agent: &AgentRecord) -> bool {
+    let history = &agent.history;
+    let is_restored = history
+        .restored_s
+        .is_some_and(|at_s| now_s() < at_s + RESTORED_CONDITION_S);
+    agent.ephemeral || is_restored || history.is_adopted && agent.peer_address.is_empty()
 }
 
 impl AgentMonitor {
@@ -122,16 +127,17 @@ impl AgentMonitor {
     ) -> Self {
         Self {
             tracker: IdentityTracker::new(registry.clone(), store.clone()),
+            changes: store.changes().subscribe(&[Table::Groups, Table::Agents]),
             registry,
             store,
             gateway,
             ephemeral_timeout,
             groups: BTreeMap::new(),
-            change_counter: 0,
+            watched: BTreeSet::new(),
             published: BTreeMap::new(),
             seen: BTreeSet::new(),
             presence: BTreeMap::new(),
-            reloaded_at: None,
+            reviewed_at: None,
             addresses_checked_at: None,
             last_seen_saved_at: None,
             rolled_back_at: None,
@@ -171,20 +177,33 @@ impl AgentMonitor {
             .into_iter()
             .map(|it| (it.agent, it))
             .collect();
-        let counter = self.store.changes().counter_without_group_states().await?;
-        let has_unknown = local.values().any(|tunnel| self.admitted(tunnel).is_none());
-        let is_due = take_if_due(&mut self.reloaded_at, RELOAD_INTERVAL);
-        if is_due || has_unknown || counter != self.change_counter {
-            self.reload().await?;
-            self.change_counter = counter;
-            self.check_tunnels(&local).await?;
-        }
+        // Agents may be unable to connect while the store fails, so this must fail too.
+        self.store.changes().poll().await?;
+        let changes = self.changes.take();
+        let unknown = local
+            .values()
+            .filter(|tunnel| self.admitted(tunnel).is_none());
+        let unknown = Keys::Only(unknown.map(|tunnel| tunnel.group).collect());
+        let groups = unknown
+            .union(changes.keys(Table::Groups))
+            .union(changes.keys(Table::Agents));
+        self.reload(&groups).await?;
+        changes.finish();
+        let is_due = take_if_due(&mut self.reviewed_at, REVIEW_INTERVAL);
+        let affected = local
+            .values()
+            .filter(|tunnel| is_due || groups.contains(&tunnel.group));
+        self.check_tunnels(affected.collect()).await?;
         self.publish_presence(&local, is_due).await?;
         if take_if_due(&mut self.addresses_checked_at, ADDRESS_CHECK_INTERVAL) {
             self.relearn_peer_addresses().await?;
         }
         self.sweep(&local).await?;
         if is_due {
+            self.watched
+                .clone()
+                .into_iter()
+                .for_each(|group| self.review(group));
             self.purge_swept().await?;
         }
         Ok(())
@@ -192,18 +211,16 @@ impl AgentMonitor {
 
     /// Deletes the records of swept agents whose revocation no longer matters.
     async fn purge_swept(&self) -> Result<()> {
-        let agents = self.store.agents().list().await?;
-        let due = agents.iter().filter(|agent| {
-            is_swept_and_expired(agent, now_s())
-                && !self
-                    .registry
-                    .routing_table(agent.group)
-                    .members
-                    .contains_key(&agent.id)
-        });
-        let due: Vec<AgentId> = due.map(|agent| agent.id).take(MAX_PURGES).collect();
-        for id in due {
-            self.store.agents().purge_swept(id).await?;
+        let before_s = now_s().saturating_sub(SWEPT_RETENTION_S);
+        for agent in self.store.agents().list_swept(before_s, MAX_PURGES).await? {
+            if !self
+                .registry
+                .routing_table(agent.group)
+                .members
+                .contains_key(&agent.id)
+            {
+                self.store.agents().purge_swept(agent.id).await?;
+            }
         }
         Ok(())
     }
@@ -215,29 +232,24 @@ impl AgentMonitor {
             .filter(|agent| agent.is_admitted())
     }
 
-    async fn reload(&mut self) -> Result<()> {
-        let agents = self.store.agents().list().await?;
-        self.groups.clear();
+    async fn reload(&mut self, groups: &Keys<GroupId>) -> Result<()> {
+        let agents = self.store.agents().list_changed(groups).await?;
+        groups.remove_from(&mut self.groups);
         for agent in agents.iter().filter(|agent| !agent.is_revoked()) {
             self.groups
                 .entry(agent.group)
                 .or_default()
                 .insert(agent.id, agent.clone());
-            if let Some(restored_s) = agent.history.restored_s {
-                let detail = format!("detected at {}", format_timestamp(restored_s));
-                let detail =
-                    (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
-                let subject = ConditionSubject::Agent(agent.id);
-                self.registry.health().set_condition(
-                    agent.group,
-                    &subject,
-                    ConditionKind::Restored,
-                    detail,
-                );
-            }
+        }
+        for group in agents
+            .iter()
+            .map(|agent| agent.group)
+            .collect::<BTreeSet<_>>()
+        {
+            self.review(group);
         }
         // The store was restored while this gateway was running.
-        for agent in agents.iter() {
+        for agent in &agents {
             if !agent.is_revoked()
                 && self.registry.is_revoked(agent.id)
                 && self
@@ -256,10 +268,43 @@ impl AgentMonitor {
         Ok(())
     }
 
+    /// Reports the group's restored agents, and decides whether the group needs periodic checks.
+    fn review(&mut self, group: GroupId) {
+        self.watched.remove(&group);
+        for agent in self
+            .groups
+            .get(&group)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+        {
+            if needs_watching(agent) {
+                self.watched.insert(group);
+            }
+            if let Some(restored_s) = agent.history.restored_s {
+                let detail = format!("detected at {}", format_timestamp(restored_s));
+                let detail =
+                    (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
+                let subject = ConditionSubject::Agent(agent.id);
+                self.registry.health().set_condition(
+                    group,
+                    &subject,
+                    ConditionKind::Restored,
+                    detail,
+                );
+            }
+        }
+    }
+
+    fn watched_groups(&self) -> impl Iterator<Item = (&GroupId, &BTreeMap<AgentId, AgentRecord>)> {
+        self.watched
+            .iter()
+            .filter_map(|group| self.groups.get_key_value(group))
+    }
+
     /// Checks the tunnels whose agent or process the store does not know.
-    async fn check_tunnels(&self, local: &LocalAgents) -> Result<()> {
+    async fn check_tunnels(&self, tunnels: Vec<&Arc<AgentTunnel>>) -> Result<()> {
         let mut checks = Vec::new();
-        for tunnel in local.values() {
+        for tunnel in tunnels {
             let Some(agent) = self.admitted(tunnel) else {
                 if self.store.agents().get(tunnel.agent).await?.is_none() {
                     // The agent receives the reason when it reconnects, and then authenticates
@@ -324,11 +369,15 @@ impl AgentMonitor {
 
     /// Relearns the peer addresses of the agents that a restored store had forgotten. They send
     /// them only rarely.
-    async fn relearn_peer_addresses(&mut self) -> Result<()> {
-        let agents = self.groups.values_mut().flat_map(BTreeMap::values_mut);
-        for agent in
-            agents.filter(|agent| agent.history.is_adopted && agent.peer_address.is_empty())
-        {
+    async fn relearn_peer_addresses(&self) -> Result<()> {
+        let agents: Vec<_> = self
+            .watched_groups()
+            .flat_map(|(_, agents)| agents.values())
+            .collect();
+        for agent in agents {
+            if !agent.history.is_adopted || !agent.peer_address.is_empty() {
+                continue;
+            }
             let Some(observed) = self.registry.group(agent.group) else {
                 continue;
             };
@@ -342,7 +391,6 @@ impl AgentMonitor {
                     .agents()
                     .set_peer_address(agent.id, &own.peer_address)
                     .await?;
-                agent.peer_address.clone_from(&own.peer_address);
             }
         }
         Ok(())
@@ -353,7 +401,7 @@ impl AgentMonitor {
     async fn sweep(&mut self, local: &LocalAgents) -> Result<()> {
         self.update_presence(local).await?;
         let mut gone = Vec::new();
-        for (group, agents) in &self.groups {
+        for (group, agents) in self.watched_groups() {
             let is_offline = |agent: &&AgentRecord| {
                 agent.ephemeral
                     && self
@@ -386,8 +434,8 @@ impl AgentMonitor {
 
     async fn update_presence(&mut self, local: &LocalAgents) -> Result<()> {
         let groups = self
-            .groups
-            .values()
+            .watched_groups()
+            .map(|(_, agents)| agents)
             .filter(|agents| agents.values().any(|agent| agent.ephemeral));
         let mut agents: Vec<&AgentRecord> = Vec::new();
         for group in groups {
@@ -500,10 +548,7 @@ impl AgentMonitor {
 
 #[cfg(test)]
 mod tests {
-    use warren_store::{
-        AgentState,
-        testing::{test_agent_id, test_agent_record},
-    };
+    use warren_store::testing::{test_agent_id, test_agent_record};
 
     use super::*;
     use crate::testing::{connect_agent, echo_handler, open_test_store};
@@ -550,6 +595,9 @@ mod tests {
             .entry(agent.group)
             .or_default()
             .insert(agent.id, agent);
+        monitor
+            .watched
+            .insert(warren_store::testing::test_group_id());
         monitor.update_presence(&LocalAgents::new()).await.unwrap();
         let before = monitor.presence[&test_agent_id(1)];
 
@@ -565,24 +613,6 @@ mod tests {
             (false, true, false)
         );
         assert!(after.since > before.since);
-    }
-
-    #[test]
-    fn swept_agent_is_kept_until_a_day_after_its_certificate_expires() {
-        let mut agent = AgentRecord {
-            state: AgentState::Revoked { at_s: 5 },
-            not_after_s: 9,
-            ..test_agent_record(test_agent_id(1))
-        };
-        assert!(
-            !is_swept_and_expired(&agent, u64::MAX),
-            "an admin revoked it"
-        );
-        agent.state = AgentState::Swept { at_s: 5 };
-        assert_eq!(
-            [9, 10].map(|at_s| is_swept_and_expired(&agent, at_s + SWEPT_RETENTION_S)),
-            [false, true]
-        );
     }
 
     #[test]

@@ -19,7 +19,7 @@ use warren_proxy::{
     metrics,
     sessions::traffic::SAMPLE_INTERVAL_S,
 };
-use warren_store::{AgentRecord, StoreError, StoreHealth, clock::now_ms, with_cached_reads};
+use warren_store::{StoreHealth, Table, clock::now_ms};
 
 use super::{
     GatewayComponents, UrlAdvertisement,
@@ -30,9 +30,6 @@ use super::{
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between group status updates. Determines the precision of a status's start time.
 const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reloads of the enrolled agents, for metrics and alerts. A group status request
-/// reads them from the store directly.
-const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(10);
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay before a renewed caller-facing certificate is used.
 const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -130,15 +127,14 @@ pub(super) async fn sample_traffic(components: GatewayComponents) {
 pub(super) async fn watch_ca(components: GatewayComponents) {
     let store = &components.state.store;
     let authority = &components.state.ca;
-    let mut changes = store.changes().subscribe();
+    let mut changes = store.changes().subscribe(&[Table::Settings]);
     let mut ticker = new_ticker(Timing::current().ca_reload_interval);
     let mut failed = false;
     loop {
         tokio::select! {
-            // This fails only when the store is being closed during shutdown.
-            Ok(()) = changes.changed() => {}
-            _ = ticker.tick() => {}
-        }
+        () = changes.changed() => changes.take().finish(),
+                    _ = ticker.tick() => {}
+                }
         let reloaded = async {
             if authority.reload(store).await? {
                 info!(
@@ -214,61 +210,10 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
     }
 }
 
-/// Periodically loads the enrolled agents into the registry. Runs until aborted.
-pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
-    let mut ticker = new_ticker(ENROLLED_AGENTS_INTERVAL);
-    let mut cloned = Vec::new();
-    loop {
-        ticker.tick().await;
-        match with_cached_reads(load_enrolled_agents(&components)).await {
-            Ok(found) => cloned = found,
-            Err(error) => warn!(
-                error = &error as &dyn Error,
-                "failed to list enrolled agents"
-            ),
-        }
-        // If the store is unavailable, set the previous counts again so that the gauges do not
-        // expire.
-        cloned
-            .iter()
-            .for_each(|(label, count)| metrics::set_cloned_agents(label, *count));
-    }
-}
-
 fn new_ticker(period: Duration) -> Interval {
     let mut ticker = interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticker
-}
-
-/// Loads the enrolled agents into the registry. Returns the number of cloned agent identities in
-/// each group.
-async fn load_enrolled_agents(
-    components: &GatewayComponents,
-) -> Result<Vec<(Arc<str>, usize)>, StoreError> {
-    let agents = components.state.store.agents().list().await?;
-    let mut groups: BTreeMap<GroupId, Vec<&AgentRecord>> = BTreeMap::new();
-    for agent in agents.iter() {
-        groups.entry(agent.group).or_default().push(agent);
-    }
-    let cloned = components
-        .registry
-        .directory()
-        .stored_groups()
-        .into_iter()
-        .map(|group| {
-            let agents = groups.remove(&group.group).unwrap_or_default();
-            let cloned = agents
-                .iter()
-                .filter(|agent| agent.is_admitted() && agent.cloned_s.is_some())
-                .count();
-            components
-                .registry
-                .health()
-                .set_enrolled_agents(group.group, agents);
-            (group.label, cloned)
-        });
-    Ok(cloned.collect())
 }
 
 /// Recomputes the status of every group, so that the registry and the traffic history record when

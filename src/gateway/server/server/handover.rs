@@ -165,7 +165,7 @@ impl GatewayHandover {
             shutdown,
             ..
         } = &self.0.components;
-        state.store.revocations().journal().close_file().await;
+        state.store.hand_over_files().await;
         sleep(MIN_LINGER_TIME).await;
         let logins = async {
             while callers.has_unauthenticated_connections() {

@@ -1,7 +1,7 @@
-//! Receives change notifications from other gateways through PostgreSQL's `LISTEN` and `NOTIFY`.
+//! Wakes the change feeds of other gateways through PostgreSQL's `LISTEN` and `NOTIFY`.
 //!
 //! A broken or unresponsive connection is replaced without waiting for it to close. Notifications
-//! can be lost meanwhile, so subscribers must also poll the change counter.
+//! can be lost meanwhile, so the feed is also polled.
 
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
@@ -14,11 +14,11 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::postgres;
+use super::{Database, postgres, sql};
 use crate::PostgresUrl;
 
 /// The PostgreSQL notification channel.
-pub(super) const CHANNEL: &str = "warren_news";
+const CHANNEL: &str = "warren_news";
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeouts for the listening connection.
@@ -63,6 +63,19 @@ impl ChangeListener {
             }
         });
         *self.task.lock() = Some(AbortOnDropHandle::new(task));
+    }
+
+    /// Notifies all gateways. This is not part of the transactions that make changes, because
+    /// PostgreSQL commits those that notify one at a time.
+    pub(crate) async fn notify_others(db: &Database) -> crate::Result<()> {
+        if db.is_sqlite() {
+            return Ok(());
+        }
+        let notify = sql(
+            "notify the other gateways",
+            "SELECT pg_notify($1, '') IS NULL AS sent",
+        );
+        notify.bind(CHANNEL).fetch_rows(db).await.map(drop)
     }
 
     pub(crate) fn stop(&self) {

@@ -13,9 +13,12 @@ use tracing::warn;
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
 use crate::location::{PostgresUrl, ResolvedPassword};
 
-/// The pool size. It is small because few statements run concurrently and connections are
-/// expensive.
-const MAX_CONNECTIONS: u32 = 8;
+/// The pool size. A request holds a connection for a few round trips.
+const MAX_CONNECTIONS: u32 = 16;
+/// A connection is pinged before use only if it has been idle for this long.
+const PING_AFTER_IDLE: Duration = Duration::from_millis(200);
+/// The number of prepared statements per connection. It has room for all that a gateway uses.
+const STATEMENT_CACHE_CAPACITY: usize = 400;
 /// Timeout for the first connection, including DNS and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -47,7 +50,16 @@ pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
         .acquire_timeout(ACQUIRE_TIMEOUT)
         .idle_timeout(IDLE_TIMEOUT)
         .max_lifetime(MAX_CONNECTION_LIFETIME)
-        // A gateway that hangs in a transaction must not hold the write lock forever.
+        .test_before_acquire(false)
+        .before_acquire(|connection, idle| {
+            Box::pin(async move {
+                if idle.idle_for >= PING_AFTER_IDLE {
+                    connection.ping().await?;
+                }
+                Ok(true)
+            })
+        })
+        // A gateway that hangs in a transaction must not hold its locks forever.
         .after_connect(|connection, _| {
             Box::pin(async move {
                 let limit = STATEMENT_TIMEOUT.as_millis();
@@ -113,5 +125,5 @@ fn connect_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
     if url.defaults_to_verified_tls() {
         options = options.ssl_mode(PgSslMode::VerifyFull);
     }
-    Ok(options)
+    Ok(options.statement_cache_capacity(STATEMENT_CACHE_CAPACITY))
 }

@@ -1,25 +1,23 @@
 //! An in-memory copy of the store, which answers reads while the database cannot.
 
+use std::{io, sync::Arc};
+
 use sqlx::{
     AssertSqlSafe, ConnectOptions, Executor, SqliteConnection, sqlite::SqliteConnectOptions,
 };
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::{DbRow, POSTGRES_UNIX_TIME, SQLITE_UNIX_TIME, Statement, migrations::sqlite_schema};
+use crate::cache_file::{COPIED_TABLES, CopyLog};
 
-/// Runs after the rows are loaded. A read of a table that is not copied must fail instead of
-/// finding it empty, and no counter may ever equal one that the database reports later.
-const FINISH_LOADING: &str = "DROP TABLE audit; DROP TABLE notifier_state; DROP TABLE leases; \
-     DROP TABLE revoked_credentials; DROP TABLE config_history; \
-     DROP TABLE deliveries; DROP TABLE events; DROP TABLE lifecycle_states; DROP TABLE webhooks; \
-     DROP TABLE gateway_observations; DROP TABLE gateway_contacts; DROP TABLE idempotency_keys; \
-     DELETE FROM list_version; UPDATE change_counter SET number = 0; COMMIT; PRAGMA query_only = ON";
+const LIST_OBJECTS: &str = "SELECT type, name FROM sqlite_schema \
+     WHERE type IN ('table', 'trigger') AND name NOT LIKE 'sqlite_%' ORDER BY type DESC";
 
 /// The rows of the store at one point in time. They are loaded into SQLite when the first read
 /// needs them.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    inserts: Vec<Statement>,
+    log: Arc<CopyLog>,
     /// When the replica becomes too old to use, in Unix seconds.
     pub(crate) expires_s: u64,
     /// Not a pool, which would discard the connection, and with it the data, when a read is
@@ -28,9 +26,9 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn new(inserts: Vec<Statement>, expires_s: u64) -> Self {
+    pub(crate) fn new(log: Arc<CopyLog>, expires_s: u64) -> Self {
         Self {
-            inserts,
+            log,
             expires_s,
             connection: Mutex::default(),
         }
@@ -59,14 +57,31 @@ impl Replica {
         connection
             .execute(AssertSqlSafe(format!("BEGIN;\n{}", sqlite_schema())))
             .await?;
-        for insert in &self.inserts {
+        // A read of a table that is not copied must fail instead of finding it empty.
+        let objects: Vec<(String, String)> = sqlx::query_as(LIST_OBJECTS)
+            .fetch_all(&mut connection)
+            .await?;
+        for (kind, name) in objects {
+            if kind == "trigger"
+                || !name
+                    .parse()
+                    .is_ok_and(|table| COPIED_TABLES.contains(&table))
+            {
+                connection
+                    .execute(AssertSqlSafe(format!("DROP {kind} {name}")))
+                    .await?;
+            }
+        }
+        let log = self.log.clone();
+        let (inserts, _) = spawn_blocking(move || log.replay())
+            .await
+            .map_err(io::Error::other)??;
+        for insert in inserts {
             connection
                 .execute(insert.to_sqlx_query::<sqlx::Sqlite>())
                 .await?;
         }
-        connection
-            .execute(AssertSqlSafe(FINISH_LOADING.to_owned()))
-            .await?;
+        connection.execute("COMMIT; PRAGMA query_only = ON").await?;
         Ok(connection)
     }
 }

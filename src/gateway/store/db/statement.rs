@@ -8,7 +8,10 @@ use warren_core::id::{
 };
 
 use super::{Database, DbRow, Transaction};
-use crate::{Destination, EventId, Result};
+use crate::{Destination, EventId, Keys, Result};
+
+/// Maximum number of keys in one statement. A power of four.
+const MAX_KEYS_PER_STATEMENT: usize = 256;
 
 /// SQL text with its parameters. The text refers to them as `$1`, `$2` and so on, any number of
 /// times.
@@ -59,7 +62,7 @@ impl Statement {
                     .await?
                     .execute(&self)
                     .await?;
-                database.sync_to_disk(self.operation).await?;
+                database.finish_write(self.operation).await?;
                 Ok(count)
             }
             SqlExecutor::Transaction(tx) => tx.guard().execute(&self).await,
@@ -81,7 +84,7 @@ impl Statement {
                     .await?
                     .fetch_rows(&self)
                     .await?;
-                database.sync_to_disk(self.operation).await?;
+                database.finish_write(self.operation).await?;
                 Ok(rows)
             }
             SqlExecutor::Transaction(tx) => tx.guard().fetch_rows(&self).await,
@@ -114,6 +117,50 @@ impl Statement {
             .as_ref()
             .map(read)
             .transpose()
+    }
+
+    /// Runs a query for any number of keys, which take the place of each `?` in its text. The other
+    /// parameters must be bound.
+    pub(crate) async fn fetch_by_keys<T>(
+        self,
+        db: &Database,
+        keys: impl IntoIterator<Item: Into<SqlValue>>,
+        read: impl Fn(&DbRow) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let keys: Vec<SqlValue> = keys.into_iter().map(Into::into).collect();
+        let mut found = Vec::new();
+        for chunk in keys.chunks(MAX_KEYS_PER_STATEMENT) {
+            found.extend(self.with_keys(chunk).fetch_all(db, &read).await?);
+        }
+        Ok(found)
+    }
+
+    /// Runs a query that has a `WHERE` clause, for the rows whose `column` is one of `keys`.
+    pub(crate) async fn fetch_changed<K: Clone + Into<SqlValue>, T>(
+        mut self,
+        db: &Database,
+        column: &str,
+        keys: &Keys<K>,
+        read: impl Fn(&DbRow) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let Keys::Only(keys) = keys else {
+            return self.fetch_all(db, read).await;
+        };
+        self.text = format!("{} AND {column} IN (?)", self.text).into();
+        let keys: Vec<SqlValue> = keys.iter().cloned().map(Into::into).collect();
+        self.fetch_by_keys(db, keys, read).await
+    }
+
+    /// Repeats keys up to a power of four, so that few variants of the statement are prepared.
+    fn with_keys(&self, keys: &[SqlValue]) -> Self {
+        let count = 4_usize.pow(keys.len().next_power_of_two().ilog2().div_ceil(2));
+        let placeholders = (1..=count).map(|index| format!("${}", self.values.len() + index));
+        let mut statement =
+            self.with_text_replaced("?", &placeholders.collect::<Vec<_>>().join(", "));
+        statement
+            .values
+            .extend(keys.iter().cycle().take(count).cloned());
+        statement
     }
 
     pub(crate) fn with_text_replaced(&self, from: &str, to: &str) -> Self {
@@ -188,6 +235,7 @@ impl_from! {
     u64: |number| Some(number).into();
     Option<u32>: |number| Self::Number(number.map(i64::from));
     u32: |number| Some(number).into();
+    u16: |number| u32::from(number).into();
     Vec<u8>: |bytes| Self::Bytes(bytes);
     &[u8]: |bytes| bytes.to_vec().into();
     &[u8; 32]: |hash| hash.to_vec().into();

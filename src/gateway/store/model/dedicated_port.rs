@@ -18,7 +18,7 @@ pub struct PortRecord {
     pub port: DedicatedPort,
     pub holder: PortHolder,
     pub tenant: Tenant,
-    /// Increases with every change to any port, in commit order.
+    /// Increases with every change to this port.
     pub version: u64,
 }
 
@@ -31,7 +31,7 @@ pub enum PortHolder {
     Released { at_s: u64 },
 }
 
-/// The ports that have changed since some version.
+/// The result of reading ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortChanges {
     pub records: Vec<PortRecord>,

@@ -8,7 +8,10 @@ use super::{
     agents::{AgentRepository, mark_revoked, record_revocation},
     revocations,
 };
-use crate::{AgentRecord, Credential, ForgottenAgent, GatewayRecord, Result, db::sql};
+use crate::{
+    AgentRecord, Credential, ForgottenAgent, GatewayRecord, Result,
+    db::{Owner, WriteLock, sql},
+};
 
 /// Maximum number of agents that one statement updates.
 const MAX_BATCH: usize = 500;
@@ -18,7 +21,6 @@ impl AgentRepository<'_> {
     /// they are no longer those in `before`, because another request changed them first.
     pub async fn swap_identity(self, before: &AgentRecord, after: &AgentRecord) -> Result<bool> {
         let op = "record an agent's current process and certificate";
-        let mut tx = self.db.begin(op).await?;
         let swapped = sql(
             op,
             "UPDATE agents SET last_credential = $5, last_credential_s = $6, cloned_s = $7, boot_id = $8, \
@@ -39,20 +41,7 @@ impl AgentRepository<'_> {
         .bind(after.history.other_boot_id)
         .bind(after.history.other_serial.as_str())
         .bind(after.history.restored_s)
-        .execute(&mut tx)
-        .await?;
-        // Another gateway may still have a tunnel from the previous process.
-        let summary = |agent: &AgentRecord| {
-            (
-                agent.history.previous_boot_id,
-                agent.history.restored_s,
-                agent.cloned_s,
-            )
-        };
-        match swapped > 0 && summary(before) != summary(after) {
-            true => tx.commit_and_notify().await?,
-            false => tx.commit().await?,
-        }
+        .execute(self.db).await?;
         Ok(swapped > 0)
     }
 
@@ -80,16 +69,13 @@ impl AgentRepository<'_> {
     /// `false` if the flag was not set.
     pub async fn clear_clone(self, id: AgentId) -> Result<bool> {
         let op = "clear an agent's clone flag";
-        let mut tx = self.db.begin(op).await?;
         let cleared = sql(
             op,
             "UPDATE agents SET cloned_s = NULL, restored_s = NULL, last_credential = '', boot_id = 0, \
              previous_boot_id = 0, other_boot_id = 0, other_serial = '' WHERE id = $1 AND cloned_s IS NOT NULL",
         )
         .bind(id)
-        .execute(&mut tx)
-        .await?;
-        tx.commit_and_notify_if(cleared > 0).await?;
+        .execute(self.db).await?;
         Ok(cleared > 0)
     }
 
@@ -125,7 +111,10 @@ impl AgentRepository<'_> {
     /// Fails if the group has never existed or the database operation fails.
     pub async fn adopt(self, agent: &ForgottenAgent, now_s: u64) -> Result<bool> {
         let op = "recreate an agent record";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Group(agent.group)))
+            .await?;
         let inserted = sql(
             op,
             "INSERT INTO agents (id, group_id, name, key_hash, version, enrolled_s, approved_s, ephemeral, \
@@ -140,13 +129,10 @@ impl AgentRepository<'_> {
         .bind(u32::from(agent.allow_relay))
         .execute(&mut tx)
         .await?;
-        if revocations::exists(&mut tx, &Credential::Agent(agent.id)).await?
-            && mark_revoked(&mut tx, agent.id, now_s).await?
-        {
-            tx.commit_and_notify().await?;
-        } else {
-            tx.commit().await?;
+        if revocations::exists(&mut tx, &Credential::Agent(agent.id)).await? {
+            mark_revoked(&mut tx, agent.id, now_s).await?;
         }
+        tx.commit().await?;
         Ok(inserted > 0)
     }
 
@@ -160,7 +146,10 @@ impl AgentRepository<'_> {
         now_s: u64,
     ) -> Result<bool> {
         let op = "revoke an agent";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Agent(id)))
+            .await?;
         let revoked = mark_revoked(&mut tx, id, now_s).await?;
         if revoked && is_swept {
             sql(op, "UPDATE agents SET swept = 1 WHERE id = $1")
@@ -170,21 +159,17 @@ impl AgentRepository<'_> {
         } else if revoked {
             record_revocation(&mut tx, id).await?;
         }
-        tx.commit_and_notify_if(revoked).await?;
+        tx.commit().await?;
         Ok(revoked)
     }
 
-    /// Deletes the record and the revocation of an agent that was swept. Does nothing for any other
-    /// agent.
+    /// Deletes the record of an agent that was swept. Does nothing for any other agent.
     pub async fn purge_swept(self, id: AgentId) -> Result<()> {
-        const PURGEABLE: &str = "SELECT id FROM agents WHERE id = $1 AND swept = 1";
-        let op = "delete a swept agent";
-        let mut tx = self.db.begin(op).await?;
-        for (table, column) in [("revocations", "agent"), ("agents", "id")] {
-            let text = format!("DELETE FROM {table} WHERE {column} IN ({PURGEABLE})");
-            sql(op, text).bind(id).execute(&mut tx).await?;
-        }
-        tx.commit().await
+        let delete = sql(
+            "delete a swept agent",
+            "DELETE FROM agents WHERE id = $1 AND swept = 1",
+        );
+        delete.bind(id).execute(self.db).await.map(drop)
     }
 
     /// Records that these agents had a tunnel at `now_s`.

@@ -12,10 +12,9 @@ use super::{
     revocations,
 };
 use crate::{
-    AgentHistory, AgentRecord, AgentRevocation, AgentState, Approval, Credential, Result,
-    Revocation, Updated,
+    AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Updated,
     clock::{now_ms, now_s},
-    db::{Database, DbRow, ListCache, Transaction, not_found, sql},
+    db::{Database, DbRow, ListCache, Owner, Transaction, WriteLock, not_found, sql},
 };
 
 /// Selects the agents of groups that have not been deleted.
@@ -51,6 +50,25 @@ impl AgentRepository<'_> {
         );
         self.cache
             .get_or_load(self.db, query.fetch_all(self.db, agent_from_row))
+            .await
+    }
+
+    /// Lists the agents of `groups` in no order, including revoked agents and deleted groups.
+    pub async fn list_changed(self, groups: &Keys<GroupId>) -> Result<Vec<AgentRecord>> {
+        let query = sql("read agent records", "SELECT * FROM agents WHERE true");
+        query
+            .fetch_changed(self.db, "group_id", groups, agent_from_row)
+            .await
+    }
+
+    /// Lists up to `limit` agents that were swept, and whose certificates expired, before `before_s`.
+    pub async fn list_swept(self, before_s: u64, limit: u32) -> Result<Vec<AgentRecord>> {
+        let text = "SELECT * FROM agents WHERE swept = 1 AND revoked_s < $1 AND not_after_s < $1 \
+             ORDER BY revoked_s DESC LIMIT $2";
+        sql("list swept agents", text)
+            .bind(before_s)
+            .bind(limit)
+            .fetch_all(self.db, agent_from_row)
             .await
     }
 
@@ -125,7 +143,10 @@ impl AgentRepository<'_> {
         update: &MetadataUpdate,
     ) -> Result<Updated<Metadata>> {
         let op = "update an agent";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Agent(id)))
+            .await?;
         let query = sql(op, "SELECT * FROM agents WHERE id = $1").bind(id);
         let old = query
             .fetch_optional(&mut tx, metadata_from_row)
@@ -203,7 +224,10 @@ impl AgentRepository<'_> {
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the agent does not exist, or a database
     /// error.
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
-        let mut tx = self.db.begin(REVOKE).await?;
+        let mut tx = self
+            .db
+            .begin(REVOKE, WriteLock::Exclusive(Owner::Agent(id)))
+            .await?;
         let query = sql(REVOKE, "SELECT * FROM agents WHERE id = $1").bind(id);
         let agent = query
             .fetch_optional(&mut tx, agent_from_row)
@@ -213,33 +237,8 @@ impl AgentRepository<'_> {
         if mark_revoked_permanently(&mut tx, id, now_s).await? {
             record_revocation(&mut tx, id).await?;
         }
-        match agent.state {
-            AgentState::Enrolled => tx.commit_and_notify().await?,
-            AgentState::Swept { .. } | AgentState::Revoked { .. } => tx.commit().await?,
-        }
+        tx.commit().await?;
         Ok(!agent.is_revoked())
-    }
-
-    /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
-    pub async fn revocations_after(self, after: u64) -> Result<Vec<AgentRevocation>> {
-        let read = |row: &DbRow| {
-            let number = row.number("number")?;
-            let group = row.parse("group_id")?;
-            let agent = row.parse("agent")?;
-            Ok(AgentRevocation {
-                number,
-                group,
-                agent,
-            })
-        };
-        sql(
-            "list revocations",
-            "SELECT r.number, r.agent, a.group_id FROM revocations r JOIN agents a ON a.id = r.agent \
-             WHERE r.number > $1 ORDER BY r.number",
-        )
-        .bind(after)
-        .fetch_all(self.db, read)
-        .await
     }
 }
 
@@ -275,18 +274,7 @@ pub(super) async fn mark_revoked(tx: &mut Transaction, id: AgentId, now_s: u64) 
     .bind(id)
     .execute(&mut *tx)
     .await?;
-    if revoked == 0 {
-        return Ok(false);
-    }
-    sql(
-        REVOKE,
-        "INSERT INTO revocations (agent, at_s) VALUES ($1, $2)",
-    )
-    .bind(id)
-    .bind(now_s)
-    .execute(&mut *tx)
-    .await?;
-    Ok(true)
+    Ok(revoked > 0)
 }
 
 fn state_from_row(row: &DbRow) -> Result<AgentState> {

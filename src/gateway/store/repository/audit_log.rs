@@ -2,7 +2,7 @@
 
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
-    db::{Database, DbRow, SqlExecutor, SqlValue, Transaction, sql},
+    db::{Database, DbRow, SqlExecutor, SqlValue, Transaction, WriteLock, sql},
 };
 
 const APPEND: &str = "write an audit log entry";
@@ -44,7 +44,7 @@ impl AuditLogRepository<'_> {
 
     /// Atomically deletes the rows with these numbers and appends `entry`.
     pub(crate) async fn replace(self, numbers: &[u64], entry: &AuditRecord) -> Result<()> {
-        let mut tx = self.db.begin(APPEND).await?;
+        let mut tx = self.db.begin(APPEND, WriteLock::None).await?;
         for number in numbers {
             sql(APPEND, "DELETE FROM audit WHERE number = $1")
                 .bind(*number)

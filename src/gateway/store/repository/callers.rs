@@ -8,7 +8,10 @@ use super::{revocations, users};
 use crate::{
     CallerRecord, Credential, PortRecord, ResourceGrant, Result, Revocation, StoreError,
     clock::now_ms,
-    db::{Database, DbRow, Statement, Transaction, map_unique_violation, not_found, sql},
+    db::{
+        Database, DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found,
+        sql,
+    },
 };
 
 pub mod dedicated_ports;
@@ -19,8 +22,6 @@ use dedicated_ports::DedicatedPortRepository;
 const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
      FROM callers u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
      LEFT JOIN customers o ON o.id = g.customer";
-/// Maximum number of hashes per statement.
-const MAX_HASHES_PER_QUERY: usize = 500;
 
 /// Repository returned by [`Store::callers`](crate::Store::callers).
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +37,13 @@ impl CallerRepository<'_> {
     /// Fails if the name is in use, a declared token was revoked, the scope does not exist or the
     /// database operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
-        let mut tx = self.db.begin("create a caller").await?;
+        let mut tx = self
+            .db
+            .begin(
+                "create a caller",
+                WriteLock::Shared(Owner::from(&caller.scope)),
+            )
+            .await?;
         insert(&mut tx, caller).await?;
         tx.commit().await
     }
@@ -93,7 +100,13 @@ impl CallerRepository<'_> {
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
             .bind(u32::from(caller.is_token_declared));
-        let tx = self.db.begin(update.operation()).await?;
+        let tx = self
+            .db
+            .begin(
+                update.operation(),
+                WriteLock::Exclusive(Owner::from(&caller.scope)),
+            )
+            .await?;
         commit_update(tx, caller.id, update).await
     }
 
@@ -114,7 +127,13 @@ impl CallerRepository<'_> {
             .bind(caller.id)
             .bind_creator(caller.creator.as_ref())
             .bind(u32::from(caller.is_token_declared));
-        let mut tx = self.db.begin(update.operation()).await?;
+        let mut tx = self
+            .db
+            .begin(
+                update.operation(),
+                WriteLock::Exclusive(Owner::from(&caller.scope)),
+            )
+            .await?;
         revocations::reject_revoked_token(&mut tx, caller.token_hash).await?;
         commit_update(tx, caller.id, update).await
     }
@@ -133,7 +152,13 @@ impl CallerRepository<'_> {
 
     /// Deletes a caller whose token passes to another caller, and therefore is not revoked.
     pub async fn delete_for_rename(self, caller: &CallerRecord) -> Result<()> {
-        let mut tx = self.db.begin("delete a caller").await?;
+        let mut tx = self
+            .db
+            .begin(
+                "delete a caller",
+                WriteLock::Exclusive(Owner::from(&caller.scope)),
+            )
+            .await?;
         if delete_row(&mut tx, caller.id).await?.is_some() {
             let revocation =
                 Revocation::new(Credential::Caller(caller.id), caller.expires_s, now_ms());
@@ -161,38 +186,23 @@ impl CallerRepository<'_> {
         hashes: &[[u8; 32]],
         now_s: u64,
     ) -> Result<BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)>> {
-        let mut valid = BTreeMap::new();
-        for chunk in hashes.chunks(MAX_HASHES_PER_QUERY) {
-            let placeholders: Vec<_> = (2..chunk.len() + 2)
-                .map(|index| format!("${index}"))
-                .collect();
-            let placeholders = placeholders.join(", ");
-            let query = format!(
-                "SELECT token_hash, allowed_resources, expires_s FROM callers WHERE token_hash IN ({placeholders}) AND (expires_s IS NULL OR expires_s > $1) \
-                 UNION ALL SELECT token_hash, '' AS allowed_resources, expires_s FROM users WHERE token_hash IN ({placeholders}) \
-                 AND (expires_s IS NULL OR expires_s > $1) \
-                 UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources, previous_expires_s FROM users WHERE previous_token_hash IN ({placeholders}) \
-                 AND previous_expires_s > $1 \
-                 UNION ALL SELECT s.token_hash, '' AS allowed_resources, s.expires_s FROM console_sessions s JOIN users u ON u.id = s.user_id \
-                 WHERE s.token_hash IN ({placeholders}) AND s.expires_s > $1 AND (u.sso_subject IS NOT NULL \
-                 OR s.parent_hash = u.token_hash OR (s.parent_hash = u.previous_token_hash AND u.previous_expires_s > $1))"
-            );
-            let query = chunk
-                .iter()
-                .fold(sql("check tokens", query).bind(now_s), |query, hash| {
-                    query.bind(hash)
-                });
-            valid.extend(
-                query
-                    .fetch_all(self.db, |row| {
-                        Ok((
-                            row.hash("token_hash")?,
-                            (grants_from_row(row)?, row.number_optional("expires_s")?),
-                        ))
-                    })
-                    .await?,
-            );
-        }
+        let text = "SELECT token_hash, allowed_resources, expires_s FROM callers WHERE token_hash IN (?) \
+             AND (expires_s IS NULL OR expires_s > $1) \
+             UNION ALL SELECT token_hash, '', expires_s FROM users WHERE token_hash IN (?) \
+             AND (expires_s IS NULL OR expires_s > $1) \
+             UNION ALL SELECT previous_token_hash, '', previous_expires_s FROM users WHERE previous_token_hash IN (?) \
+             AND previous_expires_s > $1 \
+             UNION ALL SELECT s.token_hash, '', s.expires_s FROM console_sessions s JOIN users u ON u.id = s.user_id \
+             WHERE s.token_hash IN (?) AND s.expires_s > $1 AND (u.sso_subject IS NOT NULL \
+             OR s.parent_hash = u.token_hash OR (s.parent_hash = u.previous_token_hash AND u.previous_expires_s > $1))";
+        let read = |row: &DbRow| {
+            let access = (grants_from_row(row)?, row.number_optional("expires_s")?);
+            Ok((row.hash("token_hash")?, access))
+        };
+        let rows = sql("check tokens", text)
+            .bind(now_s)
+            .fetch_by_keys(self.db, hashes, read);
+        let mut valid: BTreeMap<_, _> = rows.await?.into_iter().collect();
         valid.retain(|hash, _| {
             !self
                 .db
@@ -224,8 +234,7 @@ async fn commit_update(mut tx: Transaction, id: CallerId, update: Statement) -> 
     tx.commit().await
 }
 
-/// Deletes and revokes the callers of the customer or group with this ID. Does not release their
-/// ports.
+/// Deletes and revokes the callers of the customer or group with this ID.
 pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Result<()> {
     let op = "delete callers";
     let query = sql(
@@ -238,12 +247,9 @@ pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Res
         .await?;
     for caller in &callers {
         revocations::record(tx, Revocation::of_caller(caller, None, now_ms())).await?;
+        delete_row(tx, caller.id).await?;
     }
-    let delete = sql(
-        op,
-        "DELETE FROM callers WHERE customer = $1 OR group_id = $1",
-    );
-    delete.bind(scope_id).execute(tx).await.map(drop)
+    Ok(())
 }
 
 /// Deletes a caller without recording a revocation. Returns the released ports, or `None` if it
@@ -326,30 +332,46 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
     if caller.is_token_declared {
         revocations::reject_revoked_token(tx, caller.token_hash).await?;
     }
-    let (customer, group) = users::scope_columns(&caller.scope);
-    let owner_id = group
-        .clone()
-        .or_else(|| customer.clone())
-        .unwrap_or_default();
-    // An expired caller gives up its name.
-    let replaced = sql(
-        op,
-        "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",
-    )
-    .bind(&caller.name)
-    .bind(owner_id)
-    .bind(caller.created_s)
-    .execute(&mut *tx)
-    .await?;
-    if replaced > 0 {
-        dedicated_ports::release_invalid(tx).await?;
+    if insert_row(caller, "ON CONFLICT DO NOTHING")
+        .execute(&mut *tx)
+        .await?
+        > 0
+    {
+        return Ok(());
     }
+    // An expired caller gives up its name.
+    let (customer, group) = users::scope_columns(&caller.scope);
+    let text = "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3 \
+         RETURNING id";
+    let delete = sql(op, text)
+        .bind(&caller.name)
+        .bind(group.or(customer).unwrap_or_default())
+        .bind(caller.created_s);
+    if let Some(expired) = delete
+        .fetch_optional(&mut *tx, |row| row.parse("id"))
+        .await?
+    {
+        dedicated_ports::release_all_of(tx, expired).await?;
+    }
+    let created = insert_row(caller, "").execute(tx).await;
+    if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
+        return Err(not_found(
+            "customer or group",
+            caller.scope.label().unwrap_or_default(),
+        ));
+    }
+    Ok(())
+}
+
+/// Inserts nothing if the caller's scope was deleted.
+fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
+    let (customer, group) = users::scope_columns(&caller.scope);
     let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
                   creator_id, creator_name, dedicated_port, token_declared) \
                   SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
-    let created = sql(op, insert)
+    sql("create a caller", format!("{insert} {on_conflict}"))
         .bind(caller.id)
         .bind(&caller.name)
         .bind(customer)
@@ -362,15 +384,6 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
         .bind_creator(caller.creator.as_ref())
         .bind(caller.dedicated_port.as_ref().map(ToString::to_string))
         .bind(u32::from(caller.is_token_declared))
-        .execute(&mut *tx)
-        .await;
-    if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
-        return Err(not_found(
-            "customer or group",
-            caller.scope.label().unwrap_or_default(),
-        ));
-    }
-    Ok(())
 }
 
 fn encode_grants(grants: &[ResourceGrant]) -> String {

@@ -8,8 +8,11 @@ use super::{
     users, webhooks,
 };
 use crate::{
-    CustomerRecord, Result, StoreError, Updated,
-    db::{Database, DbRow, SqlExecutor, Transaction, map_unique_violation, not_found, sql},
+    CustomerRecord, Keys, Result, StoreError, Updated,
+    db::{
+        Database, DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation,
+        not_found, sql,
+    },
 };
 
 /// Repository returned by [`Store::customers`](crate::Store::customers).
@@ -26,7 +29,7 @@ impl CustomerRepository<'_> {
     /// Fails if the name or the external ID is in use, or the database operation fails.
     pub async fn create(self, customer: &CustomerRecord) -> Result<()> {
         let op = "create a customer";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::None).await?;
         let checked = check_external_id(&mut tx, customer).await;
         let (mut tx, ()) = tx.continue_if_ok(checked).await?;
         let created = sql(op, "INSERT INTO customers (display_name, external_id, labels, id, name, created_s) VALUES ($1, $2, $3, $4, $5, $6)")
@@ -52,7 +55,10 @@ impl CustomerRepository<'_> {
         update: &MetadataUpdate,
     ) -> Result<Updated<CustomerRecord>> {
         let op = "update a customer";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Customer(id)))
+            .await?;
         let checked = async {
             let old = fetch(&mut tx, id)
                 .await?
@@ -80,7 +86,7 @@ impl CustomerRepository<'_> {
         Ok(Updated { old, new })
     }
 
-    /// Sets some of a customer's quotas, where a limit of 0 removes one, and notifies all gateways.
+    /// Sets some of a customer's quotas, where a limit of 0 removes one.
     ///
     /// # Errors
     ///
@@ -91,7 +97,10 @@ impl CustomerRepository<'_> {
         update: &Quotas,
     ) -> Result<Updated<CustomerRecord>> {
         let op = "update a customer's quotas";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Customer(id)))
+            .await?;
         let old = fetch(&mut tx, id)
             .await?
             .ok_or_else(|| not_found("customer", id));
@@ -105,15 +114,18 @@ impl CustomerRepository<'_> {
             .bind(id)
             .execute(&mut tx)
             .await?;
-        tx.commit_and_notify().await?;
+        tx.commit().await?;
         Ok(Updated { old, new })
     }
 
-    /// Lists the customers that have quotas of their own.
-    pub async fn list_with_quotas(self) -> Result<Vec<CustomerRecord>> {
+    /// Lists those of `customers` that have quotas of their own.
+    pub async fn list_with_quotas(
+        self,
+        customers: &Keys<CustomerId>,
+    ) -> Result<Vec<CustomerRecord>> {
         let select = "SELECT * FROM customers WHERE deleted_s IS NULL AND quotas <> '{}'";
         sql("list quotas", select)
-            .fetch_all(self.db, customer_from_row)
+            .fetch_changed(self.db, "id", customers, customer_from_row)
             .await
     }
 
@@ -140,7 +152,10 @@ impl CustomerRepository<'_> {
     /// does not exist, or a database error.
     pub async fn delete(self, id: CustomerId, now_s: u64) -> Result<()> {
         let op = "delete a customer";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Customer(id)))
+            .await?;
         let deleted = sql(
             op,
             "UPDATE customers SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL AND NOT EXISTS \
@@ -157,7 +172,7 @@ impl CustomerRepository<'_> {
             for webhook in query.fetch_all(&mut tx, |row| row.parse("id")).await? {
                 webhooks::delete_and_revoke(&mut tx, webhook).await?;
             }
-            super::dedicated_ports::release_invalid(&mut tx).await?;
+
             return tx.commit().await;
         }
         let existing = fetch(&mut tx, id).await?;
@@ -180,7 +195,7 @@ async fn check_external_id(tx: &mut Transaction, customer: &CustomerRecord) -> R
     let holders = holders
         .bind(customer.metadata.external_id.as_str())
         .bind(&customer.name);
-    ensure_external_id_is_free(tx, "customer", holders).await
+    ensure_external_id_is_free(tx, "customer", &customer.metadata.external_id, holders).await
 }
 
 async fn fetch(

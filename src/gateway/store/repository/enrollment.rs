@@ -9,7 +9,7 @@ use super::{
 use crate::{
     Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result,
     StoreError, TokenState,
-    db::{DbRow, Transaction, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, sql},
 };
 
 const OPERATION: &str = "enroll an agent";
@@ -17,20 +17,6 @@ const OPERATION: &str = "enroll an agent";
 const MAX_PENDING_APPROVALS: u32 = 1_000;
 
 impl AgentRepository<'_> {
-    /// Returns whether an agent with this key has enrolled in the group.
-    pub async fn is_enrolled(self, agent: &NewAgent) -> Result<bool> {
-        let query = sql(
-            OPERATION,
-            "SELECT id FROM agents WHERE group_id = $1 AND key_hash = $2",
-        );
-        Ok(!query
-            .bind(agent.group)
-            .bind(&agent.key_hash)
-            .fetch_rows(self.db)
-            .await?
-            .is_empty())
-    }
-
     /// Atomically consumes one use of `token` and records the agent.
     ///
     /// A key that is already enrolled gets the same agent back without consuming a use, so an agent
@@ -47,7 +33,10 @@ impl AgentRepository<'_> {
         token: TokenId,
         now_s: u64,
     ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
-        let mut tx = self.db.begin(OPERATION).await?;
+        let mut tx = self
+            .db
+            .begin(OPERATION, WriteLock::Exclusive(Owner::Group(agent.group)))
+            .await?;
         let enrolled = enroll_in_transaction(&mut tx, agent, token, now_s).await?;
         match enrolled {
             Ok(_) => tx.commit().await?,
@@ -70,7 +59,10 @@ impl AgentRepository<'_> {
         allow_relay: bool,
         now_s: u64,
     ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
-        let mut tx = self.db.begin(OPERATION).await?;
+        let mut tx = self
+            .db
+            .begin(OPERATION, WriteLock::Exclusive(Owner::Group(agent.group)))
+            .await?;
         let group = groups::fetch(&mut tx, agent.group).await?;
         let existing = find_by_key(&mut tx, agent).await?;
         let enrolled = match (group, existing) {

@@ -4,7 +4,7 @@ use warren_core::id::GatewayId;
 
 use crate::{
     GatewayRecord, Result,
-    db::{Database, DbRow, sql},
+    db::{Database, DbRow, WriteLock, sql},
 };
 
 const RETENTION_S: u64 = 86_400;
@@ -20,7 +20,7 @@ pub struct GatewayRepository<'a> {
 }
 
 impl GatewayRepository<'_> {
-    /// Records that a gateway is running. If it is new or has changed, notifies all gateways and
+    /// Records that a gateway is running. If it is new or has changed, also
     /// deletes those that have been silent for a day.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
         let op = "record a gateway heartbeat";
@@ -40,7 +40,7 @@ impl GatewayRepository<'_> {
         if refresh > 0 {
             return Ok(());
         }
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::Named("gateways")).await?;
         let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
         sql(op, delete_stale)
             .bind(RETENTION_S)
@@ -61,13 +61,13 @@ impl GatewayRepository<'_> {
         sql(op, DELETE_ORPHANED_OBSERVATIONS)
             .execute(&mut tx)
             .await?;
-        tx.commit_and_notify().await
+        tx.commit().await
     }
 
     /// Deletes a gateway that is shutting down.
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
         let op = "deregister a gateway";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::Named("gateways")).await?;
         let deleted = sql(op, "DELETE FROM gateways WHERE id = $1")
             .bind(gateway)
             .execute(&mut tx)
@@ -77,7 +77,7 @@ impl GatewayRepository<'_> {
                 .execute(&mut tx)
                 .await?;
         }
-        tx.commit_and_notify_if(deleted > 0).await
+        tx.commit().await
     }
 
     /// Publishes which agents a registered gateway can reach, in a form that the store does not

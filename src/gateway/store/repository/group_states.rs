@@ -15,9 +15,9 @@ use warren_core::{
 
 use super::{audit_log, dedicated_ports, listeners, resource_metadata};
 use crate::{
-    AuditRecord, Result, StoreError,
+    AuditRecord, Keys, Result, StoreError,
     audit_writer::ProvisionalEntry,
-    db::{Database, DbRow, Statement, Transaction, not_found, sql},
+    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
 };
 
 const LOAD: &str = "read a group's config";
@@ -107,19 +107,15 @@ impl GroupStateRepository<'_> {
         )
     }
 
-    /// Returns a number for each group that has a row. It is different after every write, even
-    /// across a restore.
-    pub async fn list_changes(self) -> Result<BTreeMap<GroupId, u64>> {
-        let query = sql(
-            "list the changes of groups",
-            "SELECT group_id, change_id FROM group_states",
-        );
-        let rows = query
-            .fetch_all(self.db, |row| {
-                Ok((row.parse("group_id")?, row.number("change_id")?))
-            })
-            .await?;
-        Ok(rows.into_iter().collect())
+    /// Returns a number for each of `groups` that exists. It is 0 at first, and different after
+    /// every write, even across a restore.
+    pub async fn list_changes(self, groups: &Keys<GroupId>) -> Result<BTreeMap<GroupId, u64>> {
+        let text = "SELECT g.id, coalesce(s.change_id, 0) AS change_id FROM groups g \
+             LEFT JOIN group_states s ON s.group_id = g.id WHERE g.deleted_s IS NULL";
+        let read = |row: &DbRow| Ok((row.parse("id")?, row.number("change_id")?));
+        let rows =
+            sql("list the changes of groups", text).fetch_changed(self.db, "g.id", groups, read);
+        Ok(rows.await?.into_iter().collect())
     }
 
     /// Replaces the config `base` with `next`. The same transaction claims its listen addresses,
@@ -140,7 +136,10 @@ impl GroupStateRepository<'_> {
         let Some(head) = next.head() else {
             return Ok(CommitOutcome::Conflict);
         };
-        let mut tx = self.db.begin(COMMIT).await?;
+        let mut tx = self
+            .db
+            .begin(COMMIT, WriteLock::Shared(Owner::Group(group)))
+            .await?;
         let customer = ensure_row(&mut tx, group).await;
         let (mut tx, customer) = tx.continue_if_ok(customer).await?;
         let replaced = sql(
@@ -188,7 +187,7 @@ impl GroupStateRepository<'_> {
                 audit_log::insert(&mut tx, &AuditRecord { customer, ..entry }).await?,
             );
         }
-        finish(tx).await?;
+        tx.commit().await?;
         Ok(CommitOutcome::Committed {
             audit: ProvisionalEntry::new(first.unwrap_or_default()),
             has_released_ports,
@@ -202,7 +201,10 @@ impl GroupStateRepository<'_> {
     /// Fails if the group was deleted or the database operation fails.
     pub async fn replace_site(self, group: GroupId, version: u64, site: &str) -> Result<bool> {
         let op = "save a group's members";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Shared(Owner::Group(group)))
+            .await?;
         let exists = ensure_row(&mut tx, group).await;
         let (mut tx, _) = tx.continue_if_ok(exists).await?;
         let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3 \
@@ -218,7 +220,7 @@ impl GroupStateRepository<'_> {
         {
             return tx.rollback().await.map(|()| false);
         }
-        finish(tx).await.map(|()| true)
+        tx.commit().await.map(|()| true)
     }
 
     /// Returns the retained revisions up to `latest`, newest first. Revisions that the store had
@@ -380,16 +382,6 @@ async fn append_history(
         .execute(tx)
         .await
         .map(drop)
-}
-
-async fn finish(mut tx: Transaction) -> Result<()> {
-    sql(
-        COMMIT,
-        "UPDATE change_counter SET group_state_changes = group_state_changes + 1",
-    )
-    .execute(&mut tx)
-    .await?;
-    tx.commit_and_notify().await
 }
 
 fn new_change_id() -> u64 {

@@ -15,10 +15,11 @@ use super::{
     registration_tokens, revocations, users,
 };
 use crate::{
-    Credential, CustomerRef, GroupRecord, Result, Revocation, StoreError, Updated,
+    Credential, CustomerRef, GroupRecord, Keys, Result, Revocation, StoreError, Updated,
     clock::now_ms,
     db::{
-        Database, DbRow, ListCache, SqlExecutor, Transaction, map_unique_violation, not_found, sql,
+        Database, DbRow, ListCache, Owner, SqlExecutor, Transaction, WriteLock,
+        map_unique_violation, not_found, sql,
     },
 };
 
@@ -44,7 +45,11 @@ impl GroupRepository<'_> {
     /// operation fails.
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
         let op = "create a group";
-        let mut tx = self.db.begin(op).await?;
+        let owner = group
+            .customer
+            .as_ref()
+            .map_or(Owner::Global, |customer| Owner::Customer(customer.id));
+        let mut tx = self.db.begin(op, WriteLock::Shared(owner)).await?;
         let checked = check_external_id(&mut tx, group).await;
         let (mut tx, ()) = tx.continue_if_ok(checked).await?;
         // The customer may just have been soft-deleted, which the foreign key would not catch.
@@ -70,7 +75,7 @@ impl GroupRepository<'_> {
                 tx.rollback().await?;
                 Err(not_found("customer", &customer.name))
             }
-            _ => tx.commit_and_notify().await,
+            _ => tx.commit().await,
         }
     }
 
@@ -87,7 +92,10 @@ impl GroupRepository<'_> {
         expected_agents: Option<u32>,
     ) -> Result<Updated<GroupRecord>> {
         let op = "update a group";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Group(id)))
+            .await?;
         let checked = async {
             let old = fetch(&mut tx, id)
                 .await?
@@ -114,12 +122,7 @@ impl GroupRepository<'_> {
             .bind(id)
             .execute(&mut tx)
             .await?;
-        // Gateways cache only the expected number of agents.
-        if new.expected_agents == old.expected_agents {
-            tx.commit().await?;
-        } else {
-            tx.commit_and_notify().await?;
-        }
+        tx.commit().await?;
         Ok(Updated { old, new })
     }
 
@@ -141,30 +144,35 @@ impl GroupRepository<'_> {
             .to_vec())
     }
 
-    /// Returns the ServiceAccount rules of each group that has some, as a JSON array.
-    pub async fn list_service_accounts(self) -> Result<BTreeMap<GroupId, String>> {
-        self.list_nonempty("list service accounts", "service_accounts")
+    /// Lists those of `groups` that exist, in no order.
+    pub async fn list_changed(self, groups: &Keys<GroupId>) -> Result<Vec<GroupRecord>> {
+        sql("read groups", SELECT)
+            .fetch_changed(self.db, "g.id", groups, group_from_row)
             .await
+    }
+
+    /// Returns the ServiceAccount rules of each of `groups` that has some, as a JSON array.
+    pub async fn list_service_accounts(
+        self,
+        groups: &Keys<GroupId>,
+    ) -> Result<BTreeMap<GroupId, String>> {
+        let text = "SELECT id, service_accounts FROM groups WHERE service_accounts <> '' AND deleted_s IS NULL";
+        let read = |row: &DbRow| Ok((row.parse("id")?, row.text("service_accounts")?));
+        let rows = sql("list service accounts", text).fetch_changed(self.db, "id", groups, read);
+        Ok(rows.await?.into_iter().collect())
     }
 
     /// Replaces a group's ServiceAccount rules. The store does not interpret them.
     pub async fn set_service_accounts(self, id: GroupId, rules: &[Value]) -> Result<()> {
-        let mut tx = self.db.begin("save service accounts").await?;
-        replace_service_accounts(&mut tx, id, rules).await?;
-        tx.commit_and_notify().await
-    }
-
-    async fn list_nonempty(
-        self,
-        op: &'static str,
-        column: &'static str,
-    ) -> Result<BTreeMap<GroupId, String>> {
-        let query =
-            format!("SELECT id, {column} FROM groups WHERE {column} <> '' AND deleted_s IS NULL");
-        let rows: Vec<(GroupId, String)> = sql(op, query)
-            .fetch_all(self.db, |row| Ok((row.parse("id")?, row.text(column)?)))
+        let mut tx = self
+            .db
+            .begin(
+                "save service accounts",
+                WriteLock::Exclusive(Owner::Group(id)),
+            )
             .await?;
-        Ok(rows.into_iter().collect())
+        replace_service_accounts(&mut tx, id, rules).await?;
+        tx.commit().await
     }
 
     /// Deletes a group with its users, callers and listeners, and revokes its agents and tokens.
@@ -176,7 +184,10 @@ impl GroupRepository<'_> {
     /// error.
     pub async fn delete(self, id: GroupId, now_s: u64) -> Result<Vec<AgentId>> {
         let op = "delete a group";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Group(id)))
+            .await?;
         let deleted = sql(
             op,
             "UPDATE groups SET deleted_s = $1 WHERE id = $2 AND deleted_s IS NULL",
@@ -218,8 +229,8 @@ impl GroupRepository<'_> {
         users::delete_in_scope(&mut tx, &id.to_string()).await?;
         callers::delete_in_scope(&mut tx, &id.to_string()).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;
-        super::dedicated_ports::release_invalid(&mut tx).await?;
-        tx.commit_and_notify().await?;
+        super::dedicated_ports::release_group(&mut tx, id).await?;
+        tx.commit().await?;
         Ok(agents)
     }
 }
@@ -296,7 +307,7 @@ async fn check_external_id(tx: &mut Transaction, group: &GroupRecord) -> Result<
     .bind(group.customer.as_ref().map(|customer| customer.id.to_string()).unwrap_or_default())
     .bind(group.metadata.external_id.as_str())
     .bind(&group.name);
-    ensure_external_id_is_free(tx, "group", holders).await
+    ensure_external_id_is_free(tx, "group", &group.metadata.external_id, holders).await
 }
 
 pub(super) async fn fetch(

@@ -2,7 +2,7 @@
 
 use crate::{
     IdempotencyState, IdempotentRequest, Result,
-    db::{Database, DbRow, sql},
+    db::{Database, DbRow, WriteLock, sql},
 };
 
 const RETENTION_MS: u64 = 24 * 3_600 * 1_000;
@@ -29,7 +29,7 @@ impl IdempotencyKeyRepository<'_> {
                 .get::<Option<String>>("response")?
                 .map_or(IdempotencyState::InProgress, IdempotencyState::Completed))
         };
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::None).await?;
         let old = sql(op, "DELETE FROM idempotency_keys WHERE created_ms < $1")
             .bind(now_ms.saturating_sub(RETENTION_MS));
         old.execute(&mut tx).await?;

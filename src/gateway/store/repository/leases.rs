@@ -4,7 +4,7 @@ use warren_core::id::GatewayId;
 
 use crate::{
     Result,
-    db::{Database, Transaction, sql},
+    db::{Database, Transaction, WriteLock, sql},
 };
 
 /// Repository returned by [`Store::lease`](crate::Store::lease).
@@ -46,7 +46,7 @@ impl LeaseRepository<'_> {
         op: &'static str,
         gateway: GatewayId,
     ) -> Result<Option<Transaction>> {
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::EVENTS).await?;
         if !self.db.is_sqlite() {
             let lock_row = format!(
                 "UPDATE leases SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
     LifecycleState, Result, Scope,
-    db::{Database, DbRow, SqlValue, Transaction, sql},
+    db::{Database, DbRow, SqlValue, Transaction, WriteLock, sql},
 };
 
 /// Maximum number of events that one transaction deletes.
@@ -186,7 +186,7 @@ impl LifecycleEventRepository<'_> {
             return Ok(PruneCounts::default());
         };
         let events = format!("{PRUNABLE} AND id <= $1 AND ($2 IS NULL OR customer = $2)");
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::EVENTS).await?;
         let delete = format!(
             "DELETE FROM deliveries WHERE event IN (SELECT id {events}) RETURNING destination, group_id, state"
         );

@@ -6,7 +6,7 @@ use super::revocations;
 use crate::{
     Credential, LockRecord, Result, Revocation, StoreError,
     clock::now_ms,
-    db::{Database, DbRow, Transaction, sql},
+    db::{Database, DbRow, Transaction, WriteLock, sql},
 };
 
 /// Repository returned by [`Store::locks`](crate::Store::locks).
@@ -16,18 +16,18 @@ pub struct LockRepository<'a> {
 }
 
 impl LockRepository<'_> {
-    /// Creates a lock, and notifies all gateways.
+    /// Creates a lock.
     pub async fn create(self, lock: &LockRecord) -> Result<()> {
-        let mut tx = self.db.begin("create a lock").await?;
+        let mut tx = self.db.begin("create a lock", WriteLock::None).await?;
         insert(&mut tx, lock).await?;
         let access = Credential::LockedAccess(Box::new(lock.clone()));
         revocations::record(&mut tx, [Revocation::new(access, None, now_ms())]).await?;
-        tx.commit_and_notify().await
+        tx.commit().await
     }
 
-    /// Removes locks, and notifies all gateways.
+    /// Removes locks.
     pub async fn delete(self, ids: &[LockId]) -> Result<()> {
-        let mut tx = self.db.begin("remove locks").await?;
+        let mut tx = self.db.begin("remove locks", WriteLock::None).await?;
         for id in ids {
             delete_row(&mut tx, *id).await?;
             revocations::record(
@@ -36,7 +36,7 @@ impl LockRepository<'_> {
             )
             .await?;
         }
-        tx.commit_and_notify().await
+        tx.commit().await
     }
 
     /// Lists the locks that the database has, by ID, including those of deleted targets. With

@@ -23,7 +23,7 @@ impl Statement {
 impl Transaction {
     /// Rolls back if `result` is an error. Dropping the transaction instead would close its
     /// connection, which is too expensive for an ordinary rejection.
-    pub(super) async fn continue_if_ok<T>(self, result: Result<T>) -> Result<(Self, T)> {
+    pub(crate) async fn continue_if_ok<T>(self, result: Result<T>) -> Result<(Self, T)> {
         match result {
             Ok(value) => Ok((self, value)),
             // After a database error, the connection may not respond.
@@ -48,13 +48,17 @@ pub(super) fn metadata_from_row(row: &DbRow) -> Result<Metadata> {
 }
 
 /// Fails if `holders` returns the `name` of an object. Unlike a unique index, this tells a
-/// duplicate external ID from a duplicate name. The result holds until the commit, because writes
-/// run one at a time.
+/// duplicate external ID from a duplicate name. The result holds until the commit.
 pub(super) async fn ensure_external_id_is_free(
     tx: &mut Transaction,
     what: &'static str,
+    external_id: &str,
     holders: Statement,
 ) -> Result<()> {
+    if external_id.is_empty() {
+        return Ok(());
+    }
+    tx.lock_value(external_id).await?;
     match holders.fetch_optional(tx, |row| row.text("name")).await? {
         Some(name) => Err(StoreError::ExternalIdInUse { what, name }),
         None => Ok(()),

@@ -6,7 +6,7 @@ use super::{metadata::metadata_from_row, revocations, users};
 use crate::{
     Credential, Result, Revocation, TokenRecord,
     clock::now_ms,
-    db::{Database, DbRow, SqlExecutor, Transaction, not_found, sql},
+    db::{Database, DbRow, Owner, SqlExecutor, Transaction, WriteLock, not_found, sql},
 };
 
 const REVOKE: &str = "revoke a token";
@@ -26,7 +26,10 @@ impl TokenRepository<'_> {
     /// were rotated meanwhile, or a database error.
     pub async fn create(self, token: &TokenRecord) -> Result<()> {
         let op = "create a token";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Shared(Owner::Group(token.group)))
+            .await?;
         // The group may just have been deleted, or its tokens rotated.
         let created = sql(
             op,
@@ -83,7 +86,10 @@ impl TokenRepository<'_> {
     /// error.
     pub async fn invalidate_all(self, group: GroupId) -> Result<u32> {
         let op = "rotate tokens";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Group(group)))
+            .await?;
         record_all_revoked(&mut tx, group).await?;
         let generation = sql(
             op,
@@ -109,13 +115,15 @@ impl TokenRepository<'_> {
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database
     /// error.
     pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
-        let mut tx = self.db.begin(REVOKE).await?;
+        let mut tx = self
+            .db
+            .begin(REVOKE, WriteLock::Exclusive(Owner::Token(id)))
+            .await?;
         let token = fetch(&mut tx, id)
             .await?
             .ok_or_else(|| not_found("token", id));
         let (mut tx, token) = tx.continue_if_ok(token).await?;
         let is_new = mark_revoked(&mut tx, id, now_s).await?;
-        // These agents have no certificate yet, so gateways need no notification.
         let pending = "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
         sql(REVOKE, pending)
             .bind(now_s)

@@ -10,7 +10,7 @@ use warren_core::{
 use super::metadata::metadata_from_row;
 use crate::{
     Result, StoreError, Updated,
-    db::{Database, DbRow, Transaction, sql},
+    db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
 };
 
 /// Repository returned by [`Store::resource_metadata`](crate::Store::resource_metadata).
@@ -63,7 +63,10 @@ impl ResourceMetadataRepository<'_> {
         keeps_id: impl FnOnce(&Name) -> bool + Send,
     ) -> Result<Updated<Metadata>> {
         let op = "save resource metadata";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::Group(group)))
+            .await?;
         let query = sql(
             op,
             "SELECT * FROM resource_metadata WHERE group_id = $1 AND resource = $2",

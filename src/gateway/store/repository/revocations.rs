@@ -7,33 +7,18 @@
 //! A revocation only ever takes access away, so gateways can apply them again in any order.
 //! Unlocking is the exception, and wins over its lock whichever comes first.
 
-use tracing::warn;
-use warren_core::id::Tenant;
+use tokio::time::Instant;
 
-use super::{agents, callers, groups, locks, registration_tokens, users, webhooks};
+use super::{agents, callers, groups, locks, registration_tokens, usage, users, webhooks};
 use crate::{
-    Credential, Result, Revocation, RevocationJournal, StoreError,
+    Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
     clock::now_s,
-    db::{Database, DbRow, Transaction, sql},
-    revocation_journal::{RowPosition, format_line, parse_line},
+    db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
 };
 
-const ROWS_PER_READ: usize = 5_000;
 /// Maximum number of revocations that one transaction applies again. Their descriptions fit in one
 /// audit entry.
 const MAX_REAPPLIED: usize = 32;
-
-tokio::task_local! {
-    static CHARGED_TENANT: Option<Tenant>;
-}
-
-/// Runs `future`, and counts the revocations that it records against the quota of `tenant`.
-pub fn with_revocations_charged_to<F: Future>(
-    tenant: Option<Tenant>,
-    future: F,
-) -> impl Future<Output = F::Output> {
-    CHARGED_TENANT.scope(tenant, future)
-}
 
 /// Repository returned by [`Store::revocations`](crate::Store::revocations).
 #[derive(Debug, Clone, Copy)]
@@ -55,17 +40,35 @@ impl<'a> RevocationRepository<'a> {
         self.db.journal()
     }
 
-    /// Copies new revocations to the journal, and applies some of those that the database lacks.
-    /// Call this again while it finds any. Calls must not overlap.
-    pub async fn sync(self) -> Result<ReappliedRevocations> {
-        let read = self.read_new_rows().await;
+    /// Copies the new revocations in `changes` to the journal.
+    pub async fn read_changes(self, changes: &Changes) -> Result<()> {
+        if changes.is_reset() {
+            self.journal().mark_unconfirmed();
+        }
+        let numbers = changes.keys::<u64>(Table::RevokedCredentials);
+        let select = sql(
+            "read revocations",
+            "SELECT * FROM revoked_credentials WHERE true",
+        );
+        let rows = select
+            .fetch_changed(self.db, "number", &numbers, revocation_from_row)
+            .await?;
+        self.journal().add_stored(rows.into_iter().flatten());
         self.journal().save().await;
-        read?;
-        let missing = self.journal().list_missing(now_s(), MAX_REAPPLIED);
+        Ok(())
+    }
+
+    /// Applies some of the revocations that the database lacks. Call this after
+    /// [`Self::read_changes`] with the [`Changes::read_at`] of its batch, and again while it finds any.
+    pub async fn reapply_missing(self, read_at: Option<Instant>) -> Result<ReappliedRevocations> {
+        let missing = self.journal().list_missing(read_at, now_s(), MAX_REAPPLIED);
         if missing.is_empty() {
             return Ok(ReappliedRevocations::default());
         }
-        let mut tx = self.db.begin("apply lost revocations").await?;
+        let mut tx = self
+            .db
+            .begin("apply lost revocations", WriteLock::None)
+            .await?;
         let mut reapplied = ReappliedRevocations::default();
         for revocation in &missing {
             if insert(&mut tx, revocation).await? {
@@ -75,17 +78,18 @@ impl<'a> RevocationRepository<'a> {
                     .extend(Box::pin(apply(&mut tx, revocation)).await?);
             }
         }
-        tx.commit_and_notify_if(reapplied.count > 0).await?;
+        tx.commit().await?;
+        self.journal().add_stored(missing);
         Ok(reapplied)
     }
 
     /// Forgets the revocations of credentials that expired by `before_s`.
     pub async fn delete_expired(self, before_s: u64) -> Result<()> {
         self.journal().forget_expired(before_s);
-        // The last row stays, because gateways take its absence for a rollback and read the whole
-        // table.
-        let text = "DELETE FROM revoked_credentials WHERE expires_s <= $1 \
-                    AND number < (SELECT max(number) FROM revoked_credentials)";
+        // Gateways take the deletion of a row that the database's clock considers valid for a restore.
+        let now = self.db.unix_time_sql();
+        let text =
+            format!("DELETE FROM revoked_credentials WHERE expires_s <= $1 AND expires_s < {now}");
         sql("delete expired revocations", text)
             .bind(before_s)
             .execute(self.db)
@@ -104,7 +108,10 @@ impl<'a> RevocationRepository<'a> {
         if old == new {
             return Ok(true);
         }
-        let mut tx = self.db.begin("retire a sealed secret").await?;
+        let mut tx = self
+            .db
+            .begin("retire a sealed secret", WriteLock::None)
+            .await?;
         if let Some(new) = new
             && exists(&mut tx, &Credential::SealedSecret(new)).await?
         {
@@ -118,70 +125,8 @@ impl<'a> RevocationRepository<'a> {
             expires_s: None,
         };
         record(&mut tx, credential.map(revoke)).await?;
-        tx.commit_and_notify().await?;
+        tx.commit().await?;
         Ok(true)
-    }
-
-    /// Returns the number of the row at which the journal's next read must start.
-    pub fn next_row(self) -> u64 {
-        self.journal().last_read().map_or(0, |last| last.number)
-    }
-
-    /// Reads rows for a gateway that cannot reach the database, starting at its [`Self::next_row`].
-    /// Each becomes a line with its number, its nonce and its form in the journal.
-    pub async fn export_rows(self, first: u64) -> Result<String> {
-        let format = |(RowPosition { number, nonce }, revocation): (_, Option<Revocation>)| {
-            format!(
-                "{number} {nonce} {}",
-                revocation
-                    .as_ref()
-                    .map_or_else(|| "\n".to_owned(), format_line)
-            )
-        };
-        Ok(self
-            .read_rows(first)
-            .await?
-            .into_iter()
-            .map(format)
-            .collect())
-    }
-
-    /// Adds the result of another gateway's [`Self::export_rows`] to the journal, unless it is
-    /// malformed. Must not overlap with [`Self::sync`].
-    pub async fn import_rows(self, text: &str) {
-        let parse = |line: &str| {
-            let mut fields = line.splitn(3, ' ');
-            let position = RowPosition {
-                number: fields.next()?.parse().ok()?,
-                nonce: fields.next()?.parse().ok()?,
-            };
-            line.ends_with('\n')
-                .then_some((position, parse_line(fields.next()?)))
-        };
-        if let Some(rows) = text.split_inclusive('\n').map(parse).collect() {
-            self.journal().add_rows(rows);
-            self.journal().save().await;
-        }
-    }
-
-    async fn read_rows(self, first: u64) -> Result<Vec<(RowPosition, Option<Revocation>)>> {
-        let text = "SELECT * FROM revoked_credentials WHERE number >= $1 ORDER BY number LIMIT $2";
-        let query = sql("read revocations", text)
-            .bind(first)
-            .bind(ROWS_PER_READ as u64);
-        query.fetch_all(self.db, revocation_from_row).await
-    }
-
-    async fn read_new_rows(self) -> Result<()> {
-        loop {
-            let rows = self.read_rows(self.next_row()).await?;
-            let is_last_page = rows.len() < ROWS_PER_READ;
-            if !self.journal().add_rows(rows) {
-                warn!("store has gone back in time, comparing its revocations with the journal");
-            } else if is_last_page {
-                return Ok(());
-            }
-        }
     }
 }
 
@@ -227,15 +172,14 @@ pub(super) fn unusable_hash() -> [u8; 32] {
 
 /// Returns `false` if the row exists.
 async fn insert(tx: &mut Transaction, revocation: &Revocation) -> Result<bool> {
-    let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, nonce, tenant) \
-                VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
-    let tenant = CHARGED_TENANT.try_with(|tenant| *tenant).ok().flatten();
+    let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, tenant) \
+                VALUES ($1, $2, $3, $4, $5) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
+    let tenant = usage::charged_tenant();
     let inserted = sql("record a revocation", text)
         .bind(revocation.credential.to_string())
         .bind(revocation.created_ms)
         .bind(revocation.effective_s)
         .bind(revocation.expires_s)
-        .bind(rand::random::<u32>())
         .bind(tenant.map(|tenant| tenant.to_string()))
         .execute(tx)
         .await?;
@@ -258,12 +202,17 @@ async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<S
         }
         Credential::Agent(id) => agents::mark_revoked_permanently(tx, *id, now_s()).await?,
         Credential::ServiceAccount(group, hash) => {
+            tx.lock(WriteLock::Exclusive(Owner::Group(*group))).await?;
             groups::remove_service_account(tx, *group, *hash).await?
         }
         Credential::User(id) => users::delete_row(tx, *id).await?,
         Credential::Caller(id) => callers::delete_row(tx, *id).await?.is_some(),
-        Credential::Grant(id, grant) => callers::remove_grant(tx, *id, grant).await?,
+        Credential::Grant(id, grant) => {
+            tx.lock(WriteLock::Exclusive(Owner::Caller(*id))).await?;
+            callers::remove_grant(tx, *id, grant).await?
+        }
         Credential::Lifetime(id) => {
+            tx.lock(WriteLock::Exclusive(Owner::Caller(*id))).await?;
             callers::limit_lifetime(tx, *id, revocation.effective_s).await?
         }
         Credential::Webhook(id) => webhooks::delete_row(tx, *id).await?,
@@ -285,19 +234,15 @@ async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<S
     Ok(has_changed.then(|| format!("- {credential}")))
 }
 
-fn revocation_from_row(row: &DbRow) -> Result<(RowPosition, Option<Revocation>)> {
-    let position = RowPosition {
-        number: row.number("number")?,
-        nonce: row.number("nonce")?,
-    };
+/// Returns `None` for a row from a newer version.
+fn revocation_from_row(row: &DbRow) -> Result<Option<Revocation>> {
     let Ok(credential) = row.text("credential")?.parse() else {
-        return Ok((position, None));
+        return Ok(None);
     };
-    let revocation = Revocation {
+    Ok(Some(Revocation {
         credential,
         created_ms: row.number("created_ms")?,
         effective_s: row.number("effective_s")?,
         expires_s: row.number_optional("expires_s")?,
-    };
-    Ok((position, Some(revocation)))
+    }))
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     Result, StoreError,
-    db::{Database, SqlExecutor, sql},
+    db::{Database, SqlExecutor, WriteLock, sql},
 };
 
 /// Repository returned by [`Store::settings`](crate::Store::settings).
@@ -21,7 +21,7 @@ impl SettingRepository<'_> {
     /// at the same time therefore all get the same one.
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
         let op = "save a setting";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::Named("settings")).await?;
         sql(
             op,
             "INSERT INTO settings (key, value) VALUES ($1, $2) ON CONFLICT (key) DO NOTHING",
@@ -38,21 +38,19 @@ impl SettingRepository<'_> {
         })
     }
 
-    /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the
+    /// Replaces the value `before` with `after`. Returns `false` if the
     /// current value is not `before`.
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
-        let op = "change a setting";
-        let mut tx = self.db.begin(op).await?;
-        let replaced = sql(
-            op,
+        let update = sql(
+            "change a setting",
             "UPDATE settings SET value = $1 WHERE key = $2 AND value = $3",
-        )
-        .bind(after)
-        .bind(key)
-        .bind(before)
-        .execute(&mut tx)
-        .await?;
-        tx.commit_and_notify_if(replaced > 0).await?;
+        );
+        let replaced = update
+            .bind(after)
+            .bind(key)
+            .bind(before)
+            .execute(self.db)
+            .await?;
         Ok(replaced > 0)
     }
 }

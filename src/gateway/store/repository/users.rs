@@ -7,7 +7,10 @@ use crate::{
     Creator, CustomerRef, GroupRef, PreviousToken, Result, Revocation, Scope, StoreError,
     UserRecord, UserToken,
     clock::now_ms,
-    db::{Database, DbRow, Statement, Transaction, map_unique_violation, not_found, sql},
+    db::{
+        Database, DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found,
+        sql,
+    },
 };
 
 pub mod console_sessions;
@@ -39,7 +42,10 @@ impl UserRepository<'_> {
     /// Fails if the name is in use, the scope does not exist or the database operation fails.
     pub async fn create(self, user: &UserRecord) -> Result<()> {
         let op = "create a user";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Shared(Owner::from(&user.scope)))
+            .await?;
         insert(&mut tx, op, user).await?;
         tx.commit().await
     }
@@ -52,7 +58,10 @@ impl UserRepository<'_> {
     /// Fails if the token was revoked, the scope does not exist or the database operation fails.
     pub async fn upsert(self, user: &UserRecord) -> Result<()> {
         let op = "replace a user";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::from(&user.scope)))
+            .await?;
         revocations::reject_revoked_token(&mut tx, user.token.hash).await?;
         let (customer, group) = scope_columns(&user.scope);
         let namesake = select(
@@ -83,7 +92,10 @@ impl UserRepository<'_> {
     /// Returns [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn update_token(self, user: &UserRecord) -> Result<()> {
         let op = "renew a user's token";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::from(&user.scope)))
+            .await?;
         let before = fetch(&mut tx, user.id)
             .await?
             .ok_or_else(|| not_found("user", user.id));
@@ -133,7 +145,10 @@ impl UserRepository<'_> {
     /// [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn delete(self, id: UserId, now_s: u64) -> Result<()> {
         let op = "delete a user";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::User(id)))
+            .await?;
         let user = fetch(&mut tx, id)
             .await?
             .ok_or_else(|| not_found("user", id));

@@ -11,7 +11,7 @@ use super::leases::LeaseRepository;
 use crate::{
     AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, EventId, EventRecord,
     Result,
-    db::{Database, DbRow, Transaction, sql},
+    db::{Database, DbRow, Transaction, WriteLock, sql},
 };
 
 /// How long failed attempts are repeated, from the event or from a manual retry.
@@ -146,7 +146,7 @@ impl DeliveryRepository<'_> {
         let op = "retry a delivery";
         let text = "UPDATE deliveries SET state = 'pending', next_attempt_ms = $3, retry_until_ms = $4 \
             WHERE destination = $1 AND event = $2";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::EVENTS).await?;
         sql(op, text)
             .bind(destination)
             .bind(event)

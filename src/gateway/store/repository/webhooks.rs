@@ -6,7 +6,7 @@ use super::{revocations, users::creator_from_row};
 use crate::{
     Credential, CustomerRef, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
     clock::now_ms,
-    db::{Database, DbRow, Transaction, not_found, sql},
+    db::{Database, DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
 /// Maximum number of webhooks per customer, and of webhooks for all groups.
@@ -36,7 +36,10 @@ impl WebhookRepository<'_> {
             .customer
             .as_ref()
             .map(|customer| customer.id.to_string());
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::from(&webhook.scope())))
+            .await?;
         let count = sql(
             op,
             "SELECT count(*) AS count FROM webhooks WHERE customer = $1 OR $1 IS NULL AND customer IS NULL",
@@ -95,7 +98,7 @@ impl WebhookRepository<'_> {
     /// Changes a webhook's settings, and makes its scheduled deliveries due at `now_ms`.
     pub async fn update(self, id: WebhookId, change: &WebhookChange, now_ms: u64) -> Result<()> {
         let op = "update a webhook";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::EVENTS).await?;
         let update = "UPDATE webhooks SET url = coalesce($2, url), event_types = coalesce($3, event_types), \
             description = coalesce($4, description), paused = coalesce($5, paused), \
             creator_id = coalesce($6, creator_id), creator_name = coalesce($7, creator_name) WHERE id = $1";
@@ -134,7 +137,7 @@ impl WebhookRepository<'_> {
 
     /// Deletes a webhook with its deliveries.
     pub async fn delete(self, id: WebhookId) -> Result<()> {
-        let mut tx = self.db.begin(DELETE).await?;
+        let mut tx = self.db.begin(DELETE, WriteLock::None).await?;
         delete_and_revoke(&mut tx, id).await?;
         tx.commit().await
     }
@@ -152,6 +155,7 @@ pub(super) async fn delete_and_revoke(tx: &mut Transaction, id: WebhookId) -> Re
 /// Deletes a webhook with its deliveries, without recording a revocation. Returns whether it
 /// existed.
 pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bool> {
+    tx.lock(WriteLock::EVENTS).await?;
     sql(DELETE, "DELETE FROM deliveries WHERE destination = $1")
         .bind(id)
         .execute(&mut *tx)

@@ -6,7 +6,7 @@ use super::*;
 
 const QUARANTINE_S: u64 = 3_600;
 
-fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
+pub(super) fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
     let grant = |resource: &&str| ResourceGrant {
         group: group.id,
         resource: Some(name(resource)),
@@ -26,7 +26,7 @@ fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
     }
 }
 
-fn port(port: u16, group: &GroupRecord, resource: &str) -> DedicatedPort {
+pub(super) fn port(port: u16, group: &GroupRecord, resource: &str) -> DedicatedPort {
     DedicatedPort {
         port,
         group: group.id,
@@ -54,7 +54,7 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
     let PortSaveOutcome::Saved(saved) = claim(1, &acme, QUARANTINE_S).await else {
         panic!("the port is free")
     };
-    assert_eq!(ports.changes_since(0).await.unwrap().records, saved);
+    assert_eq!(ports.list_changed(&Keys::All).await.unwrap().records, saved);
     assert_eq!(claim(2, &acme, 0).await, PortSaveOutcome::PortTaken(1));
     assert_eq!(
         store.callers().list().await.unwrap().len(),
@@ -67,11 +67,7 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
         .delete(CallerId::from_random(1))
         .await
         .unwrap();
-    let released = ports
-        .changes_since(saved[0].version + 1)
-        .await
-        .unwrap()
-        .records;
+    let released = ports.list_changed(&Keys::All).await.unwrap().records;
     assert!(
         matches!(
             released[..],
@@ -202,5 +198,8 @@ pub(super) async fn resources_and_callers_cannot_take_each_others_ports(fixture:
         2,
         "it is in the resources' range"
     );
-    assert_eq!(ports.changes_since(0).await.unwrap().records.len(), 1);
+    assert_eq!(
+        ports.list_changed(&Keys::All).await.unwrap().records.len(),
+        1
+    );
 }

@@ -103,10 +103,8 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         store.groups().list().await.unwrap(),
         store.resource_metadata().list().await.unwrap(),
     );
-    let enrolled = (
-        store.agents().list().await.unwrap(),
-        store.agents().revocations_after(0).await.unwrap(),
-    );
+    let mut enrolled = store.agents().list_changed(&Keys::All).await.unwrap();
+    enrolled.sort_by_key(|agent| agent.id);
     let rest = store.tokens().list().await.unwrap();
     (
         settled,
@@ -130,7 +128,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         store.callers().list().await.unwrap(),
         store
             .dedicated_ports()
-            .changes_since(0)
+            .list_changed(&Keys::All)
             .await
             .unwrap()
             .records,
@@ -174,21 +172,7 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
 
     // The copy is fully usable: sequence numbers continue after the imported rows.
     let one = AgentId::from_random(1);
-    let before = to.store.agents().revocations_after(0).await.unwrap();
-    to.store.agents().revoke(one, NOW).await.unwrap();
-    let revocations = to
-        .store
-        .agents()
-        .revocations_after(before[0].number)
-        .await
-        .unwrap();
-    assert_eq!(
-        revocations
-            .iter()
-            .map(|revocation| revocation.agent)
-            .collect::<Vec<_>>(),
-        [one]
-    );
+    assert!(to.store.agents().revoke(one, NOW).await.unwrap());
     to.store.audit_log().append(&audit_entry(8)).await.unwrap();
     assert_eq!(
         to.store

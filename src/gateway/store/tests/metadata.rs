@@ -61,7 +61,6 @@ pub(super) async fn external_ids_are_unique_per_owner(test: TestStore) {
         .unwrap();
     store.groups().create(&second).await.unwrap();
 
-    let counter = store.changes().counter().await.unwrap();
     let resized = store
         .groups()
         .update(second.id, &MetadataUpdate::default(), Some(1))
@@ -73,10 +72,6 @@ pub(super) async fn external_ids_are_unique_per_owner(test: TestStore) {
             expected_agents: 1,
             ..second
         }
-    );
-    assert!(
-        store.changes().counter().await.unwrap() > counter,
-        "other gateways reload the size"
     );
 }
 

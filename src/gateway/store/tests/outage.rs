@@ -5,6 +5,7 @@ use std::time::Duration;
 use sqlx::{Connection, Executor, PgConnection};
 
 use super::*;
+use crate::cache_file::{COPIED_TABLES, CopyLog};
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
@@ -154,35 +155,62 @@ async fn cached_copy_answers_only_permitted_reads() {
     monitor.abort();
 }
 
-#[tokio::test]
-async fn cache_file_expires_unless_it_is_renewed() {
-    let fixture = TestStore::sqlite().await;
-    let dir = tempfile::tempdir().unwrap();
-    let cache = cache_in(&dir);
-    let export = fixture.store.export_for_cache().await.unwrap();
-    let saved = cache.save(&export, Default::default(), NOW).unwrap();
-    let saved = cache.save(&export, saved, NOW + 1).unwrap();
-    assert_eq!(
-        cache.load(NOW + 999).unwrap(),
-        (export.clone(), NOW + 1_000),
-        "it was not rewritten"
+/// Returns the settings in the file, and when it was current.
+async fn read_copy(cache: &StoreCacheConfig) -> (Vec<String>, u64) {
+    let (log, read_s) = CopyLog::open(cache).unwrap();
+    let select = db::sql(
+        "read",
+        "SELECT key || '=' || value AS text FROM settings ORDER BY key",
     );
-    cache.load(NOW + 1_000).unwrap_err();
-    let saved = cache.save(&export, saved, NOW + 500).unwrap();
-    assert_eq!(cache.load(NOW + 1_000).unwrap().1, NOW + 1_500);
-
-    fixture
-        .store
-        .settings()
-        .get_or_insert("k", "one")
+    let rows = db::Replica::new(Arc::new(log), 0)
+        .fetch_rows(&select)
         .await
         .unwrap();
-    let changed = fixture.store.export_for_cache().await.unwrap();
-    cache.save(&changed, saved, NOW + 500).unwrap();
+    (
+        rows.iter().map(|row| row.text("text").unwrap()).collect(),
+        read_s,
+    )
+}
+
+#[tokio::test]
+async fn cache_file_grows_by_its_changes_and_survives_a_torn_write() {
+    let fixture = TestStore::sqlite().await;
+    let store = &fixture.store;
+    let dir = tempfile::tempdir().unwrap();
+    let cache = cache_in(&dir);
+    for key in ["a", "b", "c"] {
+        store.settings().get_or_insert(key, "1").await.unwrap();
+    }
+    let subscription = store.changes().subscribe(COPIED_TABLES);
+    change_feed::read(store, &subscription).await.finish();
+    let log = CopyLog::new(store.copy_rows(None).await.unwrap(), NOW);
+    log.save(&cache).unwrap();
+
+    store
+        .settings()
+        .compare_and_swap("a", "1", "2")
+        .await
+        .unwrap();
+    let delete = db::sql("delete", "DELETE FROM settings WHERE key = 'b'");
+    delete.execute(&store.database).await.unwrap();
+    let changes = change_feed::read(store, &subscription).await;
+    let batch = store.copy_rows(Some(&changes)).await.unwrap();
+    assert_eq!(batch.lines().count(), 3, "two keys and one row");
+    log.add_batch(&batch, NOW + 5);
+    log.save(&cache).unwrap();
+    let current = (vec!["a=2".to_owned(), "c=1".to_owned()], NOW + 5);
+    assert_eq!(read_copy(&cache).await, current);
+
+    let text = std::fs::read(&cache.path).unwrap();
+    std::fs::write(dir.path().join("torn"), &text[..text.len() - 3]).unwrap();
+    std::fs::rename(dir.path().join("torn"), &cache.path).unwrap();
+    let (settings, read_s) = read_copy(&cache).await;
+    assert_eq!((settings.join(" ").as_str(), read_s), ("a=1 b=1 c=1", NOW));
+    log.save(&cache).unwrap();
     assert_eq!(
-        cache.load(NOW + 500).unwrap().0,
-        changed,
-        "a change is written at once"
+        read_copy(&cache).await,
+        current,
+        "a replaced file is written again"
     );
 }
 

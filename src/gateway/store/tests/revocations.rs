@@ -64,10 +64,22 @@ async fn restore(original: &TestStore, backup: &StoreExport, path: &std::path::P
     restored
 }
 
+/// Compares the journal with the whole table, and applies some of what that lacks.
+async fn sync(store: &Store) -> ReappliedRevocations {
+    let subscription = store.changes().subscribe(&[Table::RevokedCredentials]);
+    let changes = change_feed::read(store, &subscription).await;
+    store.revocations().read_changes(&changes).await.unwrap();
+    store
+        .revocations()
+        .reapply_missing(changes.read_at())
+        .await
+        .unwrap()
+}
+
 async fn sync_all(store: &Store) -> Vec<String> {
     let mut changes = Vec::new();
     loop {
-        let reapplied = store.revocations().sync().await.unwrap();
+        let reapplied = sync(store).await;
         if reapplied.count == 0 {
             return changes;
         }
@@ -114,7 +126,7 @@ async fn list_access(fixture: &TestStore, now_s: u64) -> Vec<String> {
     access.extend(
         store
             .groups()
-            .list_service_accounts()
+            .list_service_accounts(&Keys::All)
             .await
             .unwrap()
             .into_values(),
@@ -360,10 +372,7 @@ pub(super) async fn every_revocation_is_applied_again_after_a_restore(fixture: T
     let peer = Store::open(&fixture.location).await.unwrap();
     peer.revocations().journal().open_file(&path).await.unwrap();
     Box::pin(revoke_credentials(&fixture.store)).await;
-    assert_eq!(
-        peer.revocations().sync().await.unwrap(),
-        ReappliedRevocations::default()
-    );
+    assert_eq!(sync(&peer).await, ReappliedRevocations::default());
 
     let restored = restore(&fixture, &backup, &path).await;
     let now_s = now_s();
@@ -398,10 +407,7 @@ pub(super) async fn every_revocation_is_applied_again_after_a_restore(fixture: T
         .open_file(&path)
         .await
         .unwrap();
-    assert_eq!(
-        restarted.revocations().sync().await.unwrap(),
-        ReappliedRevocations::default()
-    );
+    assert_eq!(sync(&restarted).await, ReappliedRevocations::default());
     assert_eq!(
         restarted.callers().get_by_token(&[4; 32]).await.unwrap(),
         Some(caller(4, Scope::All))
@@ -457,7 +463,7 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
 pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {
     let callers = fixture.store.callers();
     let expiring = |number| CallerRecord {
-        expires_s: Some(LATER),
+        expires_s: Some(5),
         ..caller(number, Scope::All)
     };
     let declared = |number, byte| CallerRecord {
@@ -474,6 +480,7 @@ pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {
         callers.delete(CallerId::from_random(number)).await.unwrap();
     }
     callers.delete_for_rename(&declared(4, 4)).await.unwrap();
+    fixture.store.revocations().journal().forget_expired(LATER);
     fixture
         .store
         .revocations()
@@ -492,7 +499,7 @@ pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {
         Err(StoreError::TokenRevoked)
     ));
     peer.callers().create(&declared(5, 4)).await.unwrap();
-    peer.revocations().sync().await.unwrap();
+    sync(&peer).await;
     for store in [&fixture.store, &peer] {
         let is_known = |byte| {
             store

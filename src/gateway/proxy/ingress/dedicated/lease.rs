@@ -104,7 +104,7 @@ impl Ingress {
     }
 
     /// Deletes a caller, closes its dedicated ports and ends their sessions. Peer gateways follow
-    /// at their next poll of the store.
+    /// through the change feed.
     ///
     /// # Errors
     ///

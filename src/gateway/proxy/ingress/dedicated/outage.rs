@@ -1,8 +1,8 @@
-//! Ends the sessions of deleted callers while this gateway cannot read a shared store.
+//! Closes the ports of deleted callers while this gateway cannot read a shared store.
 //!
 //! A peer gateway that can read the store reports which leases still exist. If none can, then
 //! either the store is down and nothing is being deleted, or this gateway is isolated. It cannot
-//! tell which, so sessions continue for a limited time.
+//! tell which, so the ports and their sessions continue for a limited time.
 
 use std::{
     sync::Arc,
@@ -27,7 +27,6 @@ impl IngressInner {
     /// Never returns.
     pub(super) async fn check_leases_during_outages(&self) {
         let limit = self.dedicated.outage_timeout;
-        let mut confirmed_at = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_port_table_fresh(MAX_STALENESS) {
@@ -38,13 +37,14 @@ impl IngressInner {
             if served.is_empty() {
                 continue;
             }
+            let asked_at = Instant::now();
             let current = self.dispatcher.peers().fetch_leases_from_peers().await;
-            if current.is_some() {
-                confirmed_at = Instant::now();
-            } else if confirmed_at.elapsed() < limit || self.is_port_table_fresh(limit) {
-                continue;
+            if current.is_some() || !self.are_leases_verified(limit) {
+                self.interrupt_unconfirmed(&served, current.as_ref());
             }
-            self.interrupt_unconfirmed(&served, current.as_ref());
+            if current.is_some() {
+                *self.dedicated.confirmed_at.lock() = Some(asked_at);
+            }
         }
     }
 

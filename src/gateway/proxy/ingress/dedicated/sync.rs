@@ -1,49 +1,34 @@
 //! Follows the store's table of dedicated ports, and closes the ports of callers that expire.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use warren_net::sampled;
-use warren_store::{PortHolder, PortRecord, clock::now_s, with_cached_reads};
+use warren_store::{Keys, PortHolder, PortRecord, Table, clock::now_s, with_cached_reads};
 
-use super::{DedicatedState, report_store_error};
+use super::{DedicatedState, LeasedPort, MAX_STALENESS, report_store_error};
 use crate::{
     ingress::{Ingress, IngressInner, port_allocator::PortUse},
     metrics,
 };
 
-/// Interval between reads of the store, and between checks for expired callers, while any port is
-/// leased.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks for expired callers, and for ports that could not be bound.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between releases of the ports that have closed because their callers expired.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reads of the whole table, which find changes that a database failover has
-/// undone.
-const FULL_READ_INTERVAL: Duration = Duration::from_secs(60);
-/// The listeners close when the store has not been read for this long, so that clients try another
-/// gateway.
-const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an expired caller stays in the store, in seconds. There can be one for every execution.
 const EXPIRED_RETENTION_S: u64 = 60;
 const PURGE_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The latest change that was read. The default stands for the start of the table.
-#[derive(Debug, Clone, Copy, Default)]
-struct PortCursor {
-    version: u64,
-    port: u16,
-}
 
 impl Ingress {
     /// Opens the dedicated ports that are in the store. If that fails,
     /// [`Self::run_dedicated_ports`] does it later.
     pub async fn load_dedicated_ports(&self) {
-        self.inner.read_ports(PortCursor::default()).await;
+        self.inner.read_ports().await;
     }
 
     /// Opens and closes dedicated ports as their callers change. Never returns, because sessions
@@ -67,100 +52,84 @@ impl Ingress {
 
 impl IngressInner {
     async fn follow_port_changes(self: &Arc<Self>) {
-        let mut cursor = PortCursor::default();
-        let mut read_fully_at = Instant::now();
+        let mut changes = self.dedicated.changes.clone();
+        let port_sync = self.dispatcher.peers().port_sync();
         loop {
-            if read_fully_at.elapsed() >= FULL_READ_INTERVAL {
-                cursor = PortCursor::default();
-                read_fully_at = Instant::now();
-            }
-            match self.read_ports(cursor).await {
-                Some(latest) => {
-                    cursor = latest;
-                    let _ = timeout(
-                        self.port_poll_interval(),
-                        self.dispatcher.peers().port_sync().requested(),
-                    )
-                    .await;
-                }
-                None => {
-                    // The database that comes back may be a restored one.
-                    cursor = PortCursor::default();
-                    sleep(POLL_INTERVAL).await;
+            tokio::select! {
+                // Even a read that finds no change shows that the copy is current.
+                () = changes.next_read() => {}
+                () = port_sync.requested() => {
+                    if let Err(error) = self.store.changes().poll().await {
+                        report_store_error(&error);
+                    }
                 }
             }
+            self.read_ports().await;
         }
     }
 
-    /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has
-    /// to be read.
-    async fn read_ports(self: &Arc<Self>, cursor: PortCursor) -> Option<PortCursor> {
-        let started = Instant::now();
-        let known = self
-            .dedicated
-            .state
-            .lock()
-            .versions
-            .values()
-            .copied()
-            .max()
-            .unwrap_or_default();
+    /// Applies the changes that the feed has read.
+    async fn read_ports(self: &Arc<Self>) {
+        let changes = self.dedicated.changes.take();
+        let ports = changes.keys(Table::Ports);
+        let known = self.dedicated.state.lock().leased_versions(&ports);
         let read = Box::pin(async {
             self.load_suspension().await?;
-            self.store
-                .dedicated_ports()
-                .changes_since(cursor.version)
-                .await
+            self.store.dedicated_ports().list_changed(&ports).await
         });
         // Only a store that no other gateway changes is as good as its local copy.
-        let changes = if self.store.is_shared() {
+        let stored = if self.store.is_shared() {
             read.await
         } else {
             with_cached_reads(read).await
         };
-        let changes = changes.inspect_err(report_store_error).ok()?;
-        // The cursor's own port is listed again, unless the database has gone back in time.
-        if cursor.version > 0
-            && changes
-                .records
-                .iter()
-                .all(|record| record.port.port != cursor.port)
-        {
-            return None;
-        }
-        let latest = changes.records.last().map(|last| PortCursor {
-            version: last.version,
-            port: last.port.port,
-        });
+        let Ok(stored) = stored.inspect_err(report_store_error) else {
+            return;
+        };
         let mut state = self.dedicated.state.lock();
-        state.allocator.now_s = changes.now_s.unwrap_or_else(now_s);
-        match cursor.version {
-            0 => state.replace_all(&changes.records, known),
-            _ => changes
-                .records
-                .iter()
-                .for_each(|record| state.apply(record)),
+        if let Some(store_s) = stored.now_s {
+            state.clock_offset_s = store_s.wrapping_sub(now_s());
         }
-        self.bind_leased_ports(&mut state);
-        self.dispatcher.peers().port_sync().record_read(started);
-        Some(latest.unwrap_or_default())
+        state.allocator.now_s = now_s().wrapping_add(state.clock_offset_s);
+        state.replace(&stored.records, &known);
+        self.bind_leased_ports(
+            &mut state,
+            stored.records.iter().map(|record| record.port.port),
+        );
+        if let Some(read_at) = changes.read_at() {
+            self.dispatcher
+                .peers()
+                .port_sync()
+                .record_read(read_at.into_std());
+        }
+        changes.finish();
     }
 
-    /// Closes the ports of expired callers without waiting for the store, and all listeners during
-    /// an outage.
-    async fn close_invalid_ports(&self) {
+    /// Closes the ports of expired callers without waiting for the store, and all listeners once
+    /// the leases have not been verified for too long. Binds the others if necessary.
+    async fn close_invalid_ports(self: &Arc<Self>) {
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
             let now_s = now_s();
             let mut unavailable = 0;
             let mut state = self.dedicated.state.lock();
-            let is_fresh = self.is_port_table_fresh(STORE_OUTAGE_TIMEOUT);
+            let is_verified = self.are_leases_verified(self.dedicated.max_unverified_age());
+            if is_verified {
+                // During an outage, a port that was interrupted stays closed.
+                let is_fresh = self.is_port_table_fresh(MAX_STALENESS);
+                let open = state
+                    .leased
+                    .iter()
+                    .filter(|(_, leased)| is_fresh || leased.may_have_sessions);
+                let ports: Vec<_> = open.map(|(port, _)| *port).collect();
+                self.bind_leased_ports(&mut state, ports);
+            }
             for leased in state.leased.values_mut() {
                 let is_valid = leased.lease.is_valid(now_s);
                 if !is_valid {
                     leased.lease.close();
                 }
-                if !is_valid || !is_fresh {
+                if !is_valid || !is_verified {
                     leased.listening = None;
                 }
                 unavailable += usize::from(is_valid && leased.listening.is_none());
@@ -201,34 +170,45 @@ impl IngressInner {
             }
         }
     }
-
-    fn port_poll_interval(&self) -> Duration {
-        if self.dedicated.state.lock().leased.is_empty() {
-            IDLE_POLL_INTERVAL
-        } else {
-            POLL_INTERVAL
-        }
-    }
 }
 
 impl DedicatedState {
-    /// Applies the whole table. `known` is the latest version that was known before the read began.
+    /// Returns the version of each of `ports` that is leased.
+    fn leased_versions(&self, ports: &Keys<u16>) -> BTreeMap<u16, u64> {
+        let ports: Vec<_> = match ports {
+            Keys::All => self.leased.keys().collect(),
+            Keys::Only(ports) => ports
+                .iter()
+                .filter(|port| self.leased.contains_key(port))
+                .collect(),
+        };
+        ports
+            .into_iter()
+            .filter_map(|port| Some((*port, self.version(*port)?)))
+            .collect()
+    }
+
+    /// Applies a read of the store. `known` has the leases that it must confirm, as they were before
+    /// it began.
     ///
-    /// An earlier lease that the table lacks was lost in a restore or failover of the database. Its
+    /// An earlier lease that the store lacks was lost in a restore or failover of the database. Its
     /// client may still connect, so the port is quarantined, and never goes back to the caller that
     /// had it before.
-    pub(super) fn replace_all(&mut self, records: &[PortRecord], known: u64) {
+    pub(super) fn replace(&mut self, records: &[PortRecord], known: &BTreeMap<u16, u64>) {
         records.iter().for_each(|record| self.apply(record));
         let held = records.iter().filter_map(|record| match &record.holder {
             PortHolder::Caller(caller) => Some((record.port.port, caller.token_hash)),
             PortHolder::Released { .. } => None,
         });
         let held: BTreeSet<_> = held.collect();
-        let lost = self.leased.extract_if(.., |port, leased| {
-            self.versions.get(port) <= Some(&known)
-                && !held.contains(&(*port, leased.lease.token_hash()))
-        });
-        for (port, leased) in lost.collect::<Vec<_>>() {
+        for (&port, &version) in known {
+            let is_lost = |leased: &LeasedPort| !held.contains(&(port, leased.lease.token_hash()));
+            if self.version(port) != Some(version) || !self.leased.get(&port).is_some_and(is_lost) {
+                continue;
+            }
+            let Some(leased) = self.leased.remove(&port) else {
+                continue;
+            };
             self.set_use(
                 port,
                 PortUse::Retired {

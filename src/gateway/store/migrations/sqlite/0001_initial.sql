@@ -125,18 +125,11 @@ CREATE TABLE agents (
     UNIQUE (token, key_hash)
 ) STRICT;
 CREATE INDEX agents_by_group ON agents (group_id);
-
-CREATE TABLE revocations (
-    number INTEGER PRIMARY KEY AUTOINCREMENT,
-    agent TEXT NOT NULL UNIQUE REFERENCES agents (id),
-    at_s INTEGER NOT NULL
-) STRICT;
+CREATE INDEX agents_swept ON agents (revoked_s) WHERE swept = 1;
 
 -- What operators have taken away. Each gateway keeps a copy, and restores the rows that the database loses.
 CREATE TABLE revoked_credentials (
     number INTEGER PRIMARY KEY AUTOINCREMENT,
-    -- Random, because a restored database uses numbers again.
-    nonce INTEGER NOT NULL,
     credential TEXT NOT NULL,
     created_ms INTEGER NOT NULL,
     -- When the credential stops working, or 0 for at once.
@@ -147,6 +140,7 @@ CREATE TABLE revoked_credentials (
     tenant TEXT,
     UNIQUE (credential, created_ms, effective_s)
 ) STRICT;
+CREATE INDEX revoked_credentials_by_expiry ON revoked_credentials (expires_s);
 CREATE INDEX revoked_credentials_by_tenant ON revoked_credentials (tenant, expires_s);
 
 -- The metadata of the resources that have any. The resources themselves are in their group's config.
@@ -216,6 +210,7 @@ CREATE TABLE users (
     creator_name TEXT
 ) STRICT;
 CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
+CREATE INDEX users_with_sso_by_expiry ON users (expires_s) WHERE sso_subject IS NOT NULL;
 CREATE INDEX users_by_previous_token ON users (previous_token_hash);
 
 CREATE TABLE console_sessions (
@@ -226,6 +221,7 @@ CREATE TABLE console_sessions (
     created_s INTEGER NOT NULL,
     expires_s INTEGER NOT NULL
 ) STRICT;
+CREATE INDEX console_sessions_by_expiry ON console_sessions (expires_s);
 CREATE INDEX console_sessions_by_user ON console_sessions (user_id);
 
 CREATE TABLE callers (
@@ -279,7 +275,7 @@ CREATE TABLE ports (
     caller TEXT,
     -- When the port was released, by the database's clock. NULL while it is in use.
     released_s INTEGER,
-    -- Increases with every change to a dedicated port, in commit order. NULL if the port has never been one.
+    -- Increases with every change to this port as a dedicated one. NULL if the port has never been one.
     version INTEGER,
     PRIMARY KEY (port, host)
 ) STRICT;
@@ -332,14 +328,48 @@ CREATE TABLE gateways (
     last_seen_s INTEGER NOT NULL
 ) STRICT;
 
--- Incremented whenever data that gateways cache changes.
-CREATE TABLE change_counter (
-    singleton INTEGER NOT NULL PRIMARY KEY CHECK (singleton = 1),
-    number INTEGER NOT NULL,
-    -- How many of the changes only wrote `group_states`. Gateways reload nothing else for those.
-    group_state_changes INTEGER NOT NULL DEFAULT 0
+-- The change feed. Triggers add the table and key of each row that changes. The source `reset` means that anything
+-- may have changed.
+CREATE TABLE changes (
+    xid INTEGER PRIMARY KEY AUTOINCREMENT,
+    source TEXT NOT NULL,
+    key TEXT NOT NULL DEFAULT ''
 ) STRICT;
-INSERT INTO change_counter (singleton, number) VALUES (1, 1);
+
+-- The tables without triggers are followed only by the local copy of a PostgreSQL store.
+CREATE TRIGGER settings_inserted AFTER INSERT ON settings BEGIN INSERT INTO changes (source, key) VALUES ('settings', NEW.key); END;
+CREATE TRIGGER settings_updated AFTER UPDATE ON settings BEGIN INSERT INTO changes (source, key) VALUES ('settings', NEW.key); END;
+CREATE TRIGGER settings_deleted AFTER DELETE ON settings BEGIN INSERT INTO changes (source, key) VALUES ('settings', OLD.key); END;
+CREATE TRIGGER customers_inserted AFTER INSERT ON customers BEGIN INSERT INTO changes (source, key) VALUES ('customers', NEW.id); END;
+CREATE TRIGGER customers_updated AFTER UPDATE ON customers BEGIN INSERT INTO changes (source, key) VALUES ('customers', NEW.id); END;
+CREATE TRIGGER customers_deleted AFTER DELETE ON customers BEGIN INSERT INTO changes (source, key) VALUES ('customers', OLD.id); END;
+CREATE TRIGGER groups_inserted AFTER INSERT ON groups BEGIN INSERT INTO changes (source, key) VALUES ('groups', NEW.id); END;
+CREATE TRIGGER groups_updated AFTER UPDATE ON groups BEGIN INSERT INTO changes (source, key) VALUES ('groups', NEW.id); END;
+CREATE TRIGGER groups_deleted AFTER DELETE ON groups BEGIN INSERT INTO changes (source, key) VALUES ('groups', OLD.id); END;
+CREATE TRIGGER agents_inserted AFTER INSERT ON agents BEGIN INSERT INTO changes (source, key) VALUES ('agents', NEW.group_id); END;
+CREATE TRIGGER agents_updated AFTER UPDATE ON agents BEGIN INSERT INTO changes (source, key) VALUES ('agents', NEW.group_id); END;
+CREATE TRIGGER agents_deleted AFTER DELETE ON agents BEGIN INSERT INTO changes (source, key) VALUES ('agents', OLD.group_id); END;
+CREATE TRIGGER group_states_inserted AFTER INSERT ON group_states BEGIN INSERT INTO changes (source, key) VALUES ('group_states', NEW.group_id); END;
+CREATE TRIGGER group_states_updated AFTER UPDATE ON group_states BEGIN INSERT INTO changes (source, key) VALUES ('group_states', NEW.group_id); END;
+CREATE TRIGGER group_states_deleted AFTER DELETE ON group_states BEGIN INSERT INTO changes (source, key) VALUES ('group_states', OLD.group_id); END;
+CREATE TRIGGER resource_metadata_inserted AFTER INSERT ON resource_metadata BEGIN INSERT INTO changes (source, key) VALUES ('resource_metadata', NEW.group_id); END;
+CREATE TRIGGER resource_metadata_updated AFTER UPDATE ON resource_metadata BEGIN INSERT INTO changes (source, key) VALUES ('resource_metadata', NEW.group_id); END;
+CREATE TRIGGER resource_metadata_deleted AFTER DELETE ON resource_metadata BEGIN INSERT INTO changes (source, key) VALUES ('resource_metadata', OLD.group_id); END;
+CREATE TRIGGER locks_inserted AFTER INSERT ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', NEW.id); END;
+CREATE TRIGGER locks_updated AFTER UPDATE ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', NEW.id); END;
+CREATE TRIGGER locks_deleted AFTER DELETE ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', OLD.id); END;
+CREATE TRIGGER callers_inserted AFTER INSERT ON callers BEGIN INSERT INTO changes (source, key) VALUES ('callers', NEW.id); END;
+CREATE TRIGGER callers_updated AFTER UPDATE ON callers BEGIN INSERT INTO changes (source, key) VALUES ('callers', NEW.id); END;
+CREATE TRIGGER callers_deleted AFTER DELETE ON callers BEGIN INSERT INTO changes (source, key) VALUES ('callers', OLD.id); END;
+CREATE TRIGGER ports_inserted AFTER INSERT ON ports BEGIN INSERT INTO changes (source, key) VALUES ('ports', NEW.port); END;
+CREATE TRIGGER ports_updated AFTER UPDATE ON ports BEGIN INSERT INTO changes (source, key) VALUES ('ports', NEW.port); END;
+CREATE TRIGGER ports_deleted AFTER DELETE ON ports BEGIN INSERT INTO changes (source, key) VALUES ('ports', OLD.port); END;
+CREATE TRIGGER revoked_credentials_inserted AFTER INSERT ON revoked_credentials BEGIN INSERT INTO changes (source, key) VALUES ('revoked_credentials', NEW.number); END;
+
+-- Only a restore deletes a revocation that has not expired.
+CREATE TRIGGER revoked_credentials_lost AFTER DELETE ON revoked_credentials
+    WHEN OLD.expires_s IS NULL OR OLD.expires_s > unixepoch()
+    BEGIN INSERT INTO changes (source) VALUES ('reset'); END;
 
 -- Alert state per group, and the alerts that wait to be batched per receiver, as JSON.
 CREATE TABLE notifier_state (

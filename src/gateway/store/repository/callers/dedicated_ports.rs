@@ -1,18 +1,16 @@
 //! The ports that belong to individual callers.
 //!
 //! Gateways choose ports from their own copy of this table, and the store has the last word: a port
-//! is claimed by compare-and-swap, in the transaction that saves its caller. Gateways follow the
-//! table by version. These changes do not move the change counter, which would make every gateway
-//! reload its caches for each execution.
+//! is claimed by compare-and-swap, in the transaction that saves its caller.
 
 use warren_core::id::{CallerId, GroupId, Name};
 
-use super::{caller_from_row, delete_row, encode_grants, fetch, insert, revocations};
+use super::{caller_from_row, encode_grants, insert, revocations};
 use crate::{
-    CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord,
+    CallerRecord, DedicatedPort, Keys, PortActivity, PortChanges, PortHolder, PortRecord,
     PortSaveOutcome, QUARANTINE_S, Result, Revocation, StoreError,
     clock::now_ms,
-    db::{Database, DbRow, Statement, Transaction, not_found, sql},
+    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
 };
 
 /// Replaces the group of a port whose resource no longer exists.
@@ -48,7 +46,14 @@ impl DedicatedPortRepository<'_> {
         ports: &[DedicatedPort],
         quarantine_s: u64,
     ) -> Result<PortSaveOutcome> {
-        let mut tx = self.db.begin("save a caller's dedicated ports").await?;
+        let lock = match previous {
+            None => WriteLock::Shared(Owner::from(&caller.scope)),
+            Some(_) => WriteLock::Exclusive(Owner::from(&caller.scope)),
+        };
+        let mut tx = self
+            .db
+            .begin("save a caller's dedicated ports", lock)
+            .await?;
         let outcome = save_in_transaction(&mut tx, previous, caller, ports, quarantine_s).await?;
         match outcome {
             PortSaveOutcome::Saved(_) => tx.commit().await?,
@@ -64,12 +69,26 @@ impl DedicatedPortRepository<'_> {
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a
     /// database error.
     pub async fn delete_caller(self, id: CallerId) -> Result<Vec<PortRecord>> {
-        let mut tx = self.db.begin("delete a caller").await?;
-        let caller = fetch(&mut tx, id)
-            .await?
-            .ok_or_else(|| not_found("caller", id));
-        let (mut tx, caller) = tx.continue_if_ok(caller).await?;
-        let released = delete_row(&mut tx, id).await?.unwrap_or_default();
+        let op = "delete a caller";
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Shared(Owner::Caller(id)))
+            .await?;
+        // The revocation does not depend on the scope, whose names this cannot return.
+        let text = "DELETE FROM callers WHERE id = $1 RETURNING id, name, NULL AS customer, NULL AS group_id, \
+             allowed_resources, created_s, token_hash, token_declared, scram_verifier, expires_s, creator_id, \
+             creator_name, dedicated_port";
+        let caller = sql(op, text)
+            .bind(id)
+            .fetch_optional(&mut tx, caller_from_row)
+            .await?;
+        let (mut tx, caller) = tx
+            .continue_if_ok(caller.ok_or_else(|| not_found("caller", id)))
+            .await?;
+        let released = match caller.dedicated_port {
+            Some(_) => release_all_of(&mut tx, id).await?,
+            None => Vec::new(),
+        };
         revocations::record(&mut tx, Revocation::of_caller(&caller, None, now_ms())).await?;
         tx.commit().await?;
         Ok(released)
@@ -79,7 +98,7 @@ impl DedicatedPortRepository<'_> {
     /// ago.
     pub async fn release_expired(self, retention_s: u64) -> Result<()> {
         let op = "release expired dedicated ports";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self.db.begin(op, WriteLock::None).await?;
         let now = tx.unix_time_sql();
         let query = format!(
             "DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= {now} - $1"
@@ -145,28 +164,29 @@ impl DedicatedPortRepository<'_> {
         save.execute(self.db).await.map(drop)
     }
 
-    /// Lists the ports whose version is at least `version`, oldest change first.
-    pub async fn changes_since(self, version: u64) -> Result<PortChanges> {
+    /// Lists those of `ports` that have ever been dedicated ports.
+    pub async fn list_changed(self, ports: &Keys<u16>) -> Result<PortChanges> {
         let query = format!(
             "SELECT p.port, p.group_id AS port_group, p.resource, p.tenant, p.version, p.released_s, {} AS now_s, u.*, \
              c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
              FROM ports p LEFT JOIN callers u ON u.id = p.caller LEFT JOIN customers c ON c.id = u.customer \
              LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer \
-             WHERE p.version >= $1 ORDER BY p.version",
+             WHERE p.version IS NOT NULL",
             self.db.unix_time_sql(),
         );
-        let rows = sql("read dedicated ports", query)
-            .bind(version)
-            .fetch_rows(self.db)
-            .await?;
-        let read = |row: &DbRow| match row.get::<Option<String>>("id")? {
-            Some(_) => held_from_row(row, caller_from_row(row)?),
-            None => released_from_row(row),
+        let read = |row: &DbRow| {
+            let record = match row.get::<Option<String>>("id")? {
+                Some(_) => held_from_row(row, caller_from_row(row)?)?,
+                None => released_from_row(row)?,
+            };
+            Ok((record, row.number("now_s")?))
         };
-        let now_s = rows.first().map(|row| row.number("now_s")).transpose()?;
+        let rows = sql("read dedicated ports", query)
+            .fetch_changed(self.db, "p.port", ports, read)
+            .await?;
         Ok(PortChanges {
-            records: rows.iter().map(read).collect::<Result<_>>()?,
-            now_s,
+            now_s: rows.last().map(|(_, now_s)| *now_s),
+            records: rows.into_iter().map(|(record, _)| record).collect(),
         })
     }
 }
@@ -200,15 +220,22 @@ fn read_activity(row: &DbRow, max_gap_s: u64) -> Result<PortActivity, StoreError
     }
 }
 
-/// Releases the ports whose caller has expired or is gone, or whose group is gone. Returns how
-/// many.
-pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
+/// Releases the ports whose caller has expired or is gone. Returns how many.
+async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
+    // If the statement has to wait for a port that another transaction gives to a new caller, the
+    // outer condition is checked again, and no longer holds.
     let condition = format!(
-        "caller IS NOT NULL AND NOT EXISTS (SELECT 1 FROM callers u, groups g WHERE u.id = ports.caller \
-         AND (u.expires_s IS NULL OR u.expires_s > {}) AND g.id = ports.group_id AND g.deleted_s IS NULL)",
+        "caller IN (SELECT p.caller FROM ports p WHERE p.caller IS NOT NULL AND NOT EXISTS \
+         (SELECT 1 FROM callers u WHERE u.id = p.caller AND (u.expires_s IS NULL OR u.expires_s > {})))",
         tx.unix_time_sql()
     );
     Ok(release(tx, &condition).fetch_rows(tx).await?.len() as u64)
+}
+
+/// Releases the ports that lead to a group.
+pub(crate) async fn release_group(tx: &mut Transaction, group: GroupId) -> Result<()> {
+    let statement = release(tx, "caller IS NOT NULL AND group_id = $1").bind(group);
+    statement.fetch_rows(tx).await.map(drop)
 }
 
 /// Releases the ports that lead to a resource. Returns whether there were any.
@@ -268,16 +295,21 @@ async fn save_in_transaction(
         }
     }
     let now = tx.unix_time_sql();
+    let first_version = version_floor(tx);
     let version = next_version(tx);
     let claim = format!(
         "INSERT INTO ports (port, group_id, resource, caller, tenant, version) \
-         VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {version}) \
+         VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {first_version}) \
          ON CONFLICT (port, host) DO UPDATE SET group_id = $2, resource = $3, type = NULL, caller = $4, released_s = NULL, \
-         tenant = excluded.tenant, version = excluded.version \
+         tenant = excluded.tenant, version = {version} \
          WHERE ports.released_s <= {now} - CASE WHEN ports.type IS NOT NULL THEN {QUARANTINE_S} \
          WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE $6 END \
          RETURNING {PORT_COLUMNS}"
     );
+    // Two transactions that claim the same ports in different orders would deadlock.
+    let mut ports: Vec<_> = ports.iter().collect();
+    ports.sort_by_key(|port| port.port);
+    let kept = changed.len();
     for DedicatedPort {
         port,
         group,
@@ -298,6 +330,7 @@ async fn save_in_transaction(
         };
         changed.push(claimed);
     }
+    changed[kept..].sort_by_key(|record| (record.port.group, record.port.resource.clone()));
     Ok(PortSaveOutcome::Saved(changed))
 }
 
@@ -368,13 +401,16 @@ fn release(tx: &Transaction, condition: &str) -> Statement {
     sql("release dedicated ports", text)
 }
 
-/// Returns an SQL expression for the next version. Versions keep up with the clock, so that a
-/// database that was restored from a backup does not repeat those that gateways have already seen.
+/// Returns an SQL expression for the next version of a row of `ports`.
 fn next_version(tx: &Transaction) -> String {
-    let floor = format!("{} * {VERSIONS_PER_SECOND}", tx.unix_time_sql());
-    format!(
-        "coalesce((SELECT max(p.version) + 1 FROM ports p WHERE p.version >= {floor}), {floor})"
-    )
+    let floor = version_floor(tx);
+    format!("CASE WHEN ports.version >= {floor} THEN ports.version + 1 ELSE {floor} END")
+}
+
+/// Versions keep up with the clock, so that a database that was restored from a backup does not
+/// repeat those that gateways have already seen.
+fn version_floor(tx: &Transaction) -> String {
+    format!("{} * {VERSIONS_PER_SECOND}", tx.unix_time_sql())
 }
 
 fn port_from_row(row: &DbRow) -> Result<DedicatedPort> {

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     Credential, Result, Revocation, UserRecord, UserToken,
     clock::now_ms,
-    db::{Database, DbRow, Statement, Transaction, sql},
+    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, sql},
 };
 
 /// Maximum number of sessions per user. A further sign-in ends the oldest.
@@ -32,7 +32,12 @@ impl ConsoleSessionRepository<'_> {
     /// Fails if the scope does not exist or the database operation fails.
     pub async fn start_with_sso(self, user: &UserRecord) -> Result<()> {
         let op = "complete a user's sign-in";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::from(&user.scope)))
+            .await?;
+        // Another sign-in may give the same user another scope.
+        tx.lock_value(&user.id.to_string()).await?;
         let delete_expired = sql(
             op,
             "DELETE FROM users WHERE sso_subject IS NOT NULL AND expires_s <= $1",
@@ -84,7 +89,10 @@ impl ConsoleSessionRepository<'_> {
         session: &UserToken,
     ) -> Result<bool> {
         let op = "complete a user's sign-in";
-        let mut tx = self.db.begin(op).await?;
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::User(user)))
+            .await?;
         let owner =
             "SELECT id FROM users WHERE id = $1 AND (token_hash = $2 OR previous_token_hash = $2)";
         if sql(op, owner)
@@ -126,7 +134,21 @@ impl ConsoleSessionRepository<'_> {
     /// Ends the session with this hash. An SSO user is deleted with its last session.
     pub async fn end(self, token_hash: &[u8; 32]) -> Result<()> {
         let op = "sign out a user";
-        let mut tx = self.db.begin(op).await?;
+        let find = sql(
+            op,
+            "SELECT user_id FROM console_sessions WHERE token_hash = $1",
+        )
+        .bind(token_hash);
+        let Some(user) = find
+            .fetch_optional(self.db, |row| row.parse("user_id"))
+            .await?
+        else {
+            return Ok(());
+        };
+        let mut tx = self
+            .db
+            .begin(op, WriteLock::Exclusive(Owner::User(user)))
+            .await?;
         let delete = sql(
             op,
             "DELETE FROM console_sessions WHERE token_hash = $1 RETURNING *",
@@ -136,8 +158,9 @@ impl ConsoleSessionRepository<'_> {
             .fetch_optional(&mut tx, revocation_from_row)
             .await?;
         revocations::record(&mut tx, ended).await?;
-        let delete_users = "DELETE FROM users WHERE sso_subject IS NOT NULL AND id NOT IN (SELECT user_id FROM console_sessions)";
-        sql(op, delete_users).execute(&mut tx).await?;
+        let delete_user = "DELETE FROM users WHERE id = $1 AND sso_subject IS NOT NULL \
+             AND NOT EXISTS (SELECT 1 FROM console_sessions WHERE user_id = $1)";
+        sql(op, delete_user).bind(user).execute(&mut tx).await?;
         tx.commit().await
     }
 }

@@ -1,0 +1,348 @@
+//! Tells each part of a gateway which rows of the store have changed.
+//!
+//! ```text
+//! any write ─▶ trigger ─▶ table `changes` ─▶ one reader per gateway ─▶ subscriptions
+//! ```
+//! A change names a row but not its content, so a subscriber reads the row again. It can get the
+//! same change twice. If changes may have been missed, as after a restore, a failover or a long
+//! outage, it gets a *reset* instead and reads everything. Each subscription starts with one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    str::FromStr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use strum::{EnumString, IntoStaticStr};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use tracing::debug;
+
+use crate::{
+    Result,
+    db::{ChangeListener, Database, sql},
+};
+
+mod cursor;
+
+use cursor::Cursor;
+
+/// Interval between reads without a notification, which can be lost.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after each read, so that a stream of changes is read in batches.
+const BATCH_PAUSE: Duration = Duration::from_millis(20);
+/// Maximum number of changes in a read or a subscription. More become a reset.
+const MAX_CHANGES: usize = 50_000;
+
+/// A table whose changes are in the feed. Unless noted, its key is the ID of the row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Table {
+    /// By the key of the setting.
+    Settings,
+    Customers,
+    Groups,
+    /// By group.
+    Agents,
+    /// By group.
+    GroupStates,
+    /// By group.
+    ResourceMetadata,
+    Locks,
+    Callers,
+    /// By port number.
+    Ports,
+    /// By row number.
+    RevokedCredentials,
+    /// On PostgreSQL only, like the following ones. Heartbeats are not changes.
+    Gateways,
+    Tokens,
+    /// By group.
+    ConfigEntries,
+    Users,
+    /// By user.
+    ConsoleSessions,
+}
+
+/// The rows of one table that must be read again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Keys<K> {
+    All,
+    Only(BTreeSet<K>),
+}
+
+/// Returned by [`Store::changes`](crate::Store::changes). Clones share one position in the feed.
+#[derive(Debug, Clone)]
+pub struct ChangeFeed(Arc<FeedState>);
+
+#[derive(Debug)]
+struct FeedState {
+    db: Database,
+    /// Locked during a read. `None` before the first.
+    cursor: tokio::sync::Mutex<Option<Cursor>>,
+    /// When the last successful read began.
+    read_at: watch::Sender<Option<Instant>>,
+    inboxes: Mutex<Vec<Weak<Inbox>>>,
+}
+
+/// The changes of some tables since they were last taken. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Subscription {
+    inbox: Arc<Inbox>,
+    read_at: watch::Receiver<Option<Instant>>,
+}
+
+#[derive(Debug)]
+struct Inbox {
+    tables: &'static [Table],
+    pending: Mutex<ChangedRows>,
+}
+
+#[derive(Debug, Default)]
+struct ChangedRows {
+    is_reset: bool,
+    keys: BTreeMap<Table, BTreeSet<String>>,
+}
+
+/// A batch of changes. If it is dropped without [`Self::finish`], it returns to its subscription.
+#[derive(Debug)]
+#[must_use]
+pub struct Changes {
+    rows: ChangedRows,
+    read_at: Option<Instant>,
+    inbox: Arc<Inbox>,
+}
+
+impl ChangeFeed {
+    pub(crate) fn new(db: Database) -> Self {
+        Self(Arc::new(FeedState {
+            db,
+            cursor: tokio::sync::Mutex::default(),
+            read_at: watch::Sender::default(),
+            inboxes: Mutex::default(),
+        }))
+    }
+
+    /// Subscribes to the changes of `tables`, starting with a reset.
+    pub fn subscribe(&self, tables: &'static [Table]) -> Subscription {
+        let pending = Mutex::new(ChangedRows::RESET);
+        let inbox = Arc::new(Inbox { tables, pending });
+        self.0.inboxes.lock().push(Arc::downgrade(&inbox));
+        let read_at = self.0.read_at.subscribe();
+        Subscription { inbox, read_at }
+    }
+
+    /// Gives the subscriptions every change that was committed before this call. Concurrent calls
+    /// share a read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read. Its local copy is never used.
+    pub fn poll(&self) -> BoxFuture<'_, Result<()>> {
+        let called = Instant::now();
+        Box::pin(async move {
+            let mut cursor = self.0.cursor.lock().await;
+            if self.read_at() > Some(called) {
+                return Ok(());
+            }
+            let started = Instant::now();
+            let (next, rows) = cursor::read(&self.0.db, cursor.as_ref()).await?;
+            *cursor = Some(next);
+            self.0.inboxes.lock().retain(|inbox| {
+                let inbox = inbox.upgrade();
+                inbox.inspect(|inbox| inbox.add(&rows)).is_some()
+            });
+            self.0.read_at.send_replace(Some(started));
+            Ok(())
+        })
+    }
+
+    /// Returns when the last successful read began.
+    pub fn read_at(&self) -> Option<Instant> {
+        *self.0.read_at.borrow()
+    }
+
+    /// Reads the feed after each write of this process, each notification and each poll interval.
+    /// Never returns. The [`StoreMonitor`](crate::StoreMonitor) reports outages.
+    pub(crate) async fn follow(&self, listener: &ChangeListener) {
+        let mut notifications = listener.subscribe();
+        let mut announced = None;
+        loop {
+            let has_written = tokio::select! {
+                biased;
+                () = self.0.db.wait_for_write() => true,
+                Ok(()) = notifications.changed() => false,
+                () = sleep(POLL_INTERVAL) => false,
+            };
+            notifications.mark_unchanged();
+            let result = async {
+                self.poll().await?;
+                let position = self.0.cursor.lock().await.as_ref().map(Cursor::position);
+                if has_written && position != announced {
+                    announced = position;
+                    ChangeListener::notify_others(&self.0.db).await?;
+                }
+                Ok::<_, crate::StoreError>(())
+            };
+            if let Err(error) = result.await {
+                debug!(
+                    error = &error as &dyn Error,
+                    "failed to read the change feed"
+                );
+            }
+            sleep(BATCH_PAUSE).await;
+        }
+    }
+
+    /// Deletes the changes that no gateway needs anymore. Never returns.
+    pub(crate) async fn prune(&self) {
+        loop {
+            let end = self
+                .0
+                .cursor
+                .lock()
+                .await
+                .as_ref()
+                .map(Cursor::oldest_unread);
+            sleep(Duration::from_secs(2 * cursor::MAX_AGE_S)).await;
+            let delete = sql("delete old changes", "DELETE FROM changes WHERE xid < $1");
+            if let Err(error) = delete.bind(end).execute(&self.0.db).await {
+                debug!(error = &error as &dyn Error, "failed to delete old changes");
+            }
+        }
+    }
+}
+
+impl Subscription {
+    /// Waits for the next read of the feed that leaves changes to take. A subscriber that fails
+    /// therefore retries at the pace of the feed.
+    pub async fn changed(&mut self) {
+        loop {
+            self.next_read().await;
+            if !self.inbox.pending.lock().is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the next successful read of the feed, with or without changes.
+    pub async fn next_read(&mut self) {
+        if self.read_at.changed().await.is_err() {
+            // The store has been dropped.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Takes the pending changes, of which there may be none.
+    pub fn take(&self) -> Changes {
+        // A read updates the time last, so the batch has at least what the time promises.
+        let read_at = *self.read_at.borrow();
+        Changes {
+            rows: std::mem::take(&mut *self.inbox.pending.lock()),
+            read_at,
+            inbox: self.inbox.clone(),
+        }
+    }
+}
+
+impl Changes {
+    /// Returns whether anything may have changed.
+    pub const fn is_reset(&self) -> bool {
+        self.rows.is_reset
+    }
+
+    /// Returns whether the table may have changed.
+    pub fn affects(&self, table: Table) -> bool {
+        self.rows.is_reset || self.rows.keys.contains_key(&table)
+    }
+
+    /// Returns the keys of the table's rows that may have changed.
+    pub fn keys<K: FromStr + Ord>(&self, table: Table) -> Keys<K> {
+        if self.rows.is_reset {
+            return Keys::All;
+        }
+        let keys = self.rows.keys.get(&table).into_iter().flatten();
+        Keys::Only(keys.filter_map(|key| key.parse().ok()).collect())
+    }
+
+    /// Everything that was committed before this time is in this batch or in an earlier one. `None`
+    /// if the feed has never been read.
+    pub const fn read_at(&self) -> Option<Instant> {
+        self.read_at
+    }
+
+    /// Marks the changes as applied.
+    pub fn finish(mut self) {
+        self.rows = ChangedRows::default();
+    }
+}
+
+impl Drop for Changes {
+    fn drop(&mut self) {
+        self.inbox.add(&self.rows);
+    }
+}
+
+impl<K: Ord> Keys<K> {
+    pub fn contains(&self, key: &K) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(keys) => keys.contains(key),
+        }
+    }
+
+    /// Removes the entries that have these keys.
+    pub fn remove_from<V>(&self, map: &mut BTreeMap<K, V>) {
+        match self {
+            Self::All => map.clear(),
+            Self::Only(keys) => keys.iter().for_each(|key| drop(map.remove(key))),
+        }
+    }
+
+    /// Adds keys to read.
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Only(mut keys), Self::Only(other)) => {
+                keys.extend(other);
+                Self::Only(keys)
+            }
+            _ => Self::All,
+        }
+    }
+}
+
+impl Inbox {
+    fn add(&self, rows: &ChangedRows) {
+        let mut pending = self.pending.lock();
+        for (table, keys) in &rows.keys {
+            if !pending.is_reset && self.tables.contains(table) {
+                pending
+                    .keys
+                    .entry(*table)
+                    .or_default()
+                    .extend(keys.iter().cloned());
+            }
+        }
+        if rows.is_reset || pending.keys.values().map(BTreeSet::len).sum::<usize>() > MAX_CHANGES {
+            *pending = ChangedRows::RESET;
+        }
+    }
+}
+
+impl ChangedRows {
+    const RESET: Self = Self {
+        is_reset: true,
+        keys: BTreeMap::new(),
+    };
+
+    fn is_empty(&self) -> bool {
+        !self.is_reset && self.keys.is_empty()
+    }
+}

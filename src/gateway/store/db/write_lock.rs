@@ -1,0 +1,91 @@
+//! What a write transaction on PostgreSQL waits for. SQLite runs one at a time anyway.
+//!
+//! Transactions of different tenants run in parallel. Between them, unique indexes and
+//! compare-and-swap decide who gets a name or a port. The locks are advisory locks, which unlike
+//! row locks write nothing, and end with the transaction.
+
+use warren_core::id::{AgentId, CallerId, CustomerId, GroupId, Tenant, TokenId, UserId};
+
+use crate::Scope;
+
+/// The lock that a transaction begins with.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum WriteLock {
+    /// Nothing that it reads has to stay the same until the commit.
+    None,
+    /// It is the only transaction of the owner's tenant.
+    Exclusive(Owner),
+    /// It needs only that the tenant's groups are not deleted meanwhile, and runs in
+    /// parallel with others of its kind.
+    Shared(Owner),
+    /// It is the only transaction that uses this name, for data that belongs to no tenant.
+    Named(&'static str),
+}
+
+/// A record, which stands for its tenant. Records with global scope count as one tenant.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Owner {
+    Global,
+    Customer(CustomerId),
+    Group(GroupId),
+    Agent(AgentId),
+    Token(TokenId),
+    User(UserId),
+    Caller(CallerId),
+}
+
+impl WriteLock {
+    /// For events and their deliveries, whose order must be that of their commits.
+    pub(crate) const EVENTS: Self = Self::Named("events");
+
+    /// Returns the statement that takes the lock, if there is one. It has no parameters, so that it
+    /// can share a round trip with `BEGIN`. IDs consist of letters, digits and hyphens.
+    pub(super) fn to_sql(self) -> Option<String> {
+        let (function, key) = match self {
+            Self::None => return None,
+            Self::Exclusive(owner) => ("pg_advisory_xact_lock", owner.tenant_sql()),
+            Self::Shared(owner) => ("pg_advisory_xact_lock_shared", owner.tenant_sql()),
+            Self::Named(name) => ("pg_advisory_xact_lock", format!("'{name}'")),
+        };
+        Some(format!(
+            "SELECT {function}(hashtextextended(coalesce({key}, ''), 0))"
+        ))
+    }
+}
+
+impl Owner {
+    /// Returns an SQL expression for the tenant's ID. It is NULL if there is none.
+    fn tenant_sql(self) -> String {
+        let of_group = |id| format!("(SELECT coalesce(customer, id) FROM groups WHERE id = {id})");
+        let in_group =
+            |table, id| of_group(format!("(SELECT group_id FROM {table} WHERE id = '{id}')"));
+        let in_scope = |table, id| {
+            let of_group = of_group("owned.group_id".to_owned());
+            format!("(SELECT coalesce(customer, {of_group}) FROM {table} owned WHERE id = '{id}')")
+        };
+        match self {
+            Self::Global => "NULL".to_owned(),
+            Self::Customer(id) => format!("'{id}'"),
+            Self::Group(id) => of_group(format!("'{id}'")),
+            Self::Agent(id) => in_group("agents", id.to_string()),
+            Self::Token(id) => in_group("tokens", id.to_string()),
+            Self::User(id) => in_scope("users", id.to_string()),
+            Self::Caller(id) => in_scope("callers", id.to_string()),
+        }
+    }
+}
+
+impl From<Tenant> for Owner {
+    fn from(tenant: Tenant) -> Self {
+        match tenant {
+            Tenant::Customer(id) => Self::Customer(id),
+            Tenant::Group(id) => Self::Group(id),
+        }
+    }
+}
+
+impl From<&Scope> for Owner {
+    fn from(scope: &Scope) -> Self {
+        scope.tenant().map_or(Self::Global, Self::from)
+    }
+}
