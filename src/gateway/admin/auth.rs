@@ -122,11 +122,17 @@ async fn authorize_and_serve(
         .get(AUTHORIZATION)
         .and_then(|value| value.to_str().ok());
     let bearer = parse_bearer_token(header).map(str::to_owned);
-    let authorized = with_timeout(
-        UNAUTHENTICATED_TIMEOUT,
-        authorize(&state, &method, bearer.as_deref()),
-    )
-    .await;
+    let authorized = match request.extensions_mut().remove() {
+        // A request with an idempotency key has been authorized for this method already.
+        Some(Actor(user)) => Ok(user),
+        None => {
+            with_timeout(
+                UNAUTHENTICATED_TIMEOUT,
+                authorize(&state, &method, bearer.as_deref()),
+            )
+            .await
+        }
+    };
     match authorized {
         Ok(user) => {
             client.auth_state.mark_authenticated(user.scope.tenant());
@@ -235,7 +241,10 @@ pub(super) async fn authorize_request(
             .get(AUTHORIZATION)
             .and_then(|value| value.to_str().ok()),
     );
-    let authorized = with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(state, method, token));
+    let authorized = with_timeout(
+        UNAUTHENTICATED_TIMEOUT,
+        Box::pin(authorize(state, method, token)),
+    );
     let user = with_client_address(client.address, authorized).await;
     let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
     client.auth_state.mark_authenticated(user.scope.tenant());

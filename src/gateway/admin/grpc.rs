@@ -14,7 +14,8 @@ use warren_store::{
 
 use crate::{
     api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
-    limits::preauth_limits::ApiState, peers::forward::FanoutContext,
+    limits::preauth_limits::ApiState, limits::request_account::RequestAccount,
+    peers::forward::FanoutContext,
 };
 
 mod agents;
@@ -146,6 +147,11 @@ impl AdminServices {
                 .as_ref()
                 .copied()
                 .map_err(|problem| problem.message.as_str());
+            let action = match action {
+                "callers.create" if RequestAccount::is_lease() => "leases.create",
+                "callers.delete" if RequestAccount::is_lease() => "leases.release",
+                _ => action,
+            };
             state
                 .audit_user_action(&actor.0, recorder.take(), action, &subject, outcome)
                 .await;

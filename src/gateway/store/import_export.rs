@@ -412,9 +412,10 @@ pub(crate) fn cached_table(name: &str) -> Option<&'static TableSchema> {
 
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
-const EPHEMERAL_TABLES: [&str; 7] = [
+const EPHEMERAL_TABLES: [&str; 8] = [
     "list_version",
     "idempotency_keys",
+    "lease_audit",
     "changes",
     "gateways",
     "gateway_contacts",

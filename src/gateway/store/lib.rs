@@ -27,6 +27,7 @@ mod location;
 mod model;
 mod monitor;
 pub mod repository;
+mod retention;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -78,8 +78,8 @@ enum CopyError {
     Task(#[from] JoinError),
 }
 
-/// Probes the database, reads the change feed and keeps the replica current. Without it, a store
-/// never changes its health.
+/// Probes the database, reads the change feed, keeps the replica current and deletes expired
+/// records. Without it, a store never changes its health.
 #[derive(Debug)]
 pub struct StoreMonitor {
     prober: StoreProber,
@@ -270,7 +270,8 @@ impl StoreMonitor {
                 self.prober.run(),
                 self.refresher.run(),
                 feed.follow(&store.change_listener),
-                feed.prune()
+                feed.prune(),
+                store.enforce_traffic_retention()
             );
         })
     }

@@ -173,9 +173,20 @@ on_each_store![
     alerts_share_the_outbox_but_reach_only_their_receiver,
     deliveries_are_ordered_per_group_and_pruned,
     idempotency_key_is_claimed_once_per_day,
+    leases_leave_nothing_behind_and_displace_nothing,
     cached_lists_reflect_changes_by_other_process,
     observations_are_deleted_with_their_gateway,
 ];
+
+/// Returns every token hash that the tests use.
+fn all_hashes() -> std::collections::BTreeSet<[u8; 32]> {
+    (0..=u8::MAX).map(|byte| [byte; 32]).collect()
+}
+
+async fn count_sso_sessions(store: &Store) -> usize {
+    let users = store.users().list_by_tokens(&all_hashes()).await.unwrap();
+    users.iter().filter(|user| user.sso_name.is_some()).count()
+}
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()
@@ -911,7 +922,11 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         })
         .await
         .unwrap();
-    let named = store.callers().list_by_name(&name("etl")).await.unwrap();
+    let named = store
+        .callers()
+        .list_by_names(&[name("etl")].into())
+        .await
+        .unwrap();
     assert_eq!(
         named
             .iter()
@@ -920,7 +935,14 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         [Some("of 4")]
     );
     assert_eq!(good(NOW + 61).await, [3, 4, 9]);
-    assert_eq!(store.callers().delete_expired(NOW + 100).await.unwrap(), 1);
+    assert_eq!(
+        store
+            .callers()
+            .delete_expired(NOW + 100, NOW + 100)
+            .await
+            .unwrap(),
+        1
+    );
     let names = async || {
         store
             .callers()
@@ -1027,7 +1049,7 @@ async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore)
             .await
             .unwrap();
     }
-    assert_eq!(sessions.list().await.unwrap().len(), 32);
+    assert_eq!(count_sso_sessions(store).await, 32);
     assert_eq!(
         [
             has_session(2).await,
@@ -1061,7 +1083,7 @@ async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore)
         .await
         .unwrap();
     assert_eq!(
-        sessions.list().await.unwrap().len(),
+        count_sso_sessions(store).await,
         1,
         "a new role ends the earlier sessions"
     );
@@ -1622,13 +1644,13 @@ async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
     );
     store
         .idempotency_keys()
-        .complete_or_release(&change, None)
+        .complete_or_release(&change, None, None)
         .await
         .unwrap();
     assert_eq!(begin(change, 0).await, IdempotencyState::New);
     store
         .idempotency_keys()
-        .complete_or_release(&change, Some("done"))
+        .complete_or_release(&change, Some("done"), None)
         .await
         .unwrap();
     assert_eq!(
@@ -1636,4 +1658,75 @@ async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
         IdempotencyState::Completed("done".into())
     );
     assert_eq!(begin(change, 25).await, IdempotencyState::New);
+}
+
+async fn leases_leave_nothing_behind_and_displace_nothing(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    // The database's clock must agree that the leases have expired.
+    let start_s = clock::now_s() - 3_600;
+    let keys = store.idempotency_keys();
+    let request = |number| IdempotentRequest {
+        user: UserId::from_random(1),
+        key: [number; 32],
+        request: [0; 32],
+    };
+    keys.claim(&request(0), start_s * 1_000).await.unwrap();
+    store.audit_log().append(&audit_entry(1)).await.unwrap();
+    for number in 1..=4 {
+        let lease = CallerRecord {
+            name: name(&format!("lease-{number}")),
+            created_s: start_s,
+            expires_s: Some(start_s + 600),
+            dedicated_port: None,
+            ..dedicated_ports::caller(number, &site, &["db"])
+        };
+        keys.claim(&request(number), start_s * 1_000).await.unwrap();
+        store.callers().create(&lease).await.unwrap();
+        let entry = AuditRecord {
+            action: "leases.create".to_owned(),
+            ..audit_entry(start_s * 1_000)
+        };
+        store.audit_log().append(&entry).await.unwrap();
+        let expires_ms = Some((start_s + 600) * 1_000);
+        keys.complete_or_release(&request(number), Some("lease"), expires_ms)
+            .await
+            .unwrap();
+        if number % 2 == 0 {
+            store.callers().delete(lease.id).await.unwrap();
+        }
+    }
+    let count_rows = async || {
+        let mut counts = Vec::new();
+        for table in [
+            "callers",
+            "revoked_credentials",
+            "idempotency_keys",
+            "audit",
+            "lease_audit",
+        ] {
+            let select = db::sql("count", format!("SELECT 1 FROM {table}"));
+            counts.push(select.fetch_rows(&store.database).await.unwrap().len());
+        }
+        counts
+    };
+    store.delete_expired_traffic(start_s + 599).await.unwrap();
+    assert_eq!(count_rows().await, [2, 2, 5, 1, 4]);
+    store.delete_expired_traffic(start_s + 901).await.unwrap();
+    assert_eq!(count_rows().await, [0, 0, 1, 1, 4]);
+    assert!(
+        !store
+            .revocations()
+            .journal()
+            .contains(&Credential::Token([2; 32]))
+    );
+
+    assert_eq!(store.audit_log().delete_old_leases(0, 3).await.unwrap(), 1);
+    for (action, count) in [(None, 1), (Some("leases".to_owned()), 3)] {
+        let filter = AuditFilter {
+            action,
+            ..AuditFilter::newest(9)
+        };
+        assert_eq!(store.audit_log().query(&filter).await.unwrap().len(), count);
+    }
 }

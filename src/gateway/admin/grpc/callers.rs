@@ -32,7 +32,7 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
-    limits::request_account::run_blocking,
+    limits::request_account::{RequestAccount, run_blocking},
     validate,
 };
 
@@ -180,7 +180,12 @@ async fn create_caller(
         api.audit
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
-    build_token_response(&api, caller, &ports, token).await
+    let is_lease = caller.is_lease();
+    let response = build_token_response(&api, caller, &ports, token).await?;
+    if is_lease {
+        RequestAccount::mark_lease();
+    }
+    Ok(response)
 }
 
 async fn update_caller(
@@ -259,6 +264,9 @@ async fn delete_caller(
     }
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
+    if caller.is_lease() {
+        RequestAccount::mark_lease();
+    }
     Ok(DeleteCallerResponse {})
 }
 

@@ -118,7 +118,12 @@ impl Users for AdminServices {
         let hash = bearer_secret::hash_secret(bearer_token(&request));
         let api = self.scoped_api(&request)?;
         let sessions = api.store.checked_for_scope(&user.scope)?.console_sessions();
-        if sessions.get(&hash).await.map_err(Problem::from)?.is_none() {
+        if sessions
+            .list_by_tokens(&[hash].into())
+            .await
+            .map_err(Problem::from)?
+            .is_empty()
+        {
             return Ok(Response::new(SignOutResponse {}));
         }
         let apply = |api: ScopedApi, _, _| async move {

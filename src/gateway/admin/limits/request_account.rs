@@ -2,7 +2,10 @@
 //! its tenant.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
@@ -18,7 +21,10 @@ tokio::task_local! {
 /// Has no permit before the request is authenticated, or if its user has global scope. The request
 /// counts as in progress until the last clone is dropped, which may be after its client has left.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RequestAccount(Arc<OnceLock<ApiPermit>>);
+pub(crate) struct RequestAccount {
+    permit: Arc<OnceLock<ApiPermit>>,
+    is_lease: Arc<AtomicBool>,
+}
 
 impl RequestAccount {
     /// Returns the account of the request that this task works on.
@@ -26,19 +32,31 @@ impl RequestAccount {
         ACCOUNT.try_with(Self::clone).ok()
     }
 
+    /// Records that the current request has created or released a lease. That is traffic rather than
+    /// administration, so its audit entry and its idempotency key are kept only briefly.
+    pub(crate) fn mark_lease() {
+        if let Some(account) = Self::current() {
+            account.is_lease.store(true, Relaxed);
+        }
+    }
+
+    pub(crate) fn is_lease() -> bool {
+        Self::current().is_some_and(|account| account.is_lease.load(Relaxed))
+    }
+
     pub(crate) fn has_permit(&self) -> bool {
-        self.0.get().is_some()
+        self.permit.get().is_some()
     }
 
     pub(crate) fn set_permit(&self, permit: ApiPermit) {
-        self.0.get_or_init(|| permit);
+        self.permit.get_or_init(|| permit);
     }
 
     /// Runs `work` as part of this request, and charges its CPU time.
     pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = thread_cpu_time();
         let result = ACCOUNT.sync_scope(self.clone(), work);
-        if let Some(permit) = self.0.get() {
+        if let Some(permit) = self.permit.get() {
             permit.charge_cpu(thread_cpu_time().saturating_sub(before), Instant::now());
         }
         result
@@ -55,7 +73,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     let account = RequestAccount::current().unwrap_or_default();
-    let turn = match account.0.get() {
+    let turn = match account.permit.get() {
         Some(permit) => Some(permit.wait_for_blocking_turn().await),
         None => None,
     };

@@ -28,6 +28,7 @@ use crate::{
     error::{NO_AGENT_AVAILABLE, Problem},
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
     limits::preauth_limits::ApiState,
+    limits::request_account::RequestAccount,
 };
 
 pub(super) const KEY_HEADER: &str = "Idempotency-Key";
@@ -36,6 +37,8 @@ const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
 /// Maximum size of a response that is saved for replay, in bytes. A larger response is not saved,
 /// but its idempotency key still prevents the change from being repeated.
 const MAX_SAVED_BYTES: usize = 64 << 10;
+/// How long the key of a lease is kept, in milliseconds. The SDKs retry for less than a minute.
+const LEASE_KEY_RETENTION_MS: u64 = 600_000;
 /// The reasons of the server errors that refuse a request for now, so that its retry must run
 /// again.
 const REFUSALS: [&str; 7] = [
@@ -72,7 +75,7 @@ async fn run_or_replay(
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
     auth::admit(&state, &user, &operation.name).await?;
     let body = timeout(auth::REQUEST_TIMEOUT, to_bytes(body, MAX_REQUEST_BYTES))
@@ -103,6 +106,7 @@ async fn run_or_replay(
     let seal_key =
         OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
     let store = state.context.store.clone();
+    head.extensions.insert(auth::Actor(user));
     let request = Request::from_parts(head, body.into());
     // Use a separate task, so that the response is saved even if the client disconnects.
     let task = state.context.threads.spawn(async move {
@@ -127,7 +131,8 @@ async fn run_or_replay(
                 .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
                 .map_err(internal_error)?;
             let response = saved.may_have_changed().then_some(sealed.as_str());
-            if let Err(error) = store.idempotency_keys().complete_or_release(&keyed, response).await {
+            let expires_ms = RequestAccount::is_lease().then(|| now_ms() + LEASE_KEY_RETENTION_MS);
+            if let Err(error) = store.idempotency_keys().complete_or_release(&keyed, response, expires_ms).await {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
             }
         }

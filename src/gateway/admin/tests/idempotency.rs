@@ -2,6 +2,7 @@
 
 use axum::body::{Body, to_bytes};
 use serde_json::{Value, json};
+use warren_store::AuditFilter;
 
 use super::{gateway::TestGateway, rest::send_rest};
 
@@ -84,4 +85,57 @@ async fn retry_replays_first_response_on_any_gateway() {
         .await
         .unwrap();
     assert!(saved.len() == 2 && !saved.concat().contains(first["token"].as_str().unwrap()));
+}
+
+#[tokio::test]
+async fn lease_is_replayed_and_has_its_own_audit_log() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin_token();
+    send_rest(
+        &gateway,
+        admin,
+        "POST /v1/groups",
+        json!({ "name": "site" }),
+    )
+    .await;
+    for (name, ttl) in [
+        ("lease-1", "600s"),
+        ("lease-1", "600s"),
+        ("lease-2", "90000s"),
+        ("etl", "600s"),
+    ] {
+        let body = json!({ "name": name, "allow": ["site/db"], "ttl": ttl });
+        let request = hyper::Request::post("/v1/callers")
+            .header("authorization", format!("Bearer {admin}"))
+            .header("idempotency-key", name);
+        let response = gateway.handle_http(request.body(Body::from(body.to_string())).unwrap());
+        assert!(response.await.status().is_success());
+    }
+    send_rest(&gateway, admin, "DELETE /v1/callers/lease-1", Value::Null).await;
+    let list = async |action: &str| {
+        let action = Some(action.to_owned());
+        let filter = AuditFilter {
+            action,
+            ..AuditFilter::newest(9)
+        };
+        let entries = gateway
+            .context
+            .store
+            .audit_log()
+            .query(&filter)
+            .await
+            .unwrap();
+        let entries = entries
+            .iter()
+            .map(|entry| format!("{} {}", entry.action, entry.subject));
+        entries.collect::<Vec<_>>()
+    };
+    assert_eq!(
+        list("leases").await,
+        ["leases.release lease-1", "leases.create lease-1"]
+    );
+    assert_eq!(
+        list("callers").await,
+        ["callers.create etl", "callers.create lease-2"]
+    );
 }

@@ -2,7 +2,7 @@
 //! records change.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     sync::{Arc, Weak},
     time::Duration,
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{debug, info};
 use warren_core::id::Name;
-use warren_store::{ResourceGrant, Store, clock::now_s};
+use warren_store::{ResourceGrant, Store, StoreError, Subscription, Table, clock::now_s};
 
 use crate::access::{CallerPermissions, CallerState, Credential, Denial, Principal};
 
@@ -21,13 +21,15 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// one becomes invalid, so the client needs this time to present it. It ends with the second
 /// revalidation after the one that starts it.
 const ROTATION_GRACE: Duration = Duration::from_millis(900);
-/// How long an expired caller or revocation stays in the store, in seconds.
-const EXPIRED_RETENTION_S: u64 = 86_400;
-const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The grants and expiration time of each valid token.
+type ValidTokens = BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)>;
 
 #[derive(Debug, Default)]
 pub(super) struct RevocationTracker {
     connected: Mutex<BTreeMap<[u8; 32], Weak<Credential>>>,
+    /// The tokens that have not been revalidated since they were looked up.
+    unchecked: Mutex<BTreeSet<[u8; 32]>>,
     renewable: Mutex<Vec<Renewable>>,
     /// The rotated tokens, and until when the credentials that follow them do not end.
     grace_until: Mutex<BTreeMap<[u8; 32], Instant>>,
@@ -47,6 +49,7 @@ impl RevocationTracker {
         let mut connected = self.connected.lock();
         let tracked = connected.entry(principal.token_hash).or_default();
         tracked.upgrade().unwrap_or_else(|| {
+            self.unchecked.lock().insert(principal.token_hash);
             let credential = Credential::new(principal);
             *tracked = Arc::downgrade(&credential);
             credential
@@ -87,32 +90,22 @@ impl RevocationTracker {
         )
     }
 
-    /// Revalidates tokens and deletes expired callers and revocations from the store. Never
-    /// returns.
+    /// Revalidates tokens. Never returns.
     pub(super) async fn run(&self, store: &Store) {
+        let changes = store.changes().subscribe(&[Table::Callers]);
         let mut revalidations = interval(REVALIDATE_INTERVAL);
-        let mut purges = interval(PURGE_INTERVAL);
         revalidations.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        purges.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                _ = revalidations.tick() => self.revalidate(store).await,
-                _ = purges.tick() => {
-                    let before_s = now_s().saturating_sub(EXPIRED_RETENTION_S);
-                    if let Err(error) = store.callers().delete_expired(before_s).await {
-                        debug!(error = &error as &dyn Error, "failed to delete expired callers");
-                    }
-                    if let Err(error) = store.revocations().delete_expired(before_s).await {
-                        debug!(error = &error as &dyn Error, "failed to delete expired revocations");
-                    }
-                }
-            }
+            revalidations.tick().await;
+            self.revalidate(store, &changes).await;
         }
     }
 
-    /// Revalidates all tokens once. During a store outage, only expiry and the revocation journal
-    /// count.
-    async fn revalidate(&self, store: &Store) {
+    /// Revalidates the tokens that may have changed. During a store outage, only expiry and the
+    /// revocation journal count.
+    async fn revalidate(&self, store: &Store, changes: &Subscription) {
+        // Take these first, so that a token that is tracked from now on is checked in the next round.
+        let mut unchecked = std::mem::take(&mut *self.unchecked.lock());
         self.connected
             .lock()
             .retain(|_, token| token.strong_count() > 0);
@@ -133,22 +126,21 @@ impl RevocationTracker {
             self.revoke(&token, Denial::TokenExpired);
         }
         self.update_renewable(Instant::now());
-        if tokens.is_empty() {
-            return;
-        }
-        let hashes: Vec<_> = tokens
-            .iter()
-            .map(|token| token.principal().token_hash)
-            .collect();
-        let valid = match store.callers().filter_valid_tokens(&hashes, now_s).await {
-            Ok(valid) => valid,
+        let (tokens, valid) = match self
+            .read_changed(store, changes, &tokens, &unchecked, now_s)
+            .await
+        {
+            Ok(changed) => changed,
             Err(error) => {
                 debug!(
                     error = &error as &dyn Error,
                     "failed to revalidate caller tokens"
                 );
+                unchecked.retain(|hash| self.connected_principal(hash).is_some());
+                self.unchecked.lock().extend(unchecked);
                 let journal = store.revocations().journal();
-                for (hash, token) in hashes.into_iter().zip(tokens) {
+                for token in tokens {
+                    let hash = token.principal().token_hash;
                     if journal.is_revoked(&warren_store::Credential::Token(hash), now_s) {
                         self.revoke(&token, Denial::TokenRevoked);
                     }
@@ -157,8 +149,8 @@ impl RevocationTracker {
             }
         };
         let mut invalid = Vec::new();
-        for (hash, token) in hashes.iter().zip(tokens) {
-            match valid.get(hash) {
+        for token in tokens {
+            match valid.get(&token.principal().token_hash) {
                 Some((grants, expires_s)) => update_caller(&token, grants, *expires_s),
                 None => {
                     self.revoke(&token, Denial::TokenRevoked);
@@ -173,6 +165,43 @@ impl RevocationTracker {
         )
         .await;
         self.update_renewable(Instant::now());
+    }
+
+    /// Returns those of `tokens` that may have changed, and which of these are valid.
+    async fn read_changed(
+        &self,
+        store: &Store,
+        changes: &Subscription,
+        tokens: &[Arc<Credential>],
+        unchecked: &BTreeSet<[u8; 32]>,
+        now_s: u64,
+    ) -> Result<(Vec<Arc<Credential>>, ValidTokens), StoreError> {
+        if !tokens.is_empty() {
+            store.changes().poll().await?;
+        }
+        let changes = changes.take();
+        let callers = changes.keys(Table::Callers);
+        let journal = store.revocations().journal();
+        let may_have_changed = |token: &&Arc<Credential>| {
+            let principal = token.principal();
+            // A user's token has no single row that says when it ends.
+            principal
+                .caller
+                .is_none_or(|caller| callers.contains(&caller))
+                || unchecked.contains(&principal.token_hash)
+                || journal.is_revoked(
+                    &warren_store::Credential::Token(principal.token_hash),
+                    now_s,
+                )
+        };
+        let changed: Vec<_> = tokens.iter().filter(may_have_changed).cloned().collect();
+        let hashes: Vec<_> = changed
+            .iter()
+            .map(|token| token.principal().token_hash)
+            .collect();
+        let valid = store.callers().filter_valid_tokens(&hashes, now_s).await?;
+        changes.finish();
+        Ok((changed, valid))
     }
 
     /// Copies the state of each token to the credentials that follow it, and forgets those that

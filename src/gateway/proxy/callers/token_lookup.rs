@@ -1,46 +1,44 @@
 //! Looks up the tokens of callers and users, so that wrong tokens can neither overload the store
 //! nor lock out valid ones.
 //!
-//! No lookup is ever refused. Each takes one of three paths:
+//! No lookup is ever refused, and each reads the store, so a token works as soon as it is created
+//! and stops as soon as it is revoked, on any gateway.
 //!
-//! 1. A token that is valid in the in-memory snapshot is checked against the store, so revocation
-//!    is immediate.
-//! 2. Any other token is also checked against the store, within a small budget for the whole
-//!    gateway.
-//! 3. Beyond the budget, the lookup waits for a snapshot that is read after it arrived, and is
-//!    answered from that. All waiting lookups share one read. A token created a moment ago, on any
-//!    gateway, is therefore found.
+//! - A token that was valid before is read by itself.
+//! - All others are read in batches, one batch at a time. A batch starts at once, unless many
+//!   lookups have just failed.
 //!
-//! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens
-//! have 256 random bits, so no limit is needed against guessing.
+//! The number of statements that invalid and expired tokens cause is therefore small. Tokens have
+//! 256 random bits, so no limit is needed against guessing.
 //!
 //! While the store is unavailable, its local copy answers instead. Either can be out of date, so
 //! the revocation journal has the last word.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep},
 };
 use warren_core::{id::Name, limits::keyed_rate_limit::RateLimit};
 use warren_store::{
     CallerRecord, Credential, Store, StoreError, UserRecord, clock::now_s, with_cached_reads,
 };
 
-/// Maximum number of store lookups per second for tokens that are not valid in the in-memory
-/// snapshot.
-const DIRECT_LOOKUPS_PER_SECOND: u32 = 20;
-/// After the token snapshot is reloaded, the next reload waits this many times as long as the read
-/// took, clamped between `MIN_PAUSE` and `MAX_PAUSE`.
-const PAUSE_FACTOR: u32 = 4;
-const MIN_PAUSE: Duration = Duration::from_millis(200);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// If more lookups than this fail per second, each batch waits for [`FLOOD_PAUSE`].
+const FAILURES_PER_SECOND: u32 = 20;
+const FLOOD_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of tokens that are remembered as valid.
+const MAX_KNOWN_TOKENS: usize = 16_384;
 
 type TokenHash = [u8; 32];
-/// Receives the result of reloading the token snapshot. Holds `None` until the reload has finished.
-type Reload = watch::Receiver<Option<Result<(), Arc<StoreError>>>>;
+/// Receives the result of a batch. Holds `None` until it has been read.
+type BatchResult = watch::Receiver<Option<Result<Arc<FoundOwners>, Arc<StoreError>>>>;
 
 /// The caller or user that a token was issued to. The token may have expired.
 #[derive(Debug, Clone)]
@@ -57,57 +55,94 @@ pub struct TokenLookup(Arc<TokenLookupInner>);
 struct TokenLookupInner {
     store: Store,
     state: Mutex<TokenLookupState>,
-    /// The earliest time at which the token snapshot may be reloaded. The lock is held during a
-    /// reload.
-    not_before: tokio::sync::Mutex<Instant>,
+    /// Held while a batch is read.
+    reading: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
 struct TokenLookupState {
-    snapshot: TokenSnapshot,
-    budget: RateLimit<()>,
-    /// A reload that has been requested and has not started reading.
-    next_reload: Option<Reload>,
+    /// The tokens that were valid at their last lookup.
+    known: BTreeMap<TokenHash, OwnerKind>,
+    failures: RateLimit<()>,
+    /// Whether failures have exceeded their rate since the last batch began.
+    is_flooded: bool,
+    /// The batch that has not started reading.
+    next_batch: Option<(Batch, BatchResult)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum OwnerKind {
+    Caller,
+    User,
 }
 
 #[derive(Debug, Default)]
-struct TokenSnapshot {
+struct Batch {
+    hashes: BTreeSet<TokenHash>,
+    caller_names: BTreeSet<Name>,
+}
+
+#[derive(Debug, Default)]
+struct FoundOwners {
     by_hash: BTreeMap<TokenHash, TokenOwner>,
-    by_caller_name: BTreeMap<Name, Vec<TokenHash>>,
+    by_caller_name: BTreeMap<Name, Vec<CallerRecord>>,
+}
+
+/// Counts a lookup as failed when it is dropped, unless it has found a valid token. A client cannot
+/// avoid that by disconnecting.
+struct Attempt<'a> {
+    state: &'a Mutex<TokenLookupState>,
+    is_valid: bool,
 }
 
 impl TokenLookup {
-    /// Starts with an empty snapshot, and reads nothing until a lookup needs it.
     pub fn new(store: Store) -> Self {
-        let budget = RateLimit::per_second(DIRECT_LOOKUPS_PER_SECOND);
         let state = Mutex::new(TokenLookupState {
-            snapshot: TokenSnapshot::default(),
-            budget,
-            next_reload: None,
+            known: BTreeMap::new(),
+            failures: RateLimit::per_second(FAILURES_PER_SECOND),
+            is_flooded: false,
+            next_batch: None,
         });
         Self(Arc::new(TokenLookupInner {
             store,
             state,
-            not_before: tokio::sync::Mutex::new(Instant::now()),
+            reading: tokio::sync::Mutex::default(),
         }))
     }
 
     /// Finds the owner of the token with this SHA-256 hash.
     pub async fn find(&self, hash: &[u8; 32]) -> Result<Option<TokenOwner>, StoreError> {
-        let store = &self.0.store;
-        let in_store = async {
-            if let Some(caller) = store.callers().get_by_token(hash).await? {
-                return Ok(Some(TokenOwner::Caller(caller)));
-            }
-            store
-                .users()
-                .get_by_token(hash)
-                .await
-                .map(|user| user.map(TokenOwner::User))
+        let TokenLookupInner { store, state, .. } = &*self.0;
+        let mut attempt = Attempt {
+            state,
+            is_valid: false,
         };
-        let owner = self.look_up(|_| Some(*hash), in_store).await?;
+        let known = state.lock().known.get(hash).copied();
+        let owner = match known {
+            Some(OwnerKind::Caller) => {
+                with_cached_reads(Box::pin(store.callers().get_by_token(hash)))
+                    .await?
+                    .map(TokenOwner::Caller)
+            }
+            Some(OwnerKind::User) => with_cached_reads(store.users().get_by_token(hash))
+                .await?
+                .map(TokenOwner::User),
+            None => {
+                let found = self
+                    .read_in_batch(|batch| batch.hashes.insert(*hash))
+                    .await?;
+                found.by_hash.get(hash).cloned()
+            }
+        };
+        let is_unexpired = owner
+            .as_ref()
+            .is_some_and(|owner| owner.has_unexpired_token(hash));
+        attempt.is_valid = is_unexpired && !self.is_revoked(*hash);
+        state
+            .lock()
+            .remember(*hash, owner.as_ref().filter(|_| attempt.is_valid));
         // An expired token keeps its owner, so that the error can say why it no longer works.
-        Ok(owner.filter(|owner| !owner.has_unexpired_token(hash) || !self.is_revoked(*hash)))
+        Ok(owner.filter(|_| attempt.is_valid || !is_unexpired))
     }
 
     /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of
@@ -117,19 +152,18 @@ impl TokenLookup {
         name: &Name,
         is_proven: impl Fn(&CallerRecord) -> bool,
     ) -> Result<Option<CallerRecord>, StoreError> {
-        let in_snapshot = |snapshot: &TokenSnapshot| {
-            snapshot.by_caller_name.get(name)?.iter().copied().find(|hash| {
-                matches!(snapshot.by_hash.get(hash), Some(TokenOwner::Caller(caller)) if is_proven(caller))
-            })
+        let mut attempt = Attempt {
+            state: &self.0.state,
+            is_valid: false,
         };
-        let in_store = async {
-            let callers = self.0.store.callers().list_by_name(name).await;
-            callers.map(|callers| callers.into_iter().find(&is_proven).map(TokenOwner::Caller))
-        };
-        Ok(match self.look_up(in_snapshot, in_store).await? {
-            Some(TokenOwner::Caller(caller)) if !self.is_revoked(caller.token_hash) => Some(caller),
-            Some(_) | None => None,
-        })
+        let found = self
+            .read_in_batch(|batch| batch.caller_names.insert(name.clone()))
+            .await?;
+        let mut namesakes = found.by_caller_name.get(name).into_iter().flatten();
+        let caller = namesakes.find(|caller| is_proven(caller));
+        let caller = caller.filter(|caller| !self.is_revoked(caller.token_hash));
+        attempt.is_valid = caller.is_some_and(|caller| !caller.is_expired(now_s()));
+        Ok(caller.cloned())
     }
 
     fn is_revoked(&self, hash: TokenHash) -> bool {
@@ -140,94 +174,71 @@ impl TokenLookup {
             .is_revoked(&Credential::Token(hash), now_s())
     }
 
-    /// Finds a token's owner in the store or, if direct lookups are over their rate limit, in a
-    /// freshly reloaded snapshot.
-    ///
-    /// `in_snapshot` returns the hash of the matching token in a snapshot. `in_store` is the direct
-    /// lookup, and is awaited only if needed.
-    async fn look_up(
+    /// Adds to a batch whose read starts after this call, and waits for its result.
+    async fn read_in_batch(
         &self,
-        in_snapshot: impl Fn(&TokenSnapshot) -> Option<TokenHash>,
-        in_store: impl Future<Output = Result<Option<TokenOwner>, StoreError>>,
-    ) -> Result<Option<TokenOwner>, StoreError> {
-        let (known_valid, is_direct) = {
+        add: impl FnOnce(&mut Batch) -> bool,
+    ) -> Result<Arc<FoundOwners>, StoreError> {
+        let mut result = {
             let mut state = self.0.state.lock();
-            let known_valid = in_snapshot(&state.snapshot).filter(|hash| {
-                state
-                    .snapshot
-                    .by_hash
-                    .get(hash)
-                    .is_some_and(|owner| owner.has_unexpired_token(hash))
-            });
-            (
-                known_valid,
-                known_valid.is_some() || state.budget.admit((), Instant::now().into_std()),
-            )
+            let (batch, result) = state
+                .next_batch
+                .get_or_insert_with(|| (Batch::default(), self.spawn_batch()));
+            add(batch);
+            result.clone()
         };
-        if !is_direct {
-            self.reload().await?;
-            let state = self.0.state.lock();
-            return Ok(in_snapshot(&state.snapshot)
-                .and_then(|hash| state.snapshot.by_hash.get(&hash).cloned()));
-        }
-        let owner = with_cached_reads(in_store).await?;
-        // A revoked token must not keep its exemption from the budget.
-        if let Some(hash) = known_valid
-            && !owner
-                .as_ref()
-                .is_some_and(|owner| owner.has_unexpired_token(&hash))
-        {
-            self.0.state.lock().snapshot.by_hash.remove(&hash);
-        }
-        Ok(owner)
-    }
-
-    /// Waits for a snapshot whose read starts after this call.
-    async fn reload(&self) -> Result<(), StoreError> {
-        let mut reload = self
-            .0
-            .state
-            .lock()
-            .next_reload
-            .get_or_insert_with(|| self.spawn_reload())
-            .clone();
-        let source: Box<dyn std::error::Error + Send + Sync> =
-            match reload.wait_for(Option::is_some).await {
-                Ok(result) => match &*result {
-                    Some(Err(error)) => Box::new(error.clone()),
-                    _ => return Ok(()),
-                },
-                Err(closed) => Box::new(closed),
-            };
+        // The sender is dropped early only when the runtime shuts down.
+        let _ = result.wait_for(Option::is_some).await;
+        let source: Box<dyn std::error::Error + Send + Sync> = match &*result.borrow() {
+            Some(Ok(found)) => return Ok(found.clone()),
+            Some(Err(error)) => Box::new(error.clone()),
+            None => "the gateway is shutting down".into(),
+        };
         Err(StoreError::Unavailable {
             operation: "look up a token",
             source,
         })
     }
 
-    /// Starts reloading the snapshot.
-    ///
     /// The read has its own task, because the client that requested it could otherwise cancel it by
     /// disconnecting.
-    fn spawn_reload(&self) -> Reload {
+    fn spawn_batch(&self) -> BatchResult {
         let inner = self.0.clone();
-        let (done, reload) = watch::channel(None);
+        let (done, result) = watch::channel(None);
         tokio::spawn(async move {
-            let mut not_before = inner.not_before.lock().await;
-            sleep_until(*not_before).await;
-            inner.state.lock().next_reload = None;
-            let started = Instant::now();
-            let result = with_cached_reads(TokenSnapshot::read(&inner.store))
-                .await
-                .map(|snapshot| {
-                    let previous = std::mem::replace(&mut inner.state.lock().snapshot, snapshot);
-                    drop(previous);
-                });
-            *not_before =
-                Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
-            done.send_replace(Some(result.map_err(Arc::new)));
+            let _reading = inner.reading.lock().await;
+            if std::mem::take(&mut inner.state.lock().is_flooded) {
+                sleep(FLOOD_PAUSE).await;
+            }
+            let batch = inner.state.lock().next_batch.take().map(|(batch, _)| batch);
+            let found = with_cached_reads(batch.unwrap_or_default().read(&inner.store)).await;
+            done.send_replace(Some(found.map(Arc::new).map_err(Arc::new)));
         });
-        reload
+        result
+    }
+}
+
+impl TokenLookupState {
+    /// `owner` is `None` if the token is not valid.
+    fn remember(&mut self, hash: TokenHash, owner: Option<&TokenOwner>) {
+        if self.known.len() >= MAX_KNOWN_TOKENS {
+            // Most are leases that have ended.
+            self.known.clear();
+        }
+        match owner {
+            Some(TokenOwner::Caller(_)) => self.known.insert(hash, OwnerKind::Caller),
+            Some(TokenOwner::User(_)) => self.known.insert(hash, OwnerKind::User),
+            None => self.known.remove(&hash),
+        };
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if !self.is_valid {
+            let mut state = self.state.lock();
+            state.is_flooded |= !state.failures.admit((), Instant::now().into_std());
+        }
     }
 }
 
@@ -243,39 +254,38 @@ impl TokenOwner {
     }
 }
 
-impl TokenSnapshot {
-    async fn read(store: &Store) -> Result<Self, StoreError> {
-        let mut snapshot = Self::default();
-        let mut users = store.users().list().await?;
-        users.extend(store.console_sessions().list().await?);
-        for user in users {
-            if let Some(former) = user.previous_token {
-                snapshot
-                    .by_hash
-                    .insert(former.hash, TokenOwner::User(user.clone()));
-            }
-            snapshot
-                .by_hash
-                .insert(user.token.hash, TokenOwner::User(user));
-        }
-        for caller in store.callers().list().await? {
-            snapshot
+impl Batch {
+    async fn read(mut self, store: &Store) -> Result<FoundOwners, StoreError> {
+        let mut found = FoundOwners::default();
+        for caller in store.callers().list_by_names(&self.caller_names).await? {
+            found
                 .by_caller_name
                 .entry(caller.name.clone())
                 .or_default()
-                .push(caller.token_hash);
-            snapshot
+                .push(caller);
+        }
+        for caller in store.callers().list_by_tokens(&self.hashes).await? {
+            self.hashes.remove(&caller.token_hash);
+            found
                 .by_hash
                 .insert(caller.token_hash, TokenOwner::Caller(caller));
         }
-        Ok(snapshot)
+        for user in store.users().list_by_tokens(&self.hashes).await? {
+            if let Some(previous) = user.previous_token {
+                found
+                    .by_hash
+                    .insert(previous.hash, TokenOwner::User(user.clone()));
+            }
+            found
+                .by_hash
+                .insert(user.token.hash, TokenOwner::User(user));
+        }
+        Ok(found)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
     use futures_util::FutureExt;
     use warren_core::id::CallerId;
     use warren_store::{ResourceGrant, Scope};
@@ -285,7 +295,7 @@ mod tests {
 
     async fn without_budget(dir: &tempfile::TempDir) -> TokenLookup {
         let lookup = TokenLookup::new(open_test_store(dir).await);
-        lookup.0.state.lock().budget = RateLimit::new(Duration::from_secs(1), 0);
+        lookup.0.state.lock().failures = RateLimit::new(Duration::from_secs(1), 0);
         lookup
     }
 
@@ -316,18 +326,7 @@ mod tests {
 
     /// Whether a lookup of this hash would query the store by itself.
     fn is_direct(lookup: &TokenLookup, hash: TokenHash) -> bool {
-        let queried = AtomicBool::new(false);
-        let in_store = async {
-            queried.store(true, Relaxed);
-            std::future::pending().await
-        };
-        assert!(
-            lookup
-                .look_up(|_| Some(hash), in_store)
-                .now_or_never()
-                .is_none()
-        );
-        queried.load(Relaxed)
+        lookup.0.state.lock().known.contains_key(&hash)
     }
 
     #[tokio::test]
@@ -363,6 +362,9 @@ mod tests {
             lookup.find(&[3; 32]).await.unwrap().is_some(),
             "an expired token keeps its owner"
         );
+        for number in [1, 2] {
+            assert!(lookup.find(&[number; 32]).await.unwrap().is_some());
+        }
         lookup.0.store.callers().delete(revoked.id).await.unwrap();
         assert!(
             lookup.find(&[1; 32]).await.unwrap().is_none(),
@@ -389,13 +391,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_lookups_share_one_reload_that_survives_their_cancellation() {
+    async fn waiting_lookups_share_one_batch_that_survives_their_cancellation() {
         let dir = tempfile::tempdir().unwrap();
         let lookup = without_budget(&dir).await;
-        assert!(lookup.find(&[0; 32]).now_or_never().is_none());
-        let mut first = lookup.0.state.lock().next_reload.clone().unwrap();
-        assert!((1..100).all(|number| lookup.find(&[number; 32]).now_or_never().is_none()));
-        assert!(first.same_channel(lookup.0.state.lock().next_reload.as_ref().unwrap()));
-        assert!(first.wait_for(Option::is_some).await.is_ok());
+        assert!((0..100).all(|number| lookup.find(&[number; 32]).now_or_never().is_none()));
+        let mut result = {
+            let state = lookup.0.state.lock();
+            let (batch, result) = state.next_batch.as_ref().unwrap();
+            assert_eq!((batch.hashes.len(), state.is_flooded), (100, true));
+            result.clone()
+        };
+        assert!(result.wait_for(Option::is_some).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn new_valid_tokens_do_not_count_as_a_flood() {
+        let dir = tempfile::tempdir().unwrap();
+        let lookup = without_budget(&dir).await;
+        for number in 1..=3 {
+            let caller = create_caller(&lookup, number, None).await;
+            assert!(lookup.find(&caller.token_hash).await.unwrap().is_some());
+            assert!(
+                lookup
+                    .find_caller(&caller.name, |_| true)
+                    .await
+                    .unwrap()
+                    .is_some()
+            );
+            assert!(!lookup.0.state.lock().is_flooded);
+        }
     }
 }

@@ -9,6 +9,10 @@ use warren_core::{
 
 use super::{Creator, Scope};
 
+/// The start of a lease's name.
+pub(crate) const LEASE_PREFIX: &str = "lease-";
+const MAX_LEASE_LIFETIME_S: u64 = 86_400;
+
 /// A client that has its own token and may use the resources it was granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallerRecord {
@@ -51,6 +55,17 @@ impl CallerRecord {
             Some(scope) => format!("{scope}/{}", self.name),
             None => self.name.to_string(),
         }
+    }
+
+    /// Returns whether this is a *lease*: a caller for one execution, as the SDKs create. Its name
+    /// starts with `lease-`, and it expires within a day. Its records are kept only briefly.
+    pub fn is_lease(&self) -> bool {
+        let lifetime_s = self
+            .expires_s
+            .map(|at_s| at_s.saturating_sub(self.created_s));
+        self.name.as_str().starts_with(LEASE_PREFIX)
+            && !self.is_token_declared
+            && lifetime_s.is_some_and(|lifetime_s| lifetime_s <= MAX_LEASE_LIFETIME_S)
     }
 
     pub fn is_expired(&self, now_s: u64) -> bool {

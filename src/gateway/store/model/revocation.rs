@@ -79,7 +79,10 @@ impl Revocation {
             ));
         }
         let Some(after) = after else {
-            lost.push(revoke(Credential::Caller(before.id)));
+            // A lease that a restore brings back is useless without its token, and soon expires.
+            if !before.is_lease() {
+                lost.push(revoke(Credential::Caller(before.id)));
+            }
             return lost;
         };
         for grant in &before.allow {

@@ -1,19 +1,18 @@
-//! The audit log.
+//! The audit log. The entries of leases are in a table of their own, which only a query for their
+//! actions reads.
 
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
     db::{Database, DbRow, SqlExecutor, SqlValue, Transaction, WriteLock, sql},
+    retention::DELETE_BATCH_SIZE,
 };
 
 const APPEND: &str = "write an audit log entry";
 /// The size of the changes in one row, in bytes. It bounds the size of a page of entries.
 const MAX_CHANGES_BYTES: usize = 4_096;
-/// Number of entries deleted per statement, which keeps other writers waiting only for
-/// milliseconds.
-const DELETE_BATCH_SIZE: u64 = 1_000;
 const SELECT: &str = "SELECT audit.*, \
     coalesce((SELECT c.name FROM customers c WHERE c.id = audit.customer), '') AS customer_name, \
-    coalesce((SELECT g.name FROM groups g WHERE g.id = audit.group_id), '') AS group_name FROM audit";
+    coalesce((SELECT g.name FROM groups g WHERE g.id = audit.group_id), '') AS group_name";
 /// The condition for [`AuditFilter::search`]. It leaves out the actor's ID and address, which are
 /// hidden from some users, and the agents of other groups, whose IDs anyone can put into a failed
 /// request.
@@ -100,7 +99,8 @@ impl AuditLogRepository<'_> {
         add_condition("?", filter.limit.into());
         let limit = conditions.pop().unwrap_or_default();
         let text = format!(
-            "{SELECT} WHERE {} ORDER BY number DESC LIMIT {limit}",
+            "{SELECT} FROM {} AS audit WHERE {} ORDER BY number DESC LIMIT {limit}",
+            table_for(filter.action.as_deref().unwrap_or_default()),
             conditions.join(" AND ")
         );
         let statement = values
@@ -123,6 +123,20 @@ impl AuditLogRepository<'_> {
         .bind(DELETE_BATCH_SIZE)
         .execute(self.db)
         .await
+    }
+
+    /// Deletes a batch of the entries of leases that are older than `before_ms`, or not among the
+    /// last `max_entries`. Returns the number deleted.
+    pub async fn delete_old_leases(self, before_ms: u64, max_entries: u64) -> Result<u64> {
+        let text = "DELETE FROM lease_audit WHERE number IN (SELECT number FROM \
+             (SELECT number, at_ms FROM lease_audit ORDER BY number LIMIT $3) AS oldest \
+             WHERE at_ms < $1 OR number <= (SELECT max(number) FROM lease_audit) - $2)";
+        let delete = sql("delete old audit log entries of leases", text).bind(before_ms);
+        delete
+            .bind(max_entries)
+            .bind(DELETE_BATCH_SIZE)
+            .execute(self.db)
+            .await
     }
 
     /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the
@@ -150,6 +164,14 @@ impl AuditLogRepository<'_> {
             .bind(excess.min(DELETE_BATCH_SIZE))
             .execute(self.db)
             .await
+    }
+}
+
+/// Returns the table that has the entries with this action, or with actions that start with it.
+fn table_for(action: &str) -> &'static str {
+    match action.split('.').next() {
+        Some("leases") => "lease_audit",
+        _ => "audit",
     }
 }
 
@@ -202,10 +224,11 @@ async fn insert_row(
     subject: &str,
     changes: &str,
 ) -> Result<u64> {
+    let table = table_for(&entry.action);
     let number = sql(
         APPEND,
-        "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) RETURNING number",
+        format!("INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) RETURNING number"),
     )
     .bind(entry.at_ms)
     .bind(entry.actor.as_str())

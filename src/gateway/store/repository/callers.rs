@@ -1,17 +1,19 @@
 //! Callers and their access grants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{CallerId, Name};
 
 use super::{revocations, users};
 use crate::{
-    CallerRecord, Credential, PortRecord, ResourceGrant, Result, Revocation, StoreError,
+    CallerRecord, Credential, LEASE_PREFIX, PortRecord, ResourceGrant, Result, Revocation,
+    StoreError,
     clock::now_ms,
     db::{
         Database, DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found,
         sql,
     },
+    retention::DELETE_BATCH_SIZE,
 };
 
 pub mod dedicated_ports;
@@ -74,13 +76,19 @@ impl CallerRepository<'_> {
             .await
     }
 
-    /// Lists the callers with this name in all scopes.
-    pub async fn list_by_name(self, name: &Name) -> Result<Vec<CallerRecord>> {
-        let query = format!("{SELECT} WHERE u.name = $1");
-        sql("find callers", query)
-            .bind(name)
-            .fetch_all(self.db, caller_from_row)
-            .await
+    /// Lists the callers with any of these names, in all scopes.
+    pub async fn list_by_names(self, names: &BTreeSet<Name>) -> Result<Vec<CallerRecord>> {
+        let query = sql("find callers", format!("{SELECT} WHERE u.name IN (?)"));
+        query.fetch_by_keys(self.db, names, caller_from_row).await
+    }
+
+    /// Like [`Self::get_by_token`], for many hashes.
+    pub async fn list_by_tokens(self, hashes: &BTreeSet<[u8; 32]>) -> Result<Vec<CallerRecord>> {
+        let query = sql(
+            "find callers",
+            format!("{SELECT} WHERE u.token_hash IN (?)"),
+        );
+        query.fetch_by_keys(self.db, hashes, caller_from_row).await
     }
 
     /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time and
@@ -167,16 +175,18 @@ impl CallerRepository<'_> {
         tx.commit().await
     }
 
-    /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how
-    /// many.
-    pub async fn delete_expired(self, before_s: u64) -> Result<u64> {
-        sql(
-            "delete expired callers",
-            "DELETE FROM callers WHERE expires_s < $1 AND dedicated_port IS NULL",
-        )
-        .bind(before_s)
-        .execute(self.db)
-        .await
+    /// Deletes a batch of the callers without dedicated ports that expired before `before_s`, or
+    /// before `leases_before_s` if they are leases. Returns how many.
+    pub async fn delete_expired(self, before_s: u64, leases_before_s: u64) -> Result<u64> {
+        let text = format!(
+            "DELETE FROM callers WHERE expires_s < $2 AND id IN (SELECT id FROM callers WHERE expires_s < $2 \
+             AND dedicated_port IS NULL AND (expires_s < $1 OR name LIKE '{LEASE_PREFIX}%') LIMIT {DELETE_BATCH_SIZE})"
+        );
+        sql("delete expired callers", text)
+            .bind(before_s)
+            .bind(leases_before_s)
+            .execute(self.db)
+            .await
     }
 
     /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of

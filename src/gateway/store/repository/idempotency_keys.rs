@@ -2,12 +2,11 @@
 
 use crate::{
     IdempotencyState, IdempotentRequest, Result,
-    db::{Database, DbRow, WriteLock, sql},
+    db::{Database, DbRow, sql},
+    retention::DELETE_BATCH_SIZE,
 };
 
 const RETENTION_MS: u64 = 24 * 3_600 * 1_000;
-/// Maximum number of keys per user. Beyond it, the oldest are deleted.
-const MAX_KEYS_PER_USER: u64 = 1_000;
 
 /// Repository returned by [`Store::idempotency_keys`](crate::Store::idempotency_keys).
 #[derive(Debug, Clone, Copy)]
@@ -19,8 +18,21 @@ impl IdempotencyKeyRepository<'_> {
     /// Claims a key, or returns its state if it is already in use. Of several concurrent calls,
     /// exactly one gets [`IdempotencyState::New`].
     pub async fn claim(self, request: &IdempotentRequest, now_ms: u64) -> Result<IdempotencyState> {
-        let op = "save an idempotency key";
-        let user_query = |text: &'static str| sql(op, text).bind(request.user);
+        let key_query = |text| {
+            sql("save an idempotency key", text)
+                .bind(request.user)
+                .bind(&request.key)
+        };
+        let claim = "INSERT INTO idempotency_keys (user_id, key, request, expires_ms) VALUES ($1, $2, $3, $4) \
+             ON CONFLICT (user_id, key) DO UPDATE SET request = $3, expires_ms = $4, response = NULL \
+             WHERE idempotency_keys.expires_ms <= $5";
+        let claim = key_query(claim)
+            .bind(&request.request)
+            .bind(now_ms + RETENTION_MS)
+            .bind(now_ms);
+        if claim.execute(self.db).await? > 0 {
+            return Ok(IdempotencyState::New);
+        }
         let read = |row: &DbRow| {
             if row.hash("request")? != request.request {
                 return Ok(IdempotencyState::Conflict);
@@ -29,41 +41,23 @@ impl IdempotencyKeyRepository<'_> {
                 .get::<Option<String>>("response")?
                 .map_or(IdempotencyState::InProgress, IdempotencyState::Completed))
         };
-        let mut tx = self.db.begin(op, WriteLock::None).await?;
-        let old = sql(op, "DELETE FROM idempotency_keys WHERE created_ms < $1")
-            .bind(now_ms.saturating_sub(RETENTION_MS));
-        old.execute(&mut tx).await?;
-        let find = user_query(
+        let find = key_query(
             "SELECT request, response FROM idempotency_keys WHERE user_id = $1 AND key = $2",
         );
-        let existing = find
-            .bind(&request.key)
-            .fetch_optional(&mut tx, read)
-            .await?;
-        if existing.is_none() {
-            let evict = user_query(
-                "DELETE FROM idempotency_keys WHERE user_id = $1 AND created_ms <= \
-                 (SELECT created_ms FROM idempotency_keys WHERE user_id = $1 ORDER BY created_ms DESC LIMIT 1 OFFSET $2)",
-            );
-            evict.bind(MAX_KEYS_PER_USER - 1).execute(&mut tx).await?;
-            let add = user_query(
-                "INSERT INTO idempotency_keys (user_id, key, request, created_ms) VALUES ($1, $2, $3, $4)",
-            );
-            add.bind(&request.key)
-                .bind(&request.request)
-                .bind(now_ms)
-                .execute(&mut tx)
-                .await?;
-        }
-        tx.commit().await?;
-        Ok(existing.unwrap_or(IdempotencyState::New))
+        // If the key has just been released, the client's next attempt gets it.
+        Ok(find
+            .fetch_optional(self.db, read)
+            .await?
+            .unwrap_or(IdempotencyState::InProgress))
     }
 
-    /// Saves the response for a claimed key. `None` releases the key instead.
+    /// Saves the response for a claimed key. `None` releases the key instead. With `expires_ms`, the key
+    /// expires then instead of a day after it was claimed.
     pub async fn complete_or_release(
         self,
         request: &IdempotentRequest,
         response: Option<&str>,
+        expires_ms: Option<u64>,
     ) -> Result<()> {
         let key_query = |text: &'static str| {
             sql("save the response for an idempotency key", text)
@@ -72,11 +66,25 @@ impl IdempotencyKeyRepository<'_> {
         };
         let statement = match response {
             Some(response) => key_query(
-                "UPDATE idempotency_keys SET response = $3 WHERE user_id = $1 AND key = $2",
+                "UPDATE idempotency_keys SET response = $3, expires_ms = coalesce($4, expires_ms) \
+                 WHERE user_id = $1 AND key = $2",
             )
-            .bind(response),
+            .bind(response)
+            .bind(expires_ms),
             None => key_query("DELETE FROM idempotency_keys WHERE user_id = $1 AND key = $2"),
         };
         statement.execute(self.db).await.map(drop)
+    }
+
+    /// Deletes a batch of the keys that have expired. Returns how many.
+    pub async fn delete_expired(self, now_ms: u64) -> Result<u64> {
+        let text = format!(
+            "DELETE FROM idempotency_keys WHERE expires_ms <= $1 AND (user_id, key) IN \
+             (SELECT user_id, key FROM idempotency_keys WHERE expires_ms <= $1 LIMIT {DELETE_BATCH_SIZE})"
+        );
+        sql("delete expired idempotency keys", text)
+            .bind(now_ms)
+            .execute(self.db)
+            .await
     }
 }

@@ -14,6 +14,7 @@ use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
     clock::now_s,
     db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
+    retention::DELETE_BATCH_SIZE,
 };
 
 /// Maximum number of revocations that one transaction applies again. Their descriptions fit in one
@@ -83,18 +84,19 @@ impl<'a> RevocationRepository<'a> {
         Ok(reapplied)
     }
 
-    /// Forgets the revocations of credentials that expired by `before_s`.
-    pub async fn delete_expired(self, before_s: u64) -> Result<()> {
-        self.journal().forget_expired(before_s);
+    /// Deletes a batch of the revocations of credentials that expired by `before_s`. Returns how
+    /// many.
+    pub async fn delete_expired(self, before_s: u64) -> Result<u64> {
         // Gateways take the deletion of a row that the database's clock considers valid for a restore.
-        let now = self.db.unix_time_sql();
-        let text =
-            format!("DELETE FROM revoked_credentials WHERE expires_s <= $1 AND expires_s < {now}");
+        let text = format!(
+            "DELETE FROM revoked_credentials WHERE number IN (SELECT number FROM revoked_credentials \
+             WHERE expires_s <= $1 AND expires_s < {} LIMIT {DELETE_BATCH_SIZE})",
+            self.db.unix_time_sql()
+        );
         sql("delete expired revocations", text)
             .bind(before_s)
             .execute(self.db)
             .await
-            .map(drop)
     }
 
     /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are

@@ -1,5 +1,7 @@
 //! Users of the admin API.
 
+use std::collections::BTreeSet;
+
 use warren_core::id::UserId;
 
 use super::revocations;
@@ -124,17 +126,29 @@ impl UserRepository<'_> {
     /// Returns the user whose current token, previous token or console session has this hash, even
     /// if it has expired.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
+        Ok(Box::pin(self.list_by_tokens(&[*token_hash].into()))
+            .await?
+            .pop())
+    }
+
+    /// Like [`Self::get_by_token`], for many hashes. A user is listed with its own tokens, and again
+    /// for each session, with that as its only token.
+    pub async fn list_by_tokens(self, hashes: &BTreeSet<[u8; 32]>) -> Result<Vec<UserRecord>> {
         let query = select(
             "find a user",
-            "u.token_hash = $1 OR u.previous_token_hash = $1",
+            "u.token_hash IN (?) OR u.previous_token_hash IN (?)",
         );
-        let find_user = query
-            .bind(token_hash)
-            .fetch_optional(self.db, user_from_row);
-        if let Some(user) = Box::pin(find_user).await? {
-            return Ok(Some(user));
+        let mut users = query.fetch_by_keys(self.db, hashes, user_from_row).await?;
+        let mut others = hashes.clone();
+        for user in &users {
+            others.retain(|hash| user.matching_token_expiry(|own| own == hash).is_none());
         }
-        Box::pin(ConsoleSessionRepository { db: self.db }.get(token_hash)).await
+        users.extend(
+            ConsoleSessionRepository { db: self.db }
+                .list_by_tokens(&others)
+                .await?,
+        );
+        Ok(users)
     }
 
     /// Deletes a user.

@@ -105,6 +105,8 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
     );
     let mut enrolled = store.agents().list_changed(&Keys::All).await.unwrap();
     enrolled.sort_by_key(|agent| agent.id);
+    let mut by_token = store.users().list_by_tokens(&all_hashes()).await.unwrap();
+    by_token.sort_by_key(|user| user.token.hash);
     let rest = store.tokens().list().await.unwrap();
     (
         settled,
@@ -121,10 +123,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
             .history(GroupId::from_random(1), 1)
             .await
             .unwrap(),
-        (
-            store.users().list().await.unwrap(),
-            store.console_sessions().list().await.unwrap(),
-        ),
+        (store.users().list().await.unwrap(), by_token),
         store.callers().list().await.unwrap(),
         store
             .dedicated_ports()

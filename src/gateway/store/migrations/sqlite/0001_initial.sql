@@ -305,17 +305,35 @@ CREATE INDEX audit_by_source ON audit (source, number);
 CREATE INDEX audit_by_customer ON audit (customer, number) WHERE customer IS NOT NULL;
 CREATE INDEX audit_by_group ON audit (group_id, number) WHERE group_id IS NOT NULL;
 
+-- Like `audit`, for leases. There can be hundreds a second, so they have their own retention.
+CREATE TABLE lease_audit (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    at_ms INTEGER NOT NULL,
+    actor TEXT NOT NULL,
+    action TEXT NOT NULL,
+    subject TEXT NOT NULL,
+    outcome TEXT NOT NULL,
+    actor_id TEXT NOT NULL DEFAULT '',
+    address TEXT NOT NULL DEFAULT '',
+    changes TEXT NOT NULL DEFAULT '',
+    customer TEXT,
+    group_id TEXT,
+    source TEXT NOT NULL DEFAULT ''
+) STRICT;
+CREATE INDEX lease_audit_by_time ON lease_audit (at_ms);
+CREATE INDEX lease_audit_by_customer ON lease_audit (customer, number) WHERE customer IS NOT NULL;
+CREATE INDEX lease_audit_by_group ON lease_audit (group_id, number) WHERE group_id IS NOT NULL;
+
 -- `key` and `request` are hashes. `response` is encrypted, and NULL while the request is in progress.
 CREATE TABLE idempotency_keys (
     user_id TEXT NOT NULL,
     key BLOB NOT NULL,
     request BLOB NOT NULL,
-    created_ms INTEGER NOT NULL,
+    expires_ms INTEGER NOT NULL,
     response TEXT,
     PRIMARY KEY (user_id, key)
 ) STRICT;
-CREATE INDEX idempotency_keys_by_time ON idempotency_keys (created_ms);
-CREATE INDEX idempotency_keys_by_user ON idempotency_keys (user_id, created_ms);
+CREATE INDEX idempotency_keys_by_expiry ON idempotency_keys (expires_ms);
 
 -- Running gateways. `last_seen_s` uses the database's clock.
 CREATE TABLE gateways (

@@ -1,6 +1,8 @@
 //! Console sessions: short-lived tokens that a browser holds for a user who signed in with SSO or
 //! with an API token.
 
+use std::collections::BTreeSet;
+
 use warren_core::id::UserId;
 
 use super::{
@@ -10,7 +12,7 @@ use super::{
 use crate::{
     Credential, Result, Revocation, UserRecord, UserToken,
     clock::now_ms,
-    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, sql},
+    db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
 };
 
 /// Maximum number of sessions per user. A further sign-in ends the oldest.
@@ -110,25 +112,17 @@ impl ConsoleSessionRepository<'_> {
         Ok(true)
     }
 
-    /// Returns the user of the session with this hash, with the session as its only token. The
-    /// session may have expired.
-    pub async fn get(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-        let query = select("find a console session", "WHERE s.token_hash = $1").bind(token_hash);
-        Ok(query
-            .fetch_optional(self.db, session_from_row)
-            .await?
-            .flatten())
-    }
-
-    /// Like [`Self::get`], for all sessions.
-    pub async fn list(self) -> Result<Vec<UserRecord>> {
-        let query = select("list console sessions", "ORDER BY s.token_hash");
-        Ok(query
-            .fetch_all(self.db, session_from_row)
-            .await?
-            .into_iter()
-            .flatten()
-            .collect())
+    /// Returns the user of each session with one of these hashes, with the session as its only
+    /// token. The sessions may have expired.
+    pub async fn list_by_tokens(self, hashes: &BTreeSet<[u8; 32]>) -> Result<Vec<UserRecord>> {
+        let text = format!(
+            "SELECT {USER_COLUMNS}, s.token_hash AS session_hash, s.parent_hash, s.created_s AS session_created_s, \
+             s.expires_s AS session_expires_s FROM {USER_TABLES} JOIN console_sessions s ON s.user_id = u.id \
+             WHERE s.token_hash IN (?)"
+        );
+        let sessions =
+            sql("find a console session", text).fetch_by_keys(self.db, hashes, session_from_row);
+        Ok(sessions.await?.into_iter().flatten().collect())
     }
 
     /// Ends the session with this hash. An SSO user is deleted with its last session.
@@ -236,14 +230,6 @@ async fn insert(
         .execute(tx)
         .await
         .map(drop)
-}
-
-fn select(op: &'static str, clause: &str) -> Statement {
-    let text = format!(
-        "SELECT {USER_COLUMNS}, s.token_hash AS session_hash, s.parent_hash, s.created_s AS session_created_s, \
-         s.expires_s AS session_expires_s FROM {USER_TABLES} JOIN console_sessions s ON s.user_id = u.id {clause}"
-    );
-    sql(op, text)
 }
 
 /// Returns `None` if the API token that started the session has been replaced.
