@@ -58,7 +58,7 @@ pub(crate) fn run_benchmark() {
     let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&relayed]].concat());
     site.add_agent("agent", &["--gateway", &second.url]);
     site.wait_for_members(1);
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     let api = site.admin_client();
 
     println!("{:<58}  median ms  max ms", "");

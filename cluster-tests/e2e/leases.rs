@@ -28,7 +28,7 @@ pub(crate) fn run_benchmark() {
         .start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     let clients: Vec<_> = (0..CLIENTS).map(|_| site.admin_client()).collect();
     let counts = [leases / ROUNDS / LEASES_PER_PLAIN_CALLER, leases / ROUNDS];
     let rates = |times: [Duration; 2], rounds: usize| {

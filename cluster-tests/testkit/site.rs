@@ -420,6 +420,21 @@ impl Site {
             .expect("a listener has an address")
     }
 
+    /// Creates a TCP resource that requires a token, and therefore has no port.
+    pub fn create_token_resource(&self, name: &str, target: impl ToString) {
+        let target = target.to_string();
+        let create = [
+            "resources",
+            "create",
+            name,
+            "--group",
+            GROUP,
+            "--target",
+            &target,
+        ];
+        self.run_json(&[&create[..], &["--callers", "token"]].concat());
+    }
+
     /// `groups status` of the site's group.
     pub fn status(&self) -> Value {
         self.run_json(&["groups", "status", GROUP])

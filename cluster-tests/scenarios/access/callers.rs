@@ -203,12 +203,13 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
 #[test]
 fn resource_port_enforces_allowed_callers() {
     let site = Site::with_agents(1);
-    let address = site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    let address = site.create_resource_with("echo", target::echo(), &[]);
     let update = |callers: &str| {
         site.run(&["resources", "update", "echo", "--callers", callers])
             .code
             == 0
     };
+    assert!(update("token"));
     eventually("the port refuses", TIMEOUT, || {
         caller::connect(address).err()
     });

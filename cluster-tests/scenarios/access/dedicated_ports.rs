@@ -82,7 +82,7 @@ fn dedicated_port_follows_its_caller() {
         .start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     site.create_resource_with(
         "web",
         http_app::mirror(),
@@ -205,7 +205,7 @@ fn deleting_a_group_does_not_reset_its_customers_quota() {
     try_lease(&site, "other", GROUP).assert_success();
 
     // A port that was leased before its resource existed is kept.
-    site.create_resource_with("db", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("db", target::echo());
     assert_eq!(
         site.run_json(&["callers", "show", "other"])["dedicated_ports"][0]["resource"],
         "site/db"
@@ -278,7 +278,7 @@ fn dedicated_port_closes_at_every_gateway() {
         postgres,
         ..
     } = &TwoGateways::start("16100-16199");
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     let open_at_both = |address| {
         [address, at_second_gateway(address)].map(|address| {
             (
@@ -394,7 +394,7 @@ fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
 fn lease_outlasts_only_a_short_outage_of_the_store() {
     let TwoGateways { site, postgres, .. } =
         &TwoGateways::start_with("16320-16329", "dedicated_port_outage_timeout: 30s");
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     let address = lease(site, "run", "site/echo", &[]);
     let open = || {
         eventually("the port is served", TIMEOUT, || {
@@ -436,7 +436,7 @@ fn running_gateways_notice_that_the_store_went_back_in_time() {
             .0
         })
     };
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     let [kept, deleted] = ["kept", "deleted"].map(|name| lease(site, name, "site/echo", &[]));
     run_sql("CREATE TABLE old_callers AS TABLE callers; CREATE TABLE old_ports AS TABLE ports");
     site.run_json(&["callers", "delete", "deleted"]);
@@ -470,7 +470,7 @@ fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
     for name in ["first", "second"] {
-        site.create_resource_with(name, target::greeter(name), &["--callers", "token"]);
+        site.create_token_resource(name, target::greeter(name));
     }
     let data = site.path("gateway/data");
     let backup = site.path("store.jsonl");

@@ -64,7 +64,7 @@ fn can_open_session(site: &Site, url: &str, token: &str) -> bool {
 fn start_site(gateway_args: &[&str]) -> Site {
     let mut site = Site::builder().gateway_args(gateway_args).start();
     site.add_agent("agent-1", &[]);
-    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_token_resource("echo", target::echo());
     site
 }
 

@@ -65,7 +65,7 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
         "customers: [acme]\n\
          groups:\n  acme/plant:\n  site:\n    resources:\n      \
          db: {{target: '{echo}', listen: 0}}\n      \
-         closed: {{target: '{echo}', listen: 0, callers: token}}\n\
+         closed: {{target: '{echo}', listen: 0, allowed_networks: [192.0.2.1]}}\n\
          callers:\n  etl: {{allow: [site/db], token: {{env: ETL_TOKEN}}}}\n"
     );
     let expected = [
@@ -106,7 +106,7 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
     }
     assert!(
         caller::round_trip(&mut early, b"x").is_err(),
-        "a caller without a token got through"
+        "a caller from another network got through"
     );
     assert_eq!(list_changes(apply(&site, &document, &[])), [""; 0]);
 

@@ -52,7 +52,8 @@ fn port_refuses_connections_while_target_is_unreachable() {
 #[test]
 fn ports_of_changes_that_timed_out_are_kept_until_the_group_has_quorum() {
     let mut site = Site::with_agents(3);
-    site.create_resource_with("moved", target::echo(), &["--callers", "token"]);
+    site.create_resource_with("moved", target::echo(), &[]);
+    site.run_json(&["resources", "update", "moved", "--callers", "token"]);
     let [created, moved] = [(); 2].map(|()| warren_testkit::ports::reserve().to_string());
     let target = target::echo().to_string();
     let create = [
@@ -175,4 +176,16 @@ fn changing_resource_port_keeps_open_sessions() {
         "{empty:?}"
     );
     caller::open_echo(last).unwrap();
+}
+
+#[test]
+fn resource_that_is_only_leased_takes_no_port() {
+    let site = Site::with_agents(1);
+    site.create_token_resource("db", target::echo());
+    assert_eq!(site.run_json(&["resources", "show", "db"])["listen"], "");
+    let opened = site.run_json(&["resources", "update", "db", "--callers", "open"]);
+    let address = opened["listen"].as_str().unwrap().parse().unwrap();
+    eventually("the port is served", TIMEOUT, || {
+        caller::open_echo(address).ok()
+    });
 }

@@ -818,9 +818,9 @@ impl GroupController {
         declared.or_else(|| {
             let settings = self.config.entries().map(|entry| &entry.setting);
             let portless = settings.filter(|setting| {
-                setting
-                    .as_resource()
-                    .is_some_and(|(_, known)| known.listen.port == 0)
+                setting.as_resource().is_some_and(|(_, known)| {
+                    known.listen.port == 0 && !known.resource.is_port_closed()
+                })
             });
             let settings: Vec<_> = portless.cloned().collect();
             (!settings.is_empty()).then(|| AutomaticEdit {

@@ -64,7 +64,10 @@ impl View for v1::Resource {
         let spec = self.to_spec().unwrap_or_default();
         let mut listen = self.listen().to_owned();
         if self.r#type() == v1::ResourceType::Tcp && self.auth() == v1::Auth::Token {
-            listen += " (closed; use `warren connect` with a token)";
+            listen += match listen.is_empty() {
+                true => "none (use a lease, or `warren connect` with a token)",
+                false => " (closed; use `warren connect` with a token)",
+            };
         }
         page.field("resource", &self.name);
         render_metadata(page, self.display_name(), self.external_id(), &self.labels);

@@ -8,6 +8,7 @@ use warren_api::v1::{
     ApplyRequest, ApplyResponse, CreateCallerRequest, CreateUserRequest, DeleteCallerRequest,
     ExternalValue, UserRole,
 };
+use warren_core::config::SourceAcl;
 
 use super::gateway::{TestClient, TestGateway};
 
@@ -169,14 +170,12 @@ async fn port_and_access_rule_change_together_while_the_change_is_pending() {
     apply(&admin, &document("listen: '127.0.0.1:0', callers: open"))
         .await
         .unwrap();
-    let host = || {
+    let address = || {
         gateway
             .context
             .ingress
             .address(site.group, &"db".parse().unwrap())
             .unwrap()
-            .ip()
-            .to_string()
     };
     let wait_for_quorum = async |expected: bool| {
         let group = || gateway.context.registry.group(site.group).unwrap();
@@ -194,7 +193,7 @@ async fn port_and_access_rule_change_together_while_the_change_is_pending() {
     site.lose_quorum();
     wait_for_quorum(false).await;
 
-    let public = document("listen: '0.0.0.0:0', callers: token");
+    let public = document("listen: '0.0.0.0:0', allowed_networks: [192.0.2.0/24]");
     for changes in [1, 0] {
         let response = apply(&admin, &public).await.unwrap();
         assert_eq!(
@@ -203,12 +202,12 @@ async fn port_and_access_rule_change_together_while_the_change_is_pending() {
         );
     }
     let table = gateway.context.registry.routing_table(site.group);
-    assert_eq!(host(), "0.0.0.0");
+    assert!(address().ip().is_unspecified());
     assert!(
         table
             .resources
             .values()
-            .all(|db| db.resource.is_port_closed())
+            .all(|db| matches!(db.resource.callers, SourceAcl::Networks(_)))
     );
 
     site.regain_quorum();

@@ -99,7 +99,7 @@ impl Reservation {
 impl Ingress {
     /// Binds the new addresses in `settings`, which are changes to `base`. Replaces each port 0
     /// with the port that the resource already has on that host, or else with a free one. A
-    /// resource that changes its type loses its port.
+    /// resource that changes its type loses its port, and one whose port would be closed gets none.
     ///
     /// # Errors
     ///
@@ -123,6 +123,7 @@ impl Ingress {
             _ => None,
         });
         let mut moved: Vec<_> = moved.collect();
+        moved.retain(|(_, new)| new.listen.port != 0 || !new.resource.is_port_closed());
         if moved.is_empty() {
             return Ok(Vec::new());
         }

@@ -597,7 +597,12 @@ impl Planner<'_> {
                         && [0, held.port()].contains(&wanted.port())
                 })
             };
-            if let Some(wanted) = wanted.filter(|wanted| !is_held(wanted)) {
+            // A resource that needs no port stays without one.
+            let is_portless =
+                held.is_none() && old.is_some() && new.is_some_and(Resource::is_port_closed);
+            let is_settled =
+                |wanted: &SocketAddr| is_held(wanted) || is_portless && wanted.port() == 0;
+            if let Some(wanted) = wanted.filter(|wanted| !is_settled(wanted)) {
                 let describe = |address| format!("listen {address}");
                 diff.extend(diff_lines(held.map(describe), Some(describe(wanted))));
                 listen.insert(name.clone(), wanted);
