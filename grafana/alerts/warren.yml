@@ -3,14 +3,18 @@
 # A replaced agent briefly has two warren_agent_info series, of which topk keeps one.
 # Agent metrics have no group label, so the rules join them with warren_agent_info. An agent may be connected to only some of
 # the gateways, so the rules take the maximum across gateways.
+#
+# A gateway with `metrics_group_labels: false` reports sums over its groups, which the selectors with group="" match.
 groups:
   - name: warren-groups
     rules:
       - alert: WarrenGroupDown
         expr: |
-          max by (group) (sum by (group, job, instance) (warren_gateway_agents{status=~"active|degraded"})) == 0
-          and on (group)
-          max by (group) (sum by (group, job, instance) (warren_gateway_agents{status!="awaiting_setup"})) > 0
+          (
+            max by (group) (warren_gateway_agents{status!="awaiting_setup"}) > 0
+            unless on (group) warren_gateway_agents{status=~"active|degraded"} > 0
+          )
+          or max by (group) (warren_gateway_group_state{group="", state="down"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -55,7 +59,7 @@ groups:
           max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)) == 0
           or (
             max by (group) (warren_gateway_group_condition{condition="no_quorum"})
-            unless on (group) warren_gateway_group_state{state=~"healthy|at_risk"} == 1
+            unless on (group) warren_gateway_group_state{group!="", state=~"healthy|at_risk"}
           )
         for: 1m
         labels: {severity: critical}
@@ -87,6 +91,7 @@ groups:
             >= on (group) group_left ()
             count by (group) (sum by (group, job, instance) (warren_gateway_agents{status=~"active|degraded"}) > 0)
           )
+          or max by (group, resource, condition) (warren_gateway_resource_condition{group="", condition!~"port_unavailable|some_targets_down|folders_differ"})
           or
           (
             max by (group, resource, condition) (
@@ -126,7 +131,9 @@ groups:
   - name: warren-agents
     rules:
       - alert: WarrenAgentNotResponding
-        expr: max by (group, agent, id) (warren_gateway_agent_serving) == 0
+        expr: |
+          max by (group, agent, id) (warren_gateway_agent_serving) == 0
+          or max by (group) (warren_gateway_agents{group="", status="no_response"})
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -253,32 +260,108 @@ groups:
 
   - name: warren-sessions
     rules:
+      # An idle group has no session counters, and rate() misses what a counter has in its first sample. So a counter that is
+      # newer than the window counts in full. The match with warren_gateway_tunnels leaves out counters that only look new,
+      # because the gateway was not scraped before or because a hot restart has given them a generation label.
+      - record: group:warren_connection_failures:rate5m
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}
+              unless warren_gateway_sessions_total offset 5m and on (group, job, instance, generation) warren_gateway_tunnels offset 5m
+            ) / 300
+            or rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[5m])
+          )
+      - record: group:warren_connection_failures:rate30m
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}
+              unless warren_gateway_sessions_total offset 30m and on (group, job, instance, generation) warren_gateway_tunnels offset 30m
+            ) / 1800
+            or rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[30m])
+          )
+      - record: group:warren_connection_failures:rate1h
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}
+              unless warren_gateway_sessions_total offset 1h and on (group, job, instance, generation) warren_gateway_tunnels offset 1h
+            ) / 3600
+            or rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[1h])
+          )
+      - record: group:warren_connection_failures:rate6h
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}
+              unless warren_gateway_sessions_total offset 6h and on (group, job, instance, generation) warren_gateway_tunnels offset 6h
+            ) / 21600
+            or rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[6h])
+          )
+      - record: group:warren_connections:rate5m
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_session_open_duration_seconds_count
+              unless warren_gateway_session_open_duration_seconds_count offset 5m and on (group, job, instance, generation) warren_gateway_tunnels offset 5m
+            ) / 300
+            or rate(warren_gateway_session_open_duration_seconds_count[5m])
+          )
+      - record: group:warren_connections:rate30m
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_session_open_duration_seconds_count
+              unless warren_gateway_session_open_duration_seconds_count offset 30m and on (group, job, instance, generation) warren_gateway_tunnels offset 30m
+            ) / 1800
+            or rate(warren_gateway_session_open_duration_seconds_count[30m])
+          )
+      - record: group:warren_connections:rate1h
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_session_open_duration_seconds_count
+              unless warren_gateway_session_open_duration_seconds_count offset 1h and on (group, job, instance, generation) warren_gateway_tunnels offset 1h
+            ) / 3600
+            or rate(warren_gateway_session_open_duration_seconds_count[1h])
+          )
+      - record: group:warren_connections:rate6h
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_session_open_duration_seconds_count
+              unless warren_gateway_session_open_duration_seconds_count offset 6h and on (group, job, instance, generation) warren_gateway_tunnels offset 6h
+            ) / 21600
+            or rate(warren_gateway_session_open_duration_seconds_count[6h])
+          )
+      - record: group:warren_target_errors:rate5m
+        expr: |
+          sum by (group) (
+            (
+              warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}
+              unless warren_gateway_sessions_total offset 5m and on (group, job, instance, generation) warren_gateway_tunnels offset 5m
+            ) / 300
+            or rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m])
+          )
       # Connection failures caused by Warren (not by the target), as a fraction of all attempts. The `or ... * 0` covers
       # groups that have no successful connections yet.
-      - record: group:warren_connection_failures:rate5m
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[5m]))
-      - record: group:warren_connection_failures:rate30m
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[30m]))
-      - record: group:warren_connection_failures:rate1h
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[1h]))
-      - record: group:warren_connection_failures:rate6h
-        expr: sum by (group) (rate(warren_gateway_sessions_total{result=~"no_agent_available|agent_timeout|busy|session_limit|unknown_resource|internal"}[6h]))
       - record: group:warren_connection_failures:ratio_rate5m
         expr: |
           group:warren_connection_failures:rate5m
-          / (group:warren_connection_failures:rate5m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[5m])) or group:warren_connection_failures:rate5m * 0))
+          / (group:warren_connection_failures:rate5m + (group:warren_connections:rate5m or group:warren_connection_failures:rate5m * 0))
       - record: group:warren_connection_failures:ratio_rate30m
         expr: |
           group:warren_connection_failures:rate30m
-          / (group:warren_connection_failures:rate30m + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[30m])) or group:warren_connection_failures:rate30m * 0))
+          / (group:warren_connection_failures:rate30m + (group:warren_connections:rate30m or group:warren_connection_failures:rate30m * 0))
       - record: group:warren_connection_failures:ratio_rate1h
         expr: |
           group:warren_connection_failures:rate1h
-          / (group:warren_connection_failures:rate1h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[1h])) or group:warren_connection_failures:rate1h * 0))
+          / (group:warren_connection_failures:rate1h + (group:warren_connections:rate1h or group:warren_connection_failures:rate1h * 0))
       - record: group:warren_connection_failures:ratio_rate6h
         expr: |
           group:warren_connection_failures:rate6h
-          / (group:warren_connection_failures:rate6h + (sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[6h])) or group:warren_connection_failures:rate6h * 0))
+          / (group:warren_connection_failures:rate6h + (group:warren_connections:rate6h or group:warren_connection_failures:rate6h * 0))
 
       # The SLO is 99.9%. A burn rate of 14.4 exhausts a 30-day error budget in about two days, and a rate of 6 in five days.
       - alert: WarrenErrorBudgetFastBurn
@@ -307,14 +390,8 @@ groups:
 
       - alert: WarrenTargetErrors
         expr: |
-          sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m]))
-          / (
-            sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m]))
-            + (
-              sum by (group) (rate(warren_gateway_session_open_duration_seconds_count[5m]))
-              or sum by (group) (rate(warren_gateway_sessions_total{result=~"refused|timeout|unreachable|dns_failed|denied"}[5m])) * 0
-            )
-          ) > 0.05
+          group:warren_target_errors:rate5m
+          / (group:warren_target_errors:rate5m + (group:warren_connections:rate5m or group:warren_target_errors:rate5m * 0)) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -325,7 +402,13 @@ groups:
 
       - alert: WarrenSessionsInterrupted
         expr: |
-          sum by (group) (increase(warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|internal"}[10m])) > 0
+          sum by (group) (
+            (
+              warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|internal"}
+              unless warren_gateway_sessions_total offset 10m and on (group, job, instance, generation) warren_gateway_tunnels offset 10m
+            )
+            or increase(warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|internal"}[10m])
+          ) > 0
         labels: {severity: warning}
         annotations:
           summary: Sessions in group {{ $labels.group }} were interrupted ({{ $value | humanize }} in the last 10 minutes)

@@ -143,6 +143,7 @@ resources:
   limits: {memory: 2Gi}
 
 metrics:
+  # With thousands of groups, consider `config.metrics_group_labels: false`. See docs/guides/monitoring.md.
   # serviceMonitor and alerts require the Prometheus Operator CRDs.
   serviceMonitor:
     enabled: false

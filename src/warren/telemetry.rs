@@ -3,17 +3,17 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, OnceLock},
 };
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use metrics_util::MetricKindMask;
+use tokio::{sync::Mutex, task::spawn_blocking};
 use tracing_subscriber::{
     EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
 use warren_agent::LogBuffer;
 use warren_core::{group::timing::Timing, settings::log_format::LogFormat};
+use warren_gateway::{GroupMetrics, metrics::BUCKETS_SECONDS};
 
 use crate::{exit::CliError, output::supports_color};
 use log_buffer_layer::LogBufferFilter;
@@ -27,29 +27,11 @@ pub(crate) mod metrics_server;
 pub(crate) mod otlp;
 pub(crate) mod status_page;
 
-/// Histogram buckets, ranging from a loopback round trip to the longest timeout.
-const BUCKETS_SECONDS: [f64; 16] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
-    60.0,
-];
-/// With [`GaugeRetention::ExpireWhenIdle`], gauges that have not been set for this long are
-/// removed.
-const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Default log levels for noisy libraries, which the user's filter can override. openraft warns
 /// about every election, and the group crate logs the important events itself. Unauthenticated
 /// clients can trigger HTTP/2 warnings at any rate, so the gateway counts those instead.
 const LIBRARY_LOG_DEFAULTS: &str =
     "openraft=off,sqlx=warn,h2=error,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,rustls=warn";
-
-/// How long the recorder keeps a gauge that is no longer being set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GaugeRetention {
-    /// For processes that set a gauge only when its value changes.
-    Forever,
-    /// For processes that set all gauges every few seconds. The series of deleted groups and agents
-    /// expire.
-    ExpireWhenIdle,
-}
 
 /// A handle to the process's logging and metrics.
 #[derive(Clone)]
@@ -58,17 +40,21 @@ pub(crate) struct Telemetry {
     /// The filter of the agent's in-memory log buffer.
     buffer_filter: Option<Arc<LogBufferFilter>>,
     prometheus: Option<PrometheusHandle>,
+    /// Set once a gateway has started.
+    groups: Arc<OnceLock<GroupMetrics>>,
+    /// Held while metrics are rendered, so that concurrent scrapes cannot occupy every CPU.
+    rendering: Arc<Mutex<()>>,
     data_dir: PathBuf,
     log_writer: Option<Arc<log_writer::LogWriter>>,
 }
 
 impl Telemetry {
-    /// Initializes logging, and metrics if `gauges` is set. Disk metrics describe `data_dir`. Log
+    /// Initializes logging, and metrics if `has_metrics` is set. Disk metrics describe `data_dir`. Log
     /// lines are also written to `buffer`. Fails if `filter` is invalid or if called twice.
     pub(crate) fn start(
         filter: &str,
         format: LogFormat,
-        gauges: Option<GaugeRetention>,
+        has_metrics: bool,
         data_dir: &Path,
         buffer: Option<LogBuffer>,
     ) -> Result<Self, CliError> {
@@ -96,13 +82,15 @@ impl Telemetry {
         if *Timing::current() != Timing::DEFAULT {
             tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
         }
-        let prometheus = gauges.map(install_recorder).transpose()?;
+        let prometheus = has_metrics.then(install_recorder).transpose()?;
         let data_dir = data_dir.to_owned();
         let log_writer = Some(Arc::new(lines));
         Ok(Self {
             filter: handle,
             buffer_filter,
             prometheus,
+            groups: Arc::default(),
+            rendering: Arc::default(),
             data_dir,
             log_writer,
         })
@@ -119,8 +107,28 @@ impl Telemetry {
             .map_err(|error| CliError::usage("failed to change the log filter").with_source(error))
     }
 
-    /// Renders all metrics in the Prometheus text format.
-    pub(crate) fn render_metrics(&self) -> String {
+    /// Adds a gateway's group metrics to every scrape. Only the first call has an effect.
+    pub(crate) fn set_group_metrics(&self, groups: GroupMetrics) {
+        self.groups.get_or_init(|| groups);
+    }
+
+    /// Renders all metrics in the Prometheus text format, and passes them through `finish`. Both
+    /// run off the threads that carry sessions. Returns `None` if that thread panics or the process
+    /// is exiting.
+    pub(crate) async fn scrape(
+        &self,
+        finish: impl FnOnce(String) -> String + Send + 'static,
+    ) -> Option<String> {
+        let turn = self.rendering.clone().lock_owned().await;
+        let telemetry = self.clone();
+        let rendering = spawn_blocking(move || {
+            let _turn = turn;
+            finish(telemetry.render_metrics())
+        });
+        rendering.await.ok()
+    }
+
+    fn render_metrics(&self) -> String {
         let Some(prometheus) = &self.prometheus else {
             return String::new();
         };
@@ -130,14 +138,15 @@ impl Telemetry {
                 .as_deref()
                 .map_or(0, log_writer::LogWriter::dropped_lines),
         );
-        strip_nan_samples(&prometheus.render()) + &cpu
+        let groups = self.groups.get().map(GroupMetrics::render);
+        groups.unwrap_or_default() + &strip_nan_samples(&prometheus.render()) + &cpu
     }
 
     /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers
     /// every sample until then.
-    pub(crate) fn aggregate_histograms(&self) {
-        if let Some(prometheus) = &self.prometheus {
-            prometheus.run_upkeep();
+    pub(crate) async fn aggregate_histograms(&self) {
+        if let Some(prometheus) = self.prometheus.clone() {
+            drop(spawn_blocking(move || prometheus.run_upkeep()).await);
         }
     }
 
@@ -150,6 +159,8 @@ impl Telemetry {
             filter,
             buffer_filter: None,
             prometheus,
+            groups: Arc::default(),
+            rendering: Arc::default(),
             data_dir: PathBuf::from("."),
             log_writer: None,
         }
@@ -188,17 +199,8 @@ fn recorder_builder() -> PrometheusBuilder {
         .expect("the list of buckets is not empty")
 }
 
-/// Returns a builder whose recorder removes gauges that have not been set for `idle_timeout`.
-fn expiring_recorder_builder(idle_timeout: Duration) -> PrometheusBuilder {
-    recorder_builder().idle_timeout(MetricKindMask::GAUGE, Some(idle_timeout))
-}
-
-fn install_recorder(gauges: GaugeRetention) -> Result<PrometheusHandle, CliError> {
-    let recorder = match gauges {
-        GaugeRetention::Forever => recorder_builder(),
-        GaugeRetention::ExpireWhenIdle => expiring_recorder_builder(GAUGE_IDLE_TIMEOUT),
-    };
-    let handle = recorder
+fn install_recorder() -> Result<PrometheusHandle, CliError> {
+    let handle = recorder_builder()
         .install_recorder()
         .map_err(|error| CliError::usage("metrics are already initialized").with_source(error))?;
     metrics_catalog::describe_all();
@@ -266,22 +268,12 @@ mod tests {
         );
     }
 
-    #[test]
-    fn idle_gauges_expire_but_counters_do_not() {
-        let recorder = expiring_recorder_builder(Duration::from_millis(1)).build_recorder();
-        ::metrics::with_local_recorder(&recorder, || {
-            ::metrics::gauge!("warren_x", "agent" => "gone").set(1.0);
-            ::metrics::counter!("warren_y_total").increment(1);
-        });
-        let first = recorder.handle().render();
-        assert!(first.contains("gone"), "{first}");
-        let shown = std::time::Instant::now();
-        while shown.elapsed() < Duration::from_millis(2) {}
-        let later = recorder.handle().render();
-        assert!(
-            !later.contains("gone") && later.contains("warren_y_total 1"),
-            "{later}"
-        );
+    #[tokio::test]
+    async fn metrics_are_rendered_off_the_runtime_thread() {
+        let current_thread = || format!("{:?}", std::thread::current().id());
+        let telemetry = Telemetry::detached();
+        let renderer = telemetry.scrape(move |_| current_thread()).await;
+        assert_ne!(renderer.unwrap(), current_thread());
     }
 
     #[test]

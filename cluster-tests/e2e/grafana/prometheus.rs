@@ -26,14 +26,14 @@ scrape_configs:
     file_sd_configs: [{files: [agents.json], refresh_interval: 1s}]
 ";
 
-/// Shorter replacements for the rules' range windows, so that alerts resolve quickly.
+/// Shorter replacements for the rules' range windows and offsets, so that alerts resolve quickly.
 const WINDOWS: [(&str, &str); 6] = [
-    ("[5m]", "[15s]"),
-    ("[10m]", "[80s]"),
-    ("[15m]", "[60s]"),
-    ("[30m]", "[20s]"),
-    ("[1h]", "[20s]"),
-    ("[6h]", "[30s]"),
+    ("5m", "15s"),
+    ("10m", "80s"),
+    ("15m", "60s"),
+    ("30m", "20s"),
+    ("1h", "20s"),
+    ("6h", "30s"),
 ];
 
 #[derive(Debug)]
@@ -57,9 +57,10 @@ impl Prometheus {
     pub(crate) fn start(rules: &Path, pending: &str) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let text = fs::read_to_string(rules).expect("the rules can be read");
-        let text = WINDOWS
-            .iter()
-            .fold(text, |text, (long, short)| text.replace(long, short));
+        let text = WINDOWS.iter().fold(text, |text, (long, short)| {
+            text.replace(&format!("[{long}]"), &format!("[{short}]"))
+                .replace(&format!("offset {long}"), &format!("offset {short}"))
+        });
         let shortened = text.lines().map(|line| match line.split_once("for: ") {
             Some((before, _)) if before.trim().is_empty() => format!("{before}for: {pending}\n"),
             _ => format!("{line}\n"),

@@ -24,13 +24,15 @@ fn documented_metrics() -> BTreeSet<String> {
 fn exported_metrics_match_documentation() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
+    let idle = http::metrics(site.gateway.address("metrics"));
+    let series = idle.matches("group=\"site\"").count();
+    assert!((1..=10).contains(&series), "{idle}");
     caller::open_echo(echo).unwrap();
     let refusing =
         site.create_resource_with("refusing", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::closes_without_data(refusing));
     let gateway = site.gateway.address("metrics");
     let agent = site.agents[0].process.address("metrics");
-    // Gauges are updated within seconds.
     eventually("the metrics are updated", Duration::from_secs(30), || {
         let text = http::metrics(gateway);
         let ended = |result| http::sum_samples(&text, "warren_gateway_sessions_total", result);

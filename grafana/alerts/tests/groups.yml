@@ -5,9 +5,8 @@ tests:
   # All three members lose their tunnels after 5 minutes, and are back after 15.
   - interval: 30s
     input_series:
-      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="site", status="active"}', values: '3x9 0x19 3x60'}
-      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="site", status="degraded"}', values: '0x120'}
-      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="site", status="no_response"}', values: '0x9 3x19 0x60'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="site", status="active"}', values: '3x9 stale _x19 3x60'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="site", status="no_response"}', values: '_x10 3x19 stale'}
       - {series: 'warren_gateway_agent_serving{job="warren-gateway", instance="gw", group="site", agent="agent-1"}', values: '1x9 0x19 1x60'}
       - {series: 'warren_gateway_agent_serving{job="warren-gateway", instance="gw", group="site", agent="agent-2"}', values: '1x9 0x19 1x60'}
       - {series: 'warren_gateway_agent_serving{job="warren-gateway", instance="gw", group="site", agent="agent-3"}', values: '1x9 0x19 1x60'}
@@ -216,3 +215,24 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
+  # Without group labels: after 5 minutes, one of many groups is down, and another has lost its quorum and a resource.
+  - interval: 30s
+    input_series:
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", status="active"}', values: '90x9 89x19'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", status="no_response"}', values: '_x10 1x19'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw-2", status="active"}', values: '90x29'}
+      - {series: 'warren_gateway_group_state{job="warren-gateway", instance="gw", state="healthy"}', values: '30x9 28x19'}
+      - {series: 'warren_gateway_group_state{job="warren-gateway", instance="gw", state="down"}', values: '_x10 1x19'}
+      - {series: 'warren_gateway_group_condition{job="warren-gateway", instance="gw", condition="no_quorum", severity="warning"}', values: '_x10 1x19'}
+      - {series: 'warren_gateway_resource_condition{job="warren-gateway", instance="gw", condition="target_down", severity="critical"}', values: '_x10 1x19'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m30s
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m30s
+        exp_samples:
+          - {labels: '{alertname="WarrenGroupDown"}', value: 1}
+          - {labels: '{alertname="WarrenGroupNoQuorum"}', value: 1}
+          - {labels: '{alertname="WarrenResourceUnreachable"}', value: 1}
+          - {labels: '{alertname="WarrenAgentNotResponding"}', value: 1}

@@ -91,3 +91,22 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []
+  # The first sessions of two idle groups fail before the next scrape. The counters of a third only look new.
+  - interval: 30s
+    input_series:
+      - {series: 'warren_gateway_tunnels{job="warren-gateway", instance="gw", group="lost"}', values: '2x200'}
+      - {series: 'warren_gateway_tunnels{job="warren-gateway", instance="gw", group="busy"}', values: '2x200'}
+      - {series: 'warren_gateway_tunnels{job="warren-gateway", instance="gw", group="old"}', values: '2x200'}
+      - {series: 'warren_gateway_sessions_total{job="warren-gateway", instance="gw", group="lost", result="tunnel_lost"}', values: '_x140 1x29 stale'}
+      - {series: 'warren_gateway_sessions_total{job="warren-gateway", instance="gw", group="busy", result="busy"}', values: '_x140 3x29 stale'}
+      - {series: 'warren_gateway_sessions_total{job="warren-gateway", instance="gw", group="old", result="tunnel_lost", generation="1"}', values: '_x140 9x60'}
+      - {series: 'warren_gateway_sessions_total{job="warren-gateway", instance="gw-2", group="old", result="tunnel_lost"}', values: '_x140 9x60'}
+    promql_expr_test:
+      - expr: count by (alertname, group) (ALERTS{alertstate="firing"})
+        eval_time: 73m
+        exp_samples:
+          - {labels: '{alertname="WarrenSessionsInterrupted", group="lost"}', value: 1}
+          - {labels: '{alertname="WarrenErrorBudgetFastBurn", group="busy"}', value: 1}
+      - expr: count by (alertname, group) (ALERTS{alertstate="firing"})
+        eval_time: 82m
+        exp_samples: []

@@ -84,6 +84,9 @@ impl EventTask {
                     () = Box::pin(deliverer::run(self, &recorded)) => {}
                     () = Box::pin(retention::run(&self.store)) => {}
                 }
+                self.receivers
+                    .names()
+                    .for_each(metrics::clear_pending_groups);
                 info!("event lease lost; this gateway no longer sends alerts and lifecycle events");
             }
             sleep(TICK).await;

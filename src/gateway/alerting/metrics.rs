@@ -80,6 +80,11 @@ pub(crate) fn count_notification(receiver: &Name, result: &'static str) {
         .increment(1);
 }
 
+/// Removes the receiver's series. The exporter omits NaN values.
+pub(crate) fn clear_pending_groups(receiver: &Name) {
+    gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_string()).set(f64::NAN);
+}
+
 pub(crate) fn set_pending_groups(receiver: &Name, groups: usize) {
     gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_string()).set(groups as f64);
 }

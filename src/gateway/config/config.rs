@@ -86,6 +86,11 @@ config_section! {
         pub internal_url: Option<PublicUrl>,
         /// Address for `/metrics`, `/livez` and `/readyz`.
         pub metrics: Option<SocketAddr>,
+        /// If `false`, metrics [describe all groups
+        /// together](../guides/monitoring.md#limit-the-number-of-series), so the number of series
+        /// does not grow with the number of groups.
+        #[key(default = true)]
+        pub metrics_group_labels: bool,
         /// JSON file that the gateway writes once it is ready.
         pub ready_file: Option<PathBuf>,
         /// `sqlite:PATH` or `postgres://USER@HOST:PORT/DATABASE`. Default: `gateway.db` in

@@ -20,14 +20,12 @@
 //! through a peer gateway.
 
 use std::{
-    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::{net::TcpStream, sync::watch};
 use tokio_util::{
     sync::CancellationToken,
@@ -140,8 +138,6 @@ struct DispatcherInner {
     /// Until when agents may still be on their way from a predecessor.
     agents_expected_by: OnceLock<Instant>,
     shutdown: ShutdownPhases,
-    /// Cached metric handles. Looking them up would cost more than the rest of a short request.
-    meters: Mutex<BTreeMap<GroupId, Arc<SessionMeters>>>,
 }
 
 /// The two phases of gateway shutdown, as they affect callers.
@@ -236,7 +232,6 @@ impl Dispatcher {
         let limiter = SessionLimiter::new(limits.max_sessions);
         let tasks = TaskTracker::new();
         let opening = TaskTracker::new();
-        let meters = Mutex::default();
         let cancel_keys = CancelKeys::new();
         let inner = DispatcherInner {
             registry,
@@ -251,7 +246,6 @@ impl Dispatcher {
             lingering: TaskTracker::new(),
             agents_expected_by: OnceLock::new(),
             shutdown,
-            meters,
         };
         Self {
             inner: Arc::new(inner),
@@ -330,7 +324,7 @@ impl Dispatcher {
     }
 
     pub(crate) fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
-        self.inner.group_meters(group)
+        self.inner.registry.session_meters(group)
     }
 
     /// Returns the log of open and past sessions.
@@ -418,20 +412,6 @@ impl Dispatcher {
 }
 
 impl DispatcherInner {
-    fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
-        let label = self.registry.directory().group_label(group);
-        let mut all = self.meters.lock();
-        let known = all
-            .get(&group)
-            .filter(|meters| meters.label == label)
-            .cloned();
-        known.unwrap_or_else(|| {
-            let meters = SessionMeters::for_group(label);
-            all.insert(group, meters.clone());
-            meters
-        })
-    }
-
     /// Counts a session against the gateway's limits.
     fn acquire_permit(&self, access: &Access) -> Result<SessionPermit, DispatchError> {
         let tenant = access.tenant();

@@ -282,14 +282,9 @@ impl IngressInner {
         };
         let inner = self.clone();
         self.tasks.spawn(async move {
-            let mut meters =
-                SessionMeters::for_group(inner.registry.directory().group_label(group));
             let on_accept = |socket, from: SocketAddr| {
-                let label = inner.registry.directory().group_label(group);
-                if label != meters.label {
-                    meters = SessionMeters::for_group(label);
-                }
-                inner.accept_caller(socket, from, port.clone(), meters.clone());
+                let meters = inner.registry.session_meters(group);
+                inner.accept_caller(socket, from, port.clone(), meters);
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);

@@ -10,6 +10,12 @@ use warren_core::metric_description::{
 use warren_identity::bearer_secret::hash_secret;
 use warren_net::line_appender::LineResult;
 
+/// Histogram buckets, ranging from a loopback round trip to the longest timeout.
+pub const BUCKETS_SECONDS: [f64; 16] = [
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
+    60.0,
+];
+
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
 /// Number of agents, by status.
@@ -22,12 +28,11 @@ pub const AGENT_CONDITION: &str = "warren_gateway_agent_condition";
 pub const GROUP_CONDITION: &str = "warren_gateway_group_condition";
 /// The current conditions of each resource.
 pub const RESOURCE_CONDITION: &str = "warren_gateway_resource_condition";
-/// The group's state.
+/// The group's state, and the reason for it.
 pub const GROUP_STATE: &str = "warren_gateway_group_state";
-/// The reason for the group's state.
-pub const GROUP_REASON: &str = "warren_gateway_group_reason";
-/// Time of the group's last state change.
+/// Number of agents that the group should have.
 pub const EXPECTED_AGENTS: &str = "warren_gateway_expected_agents";
+/// Time of the group's last state change.
 pub const GROUP_STATE_CHANGE: &str = "warren_gateway_group_state_change_timestamp_seconds";
 /// Sessions that are open or being opened.
 pub const SESSIONS: &str = "warren_gateway_sessions";
@@ -124,7 +129,7 @@ pub const CATALOG: &[MetricInfo] = &[
         AGENTS,
         Gauge,
         &["group", "status"],
-        "Number of agents known to this gateway, by status.",
+        "Number of agents known to this gateway, by status. A status without agents has no series.",
     ),
     metric(
         AGENT_SERVING,
@@ -153,20 +158,14 @@ pub const CATALOG: &[MetricInfo] = &[
     metric(
         GROUP_STATE,
         Gauge,
-        &["group", "state"],
-        "Group state: 1 for the current state (awaiting_setup, healthy, at_risk, degraded or down) and 0 for the others.",
-    ),
-    metric(
-        GROUP_REASON,
-        Gauge,
-        &["group", "reason"],
-        "Reason for the group state, such as quorum_at_risk: 1 for the current reason and 0 for the others.",
+        &["group", "state", "reason"],
+        "The group's current state (awaiting_setup, healthy, at_risk, degraded or down) and the reason for it, such as quorum_at_risk. The value is 1.",
     ),
     metric(
         EXPECTED_AGENTS,
         Gauge,
         &["group"],
-        "Number of agents that the group should have, or 0 if that is not set.",
+        "Number of agents that the group should have. Not reported unless that is set.",
     ),
     metric(
         GROUP_STATE_CHANGE,
@@ -286,7 +285,7 @@ pub const CATALOG: &[MetricInfo] = &[
         CLONED_AGENTS,
         Gauge,
         &["group"],
-        "Number of agents whose identity is in use on more than one host. Revoked agents are not counted.",
+        "Number of agents whose identity is in use on more than one host. Revoked agents are not counted. Not reported while there are none.",
     ),
     metric(
         CONFIG_REVISION,
@@ -408,11 +407,6 @@ pub fn count_epoch_grant(event: &'static str, reason: &'static str) {
 
 pub(crate) fn count_identity_events(event: &'static str, count: u64) {
     counter!(IDENTITY_EVENTS_TOTAL, "event" => event).increment(count);
-}
-
-/// Sets the number of cloned agents in a group.
-pub fn set_cloned_agents(group: &str, count: usize) {
-    gauge!(CLONED_AGENTS, "group" => group.to_owned()).set(count as f64);
 }
 
 pub(crate) fn count_retry(reason: &'static str) {

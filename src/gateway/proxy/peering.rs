@@ -238,14 +238,7 @@ impl PeerGateways {
     /// Records that peer gateways may exist, even if none is connected yet.
     pub fn enable_peering(&self) {
         self.inner.enabled.store(true, Relaxed);
-        self.update_peer_count_metric();
-    }
-
-    /// Updates the gauge of connected peers, if peering is enabled.
-    pub fn update_peer_count_metric(&self) {
-        if !self.is_standalone() {
-            metrics::set_connected_peers(self.inner.tunnels.read().len());
-        }
+        metrics::set_connected_peers(self.inner.tunnels.read().len());
     }
 
     /// Sets the tunnel to `gateway`, replacing any earlier one. Returns the tunnel's sequence

@@ -32,7 +32,7 @@ use warren_identity::{PeerIdentity, TokenKey};
 use warren_net::handover::Generation;
 use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
-use crate::sessions::{SessionAttempt, SessionRecord};
+use crate::sessions::{SessionAttempt, SessionCounters, SessionMeters, SessionRecord};
 
 mod agent_usage;
 mod directory;
@@ -97,6 +97,8 @@ struct RegistryInner {
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
+    /// Set if metrics have no group labels. The counts of deleted groups then remain in the sum.
+    shared_session_counters: OnceLock<Arc<SessionCounters>>,
     /// The gateway URLs that are advertised to agents.
     advertised_urls: RwLock<Vec<String>>,
     /// Canceled once this process routes no more sessions, because its successor does.
@@ -132,6 +134,25 @@ impl Registry {
 
     pub fn quotas(&self) -> &QuotaTable {
         &self.inner.quotas
+    }
+
+    /// Makes metrics describe all groups together. Call this before the first session.
+    pub fn drop_group_labels(&self) {
+        self.inner.shared_session_counters.get_or_init(Arc::default);
+    }
+
+    pub(crate) fn shared_session_counters(&self) -> Option<&Arc<SessionCounters>> {
+        self.inner.shared_session_counters.get()
+    }
+
+    /// Returns the meters for a new session of the group.
+    pub(crate) fn session_meters(&self, group: GroupId) -> Arc<SessionMeters> {
+        let entry = self.get_or_create_group(group);
+        let counters = self.shared_session_counters();
+        Arc::new(SessionMeters {
+            label: entry.label(),
+            counters: counters.unwrap_or(&entry.session_counters).clone(),
+        })
     }
 
     /// Sets the key that signs this gateway's statements. Only the first call has an effect.

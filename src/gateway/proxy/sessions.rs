@@ -48,6 +48,7 @@ pub mod traffic;
 pub use access_log::AccessLog;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
 pub use metric_handles::SessionMeters;
+pub(crate) use metric_handles::{SessionCounters, SessionTotals};
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
 pub(crate) use record::SessionUsage;
 pub use record::{SessionAttempt, SessionRecord};

@@ -26,7 +26,7 @@ use warren_core::{
         state::HealthRecord,
         view::MembershipRole,
     },
-    id::AgentId,
+    id::{AgentId, GroupId},
 };
 use warren_identity::{PeerIdentity, Validity};
 pub use warren_store::testing::{
@@ -36,7 +36,7 @@ use warren_tunnel::{
     Budget, Config, Hello, IncomingSession, SessionKind, TunnelHandle, TunnelRole, echo::serve_echo,
 };
 
-use crate::registry::{AgentTunnel, Registry, RoutingTable, TunnelAdmissionError};
+use crate::registry::{AgentTunnel, EnrolledAgent, Registry, RoutingTable, TunnelAdmissionError};
 
 pub fn identity(agent: AgentId) -> PeerIdentity {
     let now = SystemTime::now();
@@ -254,4 +254,14 @@ pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
             .is_ok(),
         "timed out waiting until {what}"
     );
+}
+
+/// Adds a stored group with the resource `db` and agent 1, which is not connected. Its label is its
+/// ID.
+pub fn add_offline_group(registry: &Registry, group: GroupId) {
+    let entry = registry.get_or_create_group(group);
+    entry.set_label_and_customer(&group.to_string(), None);
+    let agent = EnrolledAgent::named(name("a1"));
+    entry.with_health_tracker(|tracker| tracker.facts.enrolled.insert(test_agent_id(1), agent));
+    registry.set_routing_inputs(group, group_at(1, &[1], &["db"]).inputs());
 }

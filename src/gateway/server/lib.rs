@@ -16,7 +16,7 @@ pub use warren_gateway_config::{
     config::{self, GatewayConfig},
     setup,
 };
-pub use warren_proxy::{client::address::skip_proxy_header, metrics};
+pub use warren_proxy::{client::address::skip_proxy_header, group_metrics::GroupMetrics, metrics};
 pub use warren_store as store;
 
 pub use server::{Gateway, GatewayHandover, GatewayInfo, GatewayStartError};

@@ -56,6 +56,7 @@ use warren_net::{
 use warren_proxy::{
     callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
+    group_metrics::GroupMetrics,
     ingress::{Ingress, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_relay::PeerRelay,
@@ -235,6 +236,9 @@ impl Gateway {
         let is_hot_restart = generation.is_some();
         let registry =
             Registry::new(generation.unwrap_or_else(|| Generation::first(now, rand::random())));
+        if !config.metrics_group_labels {
+            registry.drop_group_labels();
+        }
         let state = GatewayState::open(&config, now).await?;
         let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
@@ -330,6 +334,15 @@ impl Gateway {
 
     pub fn info(&self) -> &GatewayInfo {
         &self.info
+    }
+
+    /// Returns the source of the metrics that describe groups, which are not in the process's
+    /// recorder.
+    pub fn group_metrics(&self) -> GroupMetrics {
+        GroupMetrics {
+            registry: self.components.registry.clone(),
+            sessions: self.components.sessions.clone(),
+        }
     }
 
     /// Returns the handle for hot restarts.

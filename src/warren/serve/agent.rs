@@ -24,7 +24,7 @@ use crate::{
     serve::process_limits,
     signals::ShutdownSignals,
     telemetry::{
-        GaugeRetention, Telemetry,
+        Telemetry,
         otlp::{self, OtlpResource},
         status_page::StatusSource,
     },
@@ -90,12 +90,11 @@ async fn serve(
     swept: CancellationToken,
 ) -> anyhow::Result<()> {
     let filter = &config.reloadable.log_filter;
-    let gauges = config.metrics.map(|_| GaugeRetention::Forever);
     let logs = LogBuffer::default();
     let telemetry = Telemetry::start(
         filter,
         config.log_format,
-        gauges,
+        config.metrics.is_some(),
         &config.data_dir,
         Some(logs.clone()),
     )?;

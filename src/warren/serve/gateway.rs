@@ -25,7 +25,7 @@ use crate::{
     serve::process_limits,
     signals::ShutdownSignals,
     telemetry::{
-        GaugeRetention, Telemetry,
+        Telemetry,
         otlp::{self, OtlpResource},
     },
 };
@@ -85,11 +85,10 @@ async fn serve(
     if key_rotation::run_if_requested(&args.keys, &config, format).await? {
         return Ok(());
     }
-    let gauges = config.metrics.map(|_| GaugeRetention::ExpireWhenIdle);
     let telemetry = Telemetry::start(
         &config.log.filter,
         config.log.format,
-        gauges,
+        config.metrics.is_some(),
         &config.data_dir,
         None,
     )?;
@@ -135,6 +134,7 @@ async fn serve(
         built = Gateway::build(config, tracer, generation) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
+    telemetry.set_group_metrics(gateway.group_metrics());
     let probes = metrics_guard
         .as_ref()
         .map(|guard| guard.readiness_probes.clone());

@@ -110,7 +110,7 @@ impl MetricsServer {
         let upkeep_task = tokio::spawn(async move {
             loop {
                 sleep(UPKEEP_INTERVAL).await;
-                telemetry.aggregate_histograms();
+                telemetry.aggregate_histograms().await;
             }
         });
         MetricsServerGuard {
@@ -176,8 +176,11 @@ async fn metrics(
     metrics_catalog::record_conditions(&conditions.borrow().without_symptoms());
     let predecessors = restart.fetch_predecessor_metrics().await;
     metrics_catalog::record_lingering_processes(predecessors.len());
-    let text = lingering::add_session_metrics(telemetry.render_metrics(), &predecessors);
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text)
+    let text = telemetry
+        .scrape(move |own| lingering::add_session_metrics(own, &predecessors))
+        .await;
+    text.map(|text| ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text))
+        .ok_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 async fn accept_loop(

@@ -330,7 +330,7 @@ impl DispatcherInner {
     ) {
         let started = Instant::now();
         let key = &access.request.key;
-        let meters = self.group_meters(key.group);
+        let meters = self.registry.session_meters(key.group);
         let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
         let recorder = match is_internal {
             true => self

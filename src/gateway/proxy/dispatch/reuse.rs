@@ -108,7 +108,7 @@ impl Dispatcher {
             targets,
             ..
         } = *chosen;
-        let meters = inner.group_meters(key.group);
+        let meters = inner.registry.session_meters(key.group);
         let recorder = inner.sessions.begin(key, &meters, from, rand::random());
         recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();

@@ -20,7 +20,7 @@ impl GroupDirectory<'_> {
         let entry = self.registry.get_or_create_group(group.id);
         entry.set_label_and_customer(&group.label(), customer);
         self.registry.apply_locks(&entry);
-        self.registry.health().set_expected_agents(group);
+        entry.set_expected_agents(group.expected_agents);
     }
 
     /// Like [`Self::set_group_record`], but does not bring back a group that has been removed.
@@ -34,9 +34,7 @@ impl GroupDirectory<'_> {
                 &group.label(),
                 group.customer.as_ref().map(|customer| customer.id),
             );
-            entry.with_health_tracker(|tracker| {
-                tracker.facts.expected_agents = group.expected_agents
-            });
+            entry.set_expected_agents(group.expected_agents);
         }
     }
 

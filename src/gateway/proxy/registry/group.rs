@@ -34,7 +34,7 @@ use super::{
     routing_table::LocalReports,
     tunnel::{MAX_LINGERING_TUNNELS_PER_AGENT, MAX_TUNNELS_PER_AGENT},
 };
-use crate::{access::GroupPolicy, metrics};
+use crate::{access::GroupPolicy, metrics, sessions::SessionCounters};
 
 #[derive(Debug)]
 pub(crate) struct GroupEntry {
@@ -46,6 +46,7 @@ pub(crate) struct GroupEntry {
     /// The agents that an operator is draining. Their database sessions watch this.
     pub(super) draining_agents: watch::Sender<BTreeSet<AgentId>>,
     pub(crate) report_budget: ReportBudget,
+    pub(crate) session_counters: Arc<SessionCounters>,
     /// Number of revocations that this gateway has seen in the group.
     revocations: AtomicU64,
     pub(super) state: Mutex<GroupEntryState>,
@@ -109,6 +110,7 @@ impl GroupEntry {
             policy: watch::Sender::default(),
             draining_agents: watch::Sender::default(),
             report_budget: ReportBudget::default(),
+            session_counters: Arc::default(),
             revocations: AtomicU64::new(0),
             state: Mutex::new(state),
             health: Mutex::default(),
@@ -116,11 +118,15 @@ impl GroupEntry {
         }
     }
 
-    pub(super) fn set_label_and_customer(&self, label: &str, customer: Option<CustomerId>) {
+    pub(crate) fn set_label_and_customer(&self, label: &str, customer: Option<CustomerId>) {
         *self.label.write() = Some(label.into());
         if self.customer() != customer {
             self.update_policy(|policy| policy.customer = customer);
         }
+    }
+
+    pub(crate) fn set_expected_agents(&self, expected: u32) {
+        self.health.lock().facts.expected_agents = expected;
     }
 
     pub(super) fn customer(&self) -> Option<CustomerId> {
@@ -372,7 +378,7 @@ impl GroupEntry {
         state.members.keys().filter(ejected).copied().collect()
     }
 
-    pub(super) fn with_health_tracker<T>(&self, with: impl FnOnce(&mut HealthTracker) -> T) -> T {
+    pub(crate) fn with_health_tracker<T>(&self, with: impl FnOnce(&mut HealthTracker) -> T) -> T {
         with(&mut self.health.lock())
     }
 

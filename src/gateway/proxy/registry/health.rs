@@ -214,6 +214,8 @@ pub struct HealthEvaluation {
     pub awaiting_approval: BTreeMap<AgentId, Name>,
     /// The number of agents that have a working tunnel.
     pub online_agents: u32,
+    /// The number of admitted agents whose identity is in use on more than one host.
+    pub cloned_agents: usize,
     /// The parts of the state whose changes the traffic history marks.
     pub marked_state: GroupStateSample,
 }
@@ -295,6 +297,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
     HealthEvaluation {
         group,
         online_agents: count_u32(online),
+        cloned_agents: facts.enrolled.values().filter(|agent| agent.cloned).count(),
         marked_state: GroupStateSample {
             agents: health
                 .iter()
@@ -652,8 +655,8 @@ fn describe_selection(view: &RoutingTable, name: &Name, resource: &Resource) -> 
 
 /// What the gateway remembers between health evaluations of a group.
 #[derive(Debug, Default)]
-pub(super) struct HealthTracker {
-    pub(super) facts: GroupFacts,
+pub(crate) struct HealthTracker {
+    pub(crate) facts: GroupFacts,
     /// The latest result, its time in milliseconds, and the number of enrolled agents at that time.
     latest: Option<(HealthSummary, u64, usize)>,
     /// From the latest evaluation.

@@ -18,7 +18,9 @@ use warren_core::{
 use warren_net::conditions::ProcessConditions;
 use warren_store::{AgentRecord, GroupRecord, LockTarget};
 
-use super::{GroupHealthReport, HealthSummary, Registry, evaluate_group};
+use super::{
+    GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry, evaluate_group,
+};
 use crate::sessions::traffic::GroupStateSample;
 
 /// Maximum number of ports that the gateway's own condition names.
@@ -92,7 +94,7 @@ impl<'a> HealthRegistry<'a> {
     /// Records only a group's expected number of agents.
     pub fn set_expected_agents(self, group: &GroupRecord) {
         let entry = self.registry.get_or_create_group(group.id);
-        entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
+        entry.set_expected_agents(group.expected_agents);
     }
 
     /// Returns the number of agents that the group should have, or 0 if that is not set.
@@ -117,32 +119,47 @@ impl<'a> HealthRegistry<'a> {
 
     /// Evaluates the health of the group and its agents, and records when each last changed.
     pub fn evaluate_health(self, group: GroupId, now_ms: u64) -> GroupHealthReport {
-        let port_errors = self.port_errors_of_group(group);
-        let group = self.registry.get_or_create_group(group);
-        let observed = group.observe();
-        let remote_agents = group.state.lock().agents_at_peers(Instant::now());
-        let usage = group.state.lock().total_usage(Instant::now());
-        let policy = group.policy();
-        let mut covering = policy
-            .customer
-            .map(LockTarget::Customer)
-            .into_iter()
-            .chain([LockTarget::Group(group.id)]);
-        let locked_by = covering
-            .find(|target| policy.locks.contains(target))
-            .map(|target| target.kind());
+        let (_, report) = self.evaluate(&self.registry.get_or_create_group(group), now_ms);
+        report
+    }
+
+    /// Like [`Self::evaluate_health`], and also returns what was evaluated. Returns `None` if the
+    /// group is not in the store.
+    pub fn evaluate_stored_group(
+        self,
+        group: GroupId,
+        now_ms: u64,
+    ) -> Option<(GroupObservation, GroupHealthReport)> {
+        let entry = self.registry.get_group(group)?;
+        entry
+            .exists_in_store()
+            .then(|| self.evaluate(&entry, now_ms))
+    }
+
+    fn evaluate(self, group: &GroupEntry, now_ms: u64) -> (GroupObservation, GroupHealthReport) {
+        // The inputs are read under the tracker's lock, so that an older evaluation on another
+        // thread cannot be recorded after a newer one.
         group.with_health_tracker(|tracker| {
+            let observed = group.observe();
+            let policy = group.policy();
+            let mut covering = policy
+                .customer
+                .map(LockTarget::Customer)
+                .into_iter()
+                .chain([LockTarget::Group(group.id)]);
             let facts = &mut tracker.facts;
-            facts.usage = usage;
-            facts.locked_by = locked_by;
+            facts.usage = group.state.lock().total_usage(Instant::now());
+            facts.remote_agents = group.state.lock().agents_at_peers(Instant::now());
+            facts.locked_by = covering
+                .find(|target| policy.locks.contains(target))
+                .map(|target| target.kind());
             facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
             // Agents renew when half of the lifetime is left.
             facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
-            facts.port_errors = port_errors;
-            facts.remote_agents = remote_agents;
+            facts.port_errors = self.port_errors_of_group(group.id);
             facts.now_s = now_ms / 1_000;
             let evaluation = evaluate_group(Some(&observed), facts);
-            tracker.record(evaluation, now_ms)
+            (observed, tracker.record(evaluation, now_ms))
         })
     }
 

@@ -1,9 +1,8 @@
 //! The gateway's periodic tasks.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     error::Error,
-    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -14,11 +13,7 @@ use tokio::{
 use tracing::{debug, info, warn};
 use warren_core::{group::timing::Timing, id::GroupId, status::ConditionKind};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
-use warren_proxy::{
-    group_metrics::{self, GaugeSeries},
-    metrics,
-    sessions::traffic::SAMPLE_INTERVAL_S,
-};
+use warren_proxy::{metrics, sessions::traffic::SAMPLE_INTERVAL_S};
 use warren_store::{StoreHealth, Table, clock::now_ms};
 
 use super::{
@@ -30,7 +25,6 @@ use super::{
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between group status updates. Determines the precision of a status's start time.
 const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay before a renewed caller-facing certificate is used.
 const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of groups to process before yielding to other tasks.
@@ -45,14 +39,9 @@ pub(super) async fn run_maintenance(
     components: GatewayComponents,
     advertisement: UrlAdvertisement,
 ) {
-    let mut exported = BTreeMap::new();
     let mut isolation = IsolationDetector::default();
-    let [mut status_ticker, mut metrics_ticker, mut renewal_ticker] = [
-        GROUP_STATUS_INTERVAL,
-        METRICS_INTERVAL,
-        CERTIFICATE_RENEWAL_INTERVAL,
-    ]
-    .map(new_ticker);
+    let mut status_ticker = new_ticker(GROUP_STATUS_INTERVAL);
+    let mut renewal_ticker = new_ticker(CERTIFICATE_RENEWAL_INTERVAL);
     loop {
         tokio::select! {
             _ = status_ticker.tick(), if !components.shutdown.handed_over.is_cancelled() => {
@@ -61,13 +50,15 @@ pub(super) async fn run_maintenance(
                 components.registry.advertise_urls(advertisement.urls(components.peers.public_urls()));
                 update_group_statuses(&components).await;
             }
-            _ = metrics_ticker.tick() => update_gauges(&components, &mut exported).await,
-            _ = renewal_ticker.tick() => match components.certificate.renew_if_due(SystemTime::now()) {
-                Ok(true) => info!("gateway certificate renewed"),
-                Ok(false) => {}
-                Err(error) => {
-                    warn!(error = &error as &dyn Error, "failed to renew gateway certificate");
+            _ = renewal_ticker.tick() => {
+                match components.certificate.renew_if_due(SystemTime::now()) {
+                    Ok(true) => info!("gateway certificate renewed"),
+                    Ok(false) => {}
+                    Err(error) => {
+                        warn!(error = &error as &dyn Error, "failed to renew gateway certificate");
+                    }
                 }
+                update_certificate_gauges(&components);
             }
         }
     }
@@ -245,55 +236,7 @@ async fn update_group_statuses(components: &GatewayComponents) {
     }
 }
 
-/// The label values under which a group's gauges were last set.
-struct GaugeLabels {
-    label: Arc<str>,
-    series: BTreeSet<GaugeSeries>,
-}
-
-/// Sets all gauges and clears those of removed groups and agents. Unchanged gauges are set too,
-/// because idle ones expire after a few minutes.
-async fn update_gauges(
-    components: &GatewayComponents,
-    exported: &mut BTreeMap<GroupId, GaugeLabels>,
-) {
-    components.peers.update_peer_count_metric();
-    let mut open = components.sessions.open_sessions_by_group();
-    let mut before = std::mem::take(exported);
-    for (index, group) in components
-        .registry
-        .directory()
-        .stored_groups()
-        .into_iter()
-        .enumerate()
-    {
-        if index % GROUPS_PER_YIELD == 0 {
-            yield_now().await;
-        }
-        let status = components
-            .registry
-            .health()
-            .evaluate_health(group.group, now_ms());
-        let open = open.remove(&group.group).unwrap_or_default();
-        let names = components.registry.health().agent_names(group.group);
-        let series = group_metrics::set_group_gauges(&group, &status, &names, open);
-        let label = group.label.clone();
-        if let Some(previous) = before
-            .get(&group.group)
-            .filter(|previous| previous.label == label)
-        {
-            previous
-                .series
-                .difference(&series)
-                .for_each(GaugeSeries::clear);
-            before.remove(&group.group);
-        }
-        exported.insert(group.group, GaugeLabels { label, series });
-    }
-    for GaugeLabels { label, series } in before.values() {
-        group_metrics::clear_group_gauges(label);
-        series.iter().for_each(GaugeSeries::clear);
-    }
+fn update_certificate_gauges(components: &GatewayComponents) {
     let ca = components.state.ca.current().gateway_root().validity();
     metrics::set_certificate_expiry("ca", ca.not_after);
     if let Ok(validity) = components.certificate.key.validity() {

@@ -203,8 +203,9 @@ pub(super) async fn serve_successors(
                 drain.cancel();
             }
             (ToPredecessor::Metrics, Some(mut socket)) => {
-                let text = telemetry.render_metrics();
+                let telemetry = telemetry.clone();
                 tokio::spawn(async move {
+                    let text = telemetry.scrape(|text| text).await.unwrap_or_default();
                     timeout(REQUEST_TIMEOUT, socket.write_all(text.as_bytes())).await
                 });
             }
