@@ -83,6 +83,20 @@ impl AlertTracker {
         self.active_since.is_empty() && self.fired.is_empty()
     }
 
+    /// Returns when [`Self::update`] must be called even if the conditions stay the same, in Unix
+    /// milliseconds. That is `now_ms` while an alert is about to fire or resolve.
+    pub(crate) fn next_update_ms(&self, now_ms: u64) -> Option<u64> {
+        let is_pending = self.active_since.keys().any(|key| !self.is_firing(key));
+        let deadlines = self
+            .fired
+            .values()
+            .filter_map(|fired| match fired.resolved_ms {
+                Some(resolved_ms) => Some(resolved_ms + FLAP_WINDOW_MS),
+                None => fired.cleared_ms.map(|_| now_ms),
+            });
+        deadlines.chain(is_pending.then_some(now_ms)).min()
+    }
+
     /// Updates the tracker with the currently active conditions. If this returns changes, the
     /// caller must persist [`Self::snapshot`] and send them.
     pub(crate) fn update(&mut self, alerts: &[Alert], now_ms: u64) -> Option<AlertChanges> {

@@ -5,35 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use warren_core::{
     group::{
         state::MemberAdminState,
         timing::{Timing, millis},
     },
-    id::{AgentId, GroupId, Name},
+    id::{AgentId, Name},
     message_formatting::truncate,
     status::{Condition, ConditionKind, MemberAssessment, MemberStatus, Severity},
 };
 use warren_proxy::registry::RoutingTable;
-use warren_proxy::registry::{GroupHealthReport, GroupObservation, PortErrors};
+use warren_proxy::registry::{GroupHealthReport, GroupObservation};
 
 use crate::{Alert, AlertKind, alert::AlertResolution};
 
 const MAX_REASON_BYTES: usize = 200;
-
-/// The active alerts that one gateway observes. Published in the store for its peers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ObservedAlerts {
-    /// The alerts of each group that has a tunnel to this gateway.
-    pub groups: BTreeMap<GroupId, Vec<Alert>>,
-    /// Alerts about the gateway itself.
-    pub gateway: Vec<Alert>,
-    /// The resource ports that are not listening on this gateway. Every peer includes them in its
-    /// own status.
-    #[serde(default)]
-    pub port_errors: PortErrors,
-}
 
 /// Evaluates the alert rules on one gateway.
 #[derive(Debug)]
@@ -60,6 +46,11 @@ impl AlertEvaluator {
             started_ms: now_ms,
             seen_agents: BTreeSet::new(),
         }
+    }
+
+    /// Returns until when agents may still be reconnecting after the start, in Unix milliseconds.
+    pub(crate) fn grace_end_ms(&self) -> u64 {
+        self.started_ms + millis(Timing::current().reconnect_grace)
     }
 
     pub(crate) fn evaluate(
@@ -89,9 +80,8 @@ impl AlertEvaluator {
         };
         let mut enabled =
             members().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
-        let in_grace_period = now_ms.saturating_sub(self.started_ms)
-            < millis(Timing::current().reconnect_grace)
-            && !enabled.all(|(id, _)| self.seen_agents.contains(id));
+        let in_grace_period =
+            now_ms < self.grace_end_ms() && !enabled.all(|(id, _)| self.seen_agents.contains(id));
         let is_connected = group.members.keys().any(has_tunnel);
         if in_grace_period || members().next().is_none() && !is_connected {
             return GroupEvaluation::Unknown;

@@ -3,24 +3,24 @@
 use std::{error::Error, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use warren_core::id::GatewayId;
 use warren_proxy::{peering::PeerGateways, registry::Registry};
-use warren_store::Store;
+use warren_store::{Store, clock::now_ms};
 
 use crate::{
     Alert, Receivers, deliverer,
     lifecycle::{EVENT_TYPES, WebhookSender, recorder},
     metrics, notifier,
-    observer::{self, Observation},
+    observer::Observer,
     retention,
 };
 
-/// Interval between evaluations of all groups, polls for due deliveries, and attempts to acquire
+/// Interval between evaluations of changed groups, polls for due deliveries, and attempts to acquire
 /// the lease.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// Another gateway takes over if the lease is not renewed within this time.
@@ -53,12 +53,12 @@ impl EventTask {
             .into_iter()
             .for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
         let task = Arc::new(self);
-        let observations = watch::Sender::default();
+        let observer = Observer::new(task.clone(), now_ms());
         let work = async {
             tokio::join!(
-                Box::pin(observer::run(&task, &observations)),
+                Box::pin(observer.run()),
                 Box::pin(notifier::report_store_outages(&task)),
-                Box::pin(task.run_while_leased(&observations)),
+                Box::pin(task.run_while_leased(&observer)),
             )
         };
         stop.run_until_cancelled(work).await;
@@ -67,10 +67,10 @@ impl EventTask {
         }
     }
 
-    async fn run_while_leased(self: &Arc<Self>, observations: &watch::Sender<Arc<Observation>>) {
+    async fn run_while_leased(self: &Arc<Self>, observer: &Observer) {
         loop {
             metrics::set_pending_deliveries(0);
-            if self.acquire_lease(observations).await == Some(true) {
+            if self.acquire_lease(observer).await == Some(true) {
                 if self.store.is_shared() {
                     info!(
                         "event lease acquired; this gateway now sends alerts and lifecycle events"
@@ -78,9 +78,9 @@ impl EventTask {
                 }
                 let recorded = Notify::new();
                 tokio::select! {
-                    () = self.renew_lease_until_lost(observations) => {}
-                    () = Box::pin(recorder::run(self, observations.subscribe(), &recorded)) => {}
-                    () = Box::pin(notifier::run(self, observations.subscribe(), &recorded)), if !self.receivers.is_empty() => {}
+                    () = self.renew_lease_until_lost(observer) => {}
+                    () = Box::pin(recorder::run(self, observer, &recorded)) => {}
+                    () = Box::pin(notifier::run(self, observer, &recorded)), if !self.receivers.is_empty() => {}
                     () = Box::pin(deliverer::run(self, &recorded)) => {}
                     () = Box::pin(retention::run(&self.store)) => {}
                 }
@@ -93,12 +93,12 @@ impl EventTask {
         }
     }
 
-    async fn renew_lease_until_lost(&self, observations: &watch::Sender<Arc<Observation>>) {
+    async fn renew_lease_until_lost(&self, observer: &Observer) {
         let mut renewed_at = Instant::now();
         loop {
             sleep(LEASE_TTL / 4).await;
             let started = Instant::now();
-            let acquired = self.acquire_lease(observations).await;
+            let acquired = self.acquire_lease(observer).await;
             // Even if this renewal succeeded, another gateway may have held the lease since it
             // expired.
             if acquired == Some(false)
@@ -113,9 +113,9 @@ impl EventTask {
     }
 
     /// Returns `None` if the store is unavailable, which the store's monitor reports.
-    async fn acquire_lease(&self, observations: &watch::Sender<Arc<Observation>>) -> Option<bool> {
+    async fn acquire_lease(&self, observer: &Observer) -> Option<bool> {
         // Nobody would send alerts while a gateway without receivers held the lease.
-        if self.receivers.is_empty() && observations.borrow().peer_has_receivers {
+        if self.receivers.is_empty() && observer.peer_has_receivers() {
             return Some(false);
         }
         let acquired = self

@@ -6,12 +6,15 @@ use std::{
 };
 
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{sleep, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
-use warren_core::{id::Name, status::ConditionKind};
+use warren_core::{
+    id::{GroupId, Name},
+    status::ConditionKind,
+};
 use warren_proxy::registry::RoutingTable;
 use warren_store::{DeliveryRecord, Destination, Result, StoreError, clock::now_ms};
 
@@ -22,7 +25,7 @@ use crate::{
     evaluate::determine_resolution,
     event_task::TICK,
     metrics,
-    observer::Observation,
+    observer::{Observer, yield_periodically},
     outbox::{GroupChanges, Outbox, count_groups_in_flight},
     warn_once,
 };
@@ -46,6 +49,8 @@ struct Notifier {
     outboxes: BTreeMap<Name, Outbox>,
     /// What the store has. `None` if that is unknown, and the state must be loaded.
     saved: Option<BTreeMap<String, String>>,
+    /// The keys whose value may differ from `saved`, apart from those of the outboxes.
+    unsaved: BTreeSet<String>,
     /// Whether the last change could not be saved because the disk is full or read-only.
     is_disk_full: bool,
     /// The deliveries that are not in the store.
@@ -72,25 +77,31 @@ pub(crate) fn is_store_outage(alert: &Alert) -> bool {
 }
 
 /// Queues notifications in the store until it is dropped. Notifies `recorded` of each change.
-pub(crate) async fn run(
-    task: &Arc<EventTask>,
-    mut observations: watch::Receiver<Arc<Observation>>,
-    recorded: &Notify,
-) {
+pub(crate) async fn run(task: &Arc<EventTask>, observer: &Observer, recorded: &Notify) {
     let mut notifier = Notifier::default();
     let mut has_failed = false;
+    let mut rounds = observer.subscribe();
+    let mut changed = None;
     loop {
         // Batches also become due while there are no observations.
-        let has_changed = timeout(2 * TICK, observations.changed()).await.is_ok();
-        let observation = observations.borrow_and_update().clone();
-        let result = notifier
-            .tick(
-                task,
-                has_changed.then_some(observation.alerts.as_slice()),
-                recorded,
-                now_ms(),
-            )
-            .await;
+        let is_observed = timeout(2 * TICK, rounds.changed()).await.is_ok();
+        if has_failed || notifier.saved.is_none() {
+            // The trackers have missed changes, or are about to go back to the store's state.
+            changed = None;
+        }
+        let mut alerts = Vec::new();
+        if is_observed {
+            alerts.push(observer.gateway_alerts());
+            let changed = changed.get_or_insert_with(|| task.registry.subscribe());
+            for (index, group) in changed.take(now_ms()).into_iter().enumerate() {
+                yield_periodically(index).await;
+                match observer.group_alerts(group, now_ms()) {
+                    Some(observed) => alerts.push(observed),
+                    None => notifier.forget(group),
+                }
+            }
+        }
+        let result = notifier.tick(task, &alerts, recorded, now_ms()).await;
         warn_once(&mut has_failed, result, "failed to record alerts, retrying");
     }
 }
@@ -119,7 +130,7 @@ impl Notifier {
     async fn tick(
         &mut self,
         task: &Arc<EventTask>,
-        alerts: Option<&[GroupAlerts]>,
+        alerts: &[GroupAlerts],
         recorded: &Notify,
         now_ms: u64,
     ) -> Result<()> {
@@ -132,13 +143,11 @@ impl Notifier {
         }
         // From here on, the state runs ahead of the store. It is loaded again unless `self.saved`
         // is put back.
-        let saved = match self.saved.take() {
+        let mut saved = match self.saved.take() {
             Some(saved) => saved,
             None => self.load(task).await?,
         };
-        if let Some(alerts) = alerts {
-            self.track(task, alerts, now_ms);
-        }
+        self.track(task, alerts, now_ms);
         let mut batches = Vec::new();
         for (name, groups) in in_flight {
             metrics::set_pending_groups(
@@ -151,14 +160,18 @@ impl Notifier {
             }
         }
         let state = self.snapshot();
-        if state == saved && batches.is_empty() {
+        let before: BTreeMap<_, _> = (self.unsaved.iter().chain(state.keys()))
+            .filter_map(|key| Some((key.clone(), saved.get(key)?.clone())))
+            .collect();
+        if state == before && batches.is_empty() {
+            self.unsaved.clear();
             self.saved = Some(saved);
             return Ok(());
         }
         let result = task
             .store
             .notifier()
-            .save_state(task.gateway, &saved, &state, &batches)
+            .save_state(task.gateway, &before, &state, &batches)
             .await;
         self.is_disk_full = result
             .as_ref()
@@ -172,7 +185,11 @@ impl Notifier {
         // Nothing is saved if another gateway has taken over. The next tick then reloads the state.
         let is_saved = result?;
         if is_saved {
-            self.saved = Some(state);
+            for key in std::mem::take(&mut self.unsaved) {
+                saved.remove(&key);
+            }
+            saved.extend(state);
+            self.saved = Some(saved);
             recorded.notify_one();
         }
         Ok(())
@@ -185,8 +202,15 @@ impl Notifier {
         self.trackers
             .values_mut()
             .for_each(|tracker| tracker.restore(Vec::new()));
+        self.unsaved.extend(saved.keys().cloned());
+        let is_deleted = |id: &str| {
+            id.parse()
+                .is_ok_and(|group| !task.registry.directory().is_stored(group))
+        };
+        self.trackers.retain(|id, _| !is_deleted(id));
         for (key, value) in &saved {
             if let Some(id) = key.strip_prefix(GROUP_KEY_PREFIX)
+                && !is_deleted(id)
                 && let Ok(fired) = serde_json::from_str(value)
             {
                 self.trackers
@@ -203,13 +227,18 @@ impl Notifier {
         Ok(saved)
     }
 
+    /// Drops the alerts of a deleted group.
+    fn forget(&mut self, group: GroupId) {
+        self.trackers.remove(&group.to_string());
+        self.unsaved.insert(format!("{GROUP_KEY_PREFIX}{group}"));
+    }
+
+    /// Returns the state of the unsaved trackers and of all outboxes.
     fn snapshot(&self) -> BTreeMap<String, String> {
-        let trackers = self.trackers.iter().filter_map(|(id, tracker)| {
+        let trackers = self.unsaved.iter().filter_map(|key| {
+            let tracker = self.trackers.get(key.strip_prefix(GROUP_KEY_PREFIX)?)?;
             let fired = Some(tracker.snapshot()).filter(|fired| !fired.is_empty())?;
-            Some((
-                format!("{GROUP_KEY_PREFIX}{id}"),
-                serde_json::to_string(&fired).ok()?,
-            ))
+            Some((key.clone(), serde_json::to_string(&fired).ok()?))
         });
         trackers
             .chain(
@@ -220,7 +249,8 @@ impl Notifier {
             .collect()
     }
 
-    /// Updates every alert, and adds the changes to the outboxes of the subscribed receivers.
+    /// Updates the alerts of `groups`, and adds the changes to the outboxes of the subscribed
+    /// receivers.
     fn track(&mut self, task: &EventTask, groups: &[GroupAlerts], now_ms: u64) {
         for GroupAlerts {
             id,
@@ -231,7 +261,15 @@ impl Notifier {
         {
             let Some(active) = active else { continue };
             let tracker = self.trackers.entry(id.clone()).or_default();
-            let Some(mut changes) = tracker.update(active, now_ms) else {
+            let changes = tracker.update(active, now_ms);
+            if let (Ok(group), Some(at_ms)) = (id.parse(), tracker.next_update_ms(now_ms)) {
+                task.registry.mark_group_at(group, at_ms);
+            }
+            if tracker.is_idle() {
+                self.trackers.remove(id);
+            }
+            self.unsaved.insert(format!("{GROUP_KEY_PREFIX}{id}"));
+            let Some(mut changes) = changes else {
                 continue;
             };
             if let Some(table) = table {
@@ -259,9 +297,6 @@ impl Notifier {
                     .enqueue(group.clone(), now_ms);
             }
         }
-        let existing: BTreeSet<_> = groups.iter().map(|group| &group.id).collect();
-        self.trackers
-            .retain(|id, tracker| existing.contains(id) && !tracker.is_idle());
     }
 
     /// Returns the receiver's next notification, if it is due and no unstored one is in flight.
@@ -372,7 +407,7 @@ pub(crate) mod tests {
         let mut notifier = Notifier::default();
         for second in seconds {
             notifier
-                .tick(task, Some(&alerts), &Notify::new(), second * 1_000)
+                .tick(task, &alerts, &Notify::new(), second * 1_000)
                 .await
                 .unwrap();
         }

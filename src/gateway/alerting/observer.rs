@@ -1,369 +1,225 @@
-//! Evaluates all groups once per second, and combines the result with what the peer gateways
-//! observe.
+//! Combines what this gateway and its peers observe of a group.
+//!
+//! Nothing here visits all groups. The recorder and the notifier subscribe to the registry, where a
+//! change in a peer's report marks its group like a local change, and ask for those groups only.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, Serialize};
+use parking_lot::{Mutex, RwLock};
 use tokio::{
     sync::watch,
     task::yield_now,
     time::{MissedTickBehavior, interval},
 };
-use tracing::debug;
 use warren_core::id::{GatewayId, GroupId};
-use warren_proxy::registry::{
-    PortErrors, RemoteAgent, RemoteAgents, RoutingTable, UsageByGroup, describe_local_agents,
-};
-use warren_store::{StoreError, clock::now_ms};
+use warren_proxy::registry::{GroupHealthReport, GroupObservation, describe_local_agents};
+use warren_store::clock::now_ms;
 
 use crate::{
-    Alert, EventTask,
-    evaluate::{AlertEvaluator, GroupEvaluation, ObservedAlerts, intersect_alerts},
+    EventTask,
+    evaluate::{AlertEvaluator, GroupEvaluation, intersect_alerts},
     event_task::TICK,
-    lifecycle::observation::{ClusterObservation, GatewayReport, GroupReport},
+    lifecycle::observation::{GroupReport, ObservedGroup},
     notifier::{GroupAlerts, is_store_outage},
     warn_once,
 };
+use exchange::{Exchange, PeerReports, PublishedGateway, PublishedGroup};
+
+mod exchange;
+#[cfg(test)]
+mod tests;
 
 /// Number of groups to evaluate before yielding to other tasks.
 const GROUPS_PER_YIELD: usize = 16;
 
-/// What all live gateways observe at one time.
-#[derive(Default)]
-pub(crate) struct Observation {
-    pub lifecycle: ClusterObservation,
-    /// The alerts of every group, and of the gateways.
-    pub alerts: Vec<GroupAlerts>,
-    pub peer_has_receivers: bool,
-}
-
-struct Observer<'a> {
-    task: &'a EventTask,
-    evaluator: AlertEvaluator,
-    /// The report last read from each peer gateway, with its publication time in Unix milliseconds.
-    peer_reports: BTreeMap<GatewayId, (u64, PublishedReport)>,
+/// What all live gateways observe.
+pub(crate) struct Observer {
+    task: Arc<EventTask>,
     /// When this observer was created, in Unix milliseconds.
     started_ms: u64,
-    /// The JSON that this gateway last published for its peers.
-    published: String,
+    evaluator: Mutex<AlertEvaluator>,
+    peers: RwLock<BTreeMap<GatewayId, PeerReports>>,
+    rounds: watch::Sender<()>,
 }
 
-/// What one gateway observes. Published in the store for its peers.
-#[derive(Default, Serialize, Deserialize)]
-struct PublishedReport {
-    #[serde(flatten)]
-    alerts: ObservedAlerts,
-    #[serde(default)]
-    lifecycle: GatewayReport,
-    #[serde(default)]
-    agents: RemoteAgents,
-    #[serde(default)]
-    usage: UsageByGroup,
-    #[serde(default)]
-    has_receivers: bool,
-}
-
-/// The result of one evaluation on this gateway. Only `observed` is shared with peer gateways.
-#[derive(Default)]
-struct LocalEvaluation {
-    observed: PublishedReport,
-    /// The lifecycle reports of the groups that have no tunnel to this gateway.
-    offline: BTreeMap<GroupId, GroupReport>,
-    disconnected: BTreeMap<GroupId, Vec<Alert>>,
-    labels: BTreeMap<GroupId, String>,
-    snapshots: BTreeMap<GroupId, Arc<RoutingTable>>,
-}
-
-/// Publishes an observation every second, unless a peer's report is missing. Never returns.
-pub(crate) async fn run(task: &EventTask, observations: &watch::Sender<Arc<Observation>>) {
-    let mut observer = Observer {
-        task,
-        evaluator: AlertEvaluator::new(now_ms()),
-        peer_reports: BTreeMap::new(),
-        started_ms: now_ms(),
-        published: String::new(),
-    };
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut has_failed = false;
-    loop {
-        ticks.tick().await;
-        let result = observer.observe(observations, now_ms()).await;
-        warn_once(
-            &mut has_failed,
-            result,
-            "store unavailable, notifications paused",
-        );
+/// Lets other tasks run now and then, in a loop that has reached the group with this index.
+pub(crate) async fn yield_periodically(index: usize) {
+    if (index + 1).is_multiple_of(GROUPS_PER_YIELD) {
+        yield_now().await;
     }
 }
 
-impl Observer<'_> {
-    async fn observe(
-        &mut self,
-        observations: &watch::Sender<Arc<Observation>>,
-        now_ms: u64,
-    ) -> Result<(), StoreError> {
-        let evaluation = self.evaluate_groups(now_ms).await;
-        if self.task.store.is_shared() {
-            self.publish_report(&evaluation.observed, now_ms).await?;
-            if !self.load_peer_reports().await? {
-                return Ok(());
-            }
+impl Observer {
+    pub(crate) fn new(task: Arc<EventTask>, now_ms: u64) -> Self {
+        Self {
+            task,
+            started_ms: now_ms,
+            evaluator: Mutex::new(AlertEvaluator::new(now_ms)),
+            peers: RwLock::default(),
+            rounds: watch::Sender::new(()),
         }
-        observations.send_replace(Arc::new(self.merge_with_peers(evaluation)));
-        Ok(())
     }
 
-    async fn evaluate_groups(&mut self, now_ms: u64) -> LocalEvaluation {
-        let mut evaluation = LocalEvaluation::default();
-        evaluation.observed.lifecycle.started_ms = self.started_ms;
-        evaluation.observed.has_receivers = !self.task.receivers.is_empty();
-        // Lifecycle events are recorded even without a webhook, because they can be listed later.
-        // Alerts are only for receivers, which a peer gateway may have.
-        let needs_alerts = evaluation.observed.has_receivers || self.task.store.is_shared();
-        for (number, group) in (1..).zip(self.task.registry.directory().stored_groups()) {
-            if number % GROUPS_PER_YIELD == 0 {
-                yield_now().await;
-            }
-            let status = self
-                .task
-                .registry
-                .health()
-                .evaluate_health(group.group, now_ms);
-            let report = GroupReport::new(&group, &status.evaluation);
-            match report.has_tunnels() {
-                true => evaluation
-                    .observed
-                    .lifecycle
-                    .groups
-                    .insert(group.group, report),
-                false => evaluation.offline.insert(group.group, report),
+    /// Exchanges reports with the peer gateways every second. Never returns.
+    pub(crate) async fn run(&self) {
+        let mut exchange = self.task.store.is_shared().then(|| Exchange::new(self));
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_failed = false;
+        loop {
+            ticks.tick().await;
+            let is_complete = match &mut exchange {
+                Some(exchange) => exchange.run_round(now_ms()).await,
+                None => Ok(true),
             };
-            if self.task.store.is_shared() {
-                let agents = describe_local_agents(&group, &status.evaluation);
-                evaluation
-                    .observed
-                    .agents
-                    .extend((!agents.is_empty()).then_some((group.group, agents)));
-                let usage = self.task.registry.own_usage(group.group);
-                evaluation
-                    .observed
-                    .usage
-                    .extend((!usage.is_empty()).then_some((group.group, usage)));
+            if matches!(is_complete, Ok(true)) {
+                self.rounds.send_replace(());
             }
-            evaluation
-                .snapshots
-                .extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
-            if !needs_alerts {
-                continue;
-            }
-            let names = self.task.registry.health().agent_names(group.group);
-            let is_revoked = |id| self.task.registry.is_revoked(id);
-            match self
-                .evaluator
-                .evaluate(&group, &status, &names, is_revoked, now_ms)
-            {
-                GroupEvaluation::Unknown => {}
-                GroupEvaluation::Connected(alerts) => drop(
-                    evaluation
-                        .observed
-                        .alerts
-                        .groups
-                        .insert(group.group, alerts),
-                ),
-                GroupEvaluation::Disconnected(alerts) => {
-                    drop(evaluation.disconnected.insert(group.group, alerts))
-                }
-            }
-            evaluation
-                .labels
-                .insert(group.group, group.label.to_string());
+            let result = is_complete.map(drop);
+            warn_once(
+                &mut has_failed,
+                result,
+                "store unavailable, notifications paused",
+            );
         }
-        evaluation.observed.alerts.port_errors = self.task.registry.health().port_errors();
-        evaluation.observed.alerts.gateway = (self.task.gateway_alerts)();
-        evaluation
-            .observed
-            .alerts
-            .gateway
-            .retain(|alert| !is_store_outage(alert));
-        evaluation
     }
 
-    fn merge_with_peers(&self, evaluation: LocalEvaluation) -> Observation {
-        let LocalEvaluation {
-            observed,
-            offline,
-            mut disconnected,
-            labels,
-            mut snapshots,
-        } = evaluation;
-        let peers = self
-            .peer_reports
-            .iter()
-            .map(|(id, (_, report))| (*id, report));
-        let reports: BTreeMap<_, _> = peers.chain([(self.task.gateway, &observed)]).collect();
-        let gateways = reports
-            .iter()
-            .map(|(id, report)| (*id, &report.lifecycle))
-            .collect();
-        let lifecycle = ClusterObservation::merge(&gateways, &offline, &snapshots);
+    /// Returns a receiver that is notified every second, unless a peer's report is missing. Groups
+    /// should be observed only then.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.rounds.subscribe()
+    }
 
-        let about_gateways = reports.values().flat_map(|report| &report.alerts.gateway);
-        let about_gateways: BTreeMap<_, _> = about_gateways
+    pub(crate) fn peer_has_receivers(&self) -> bool {
+        self.peers
+            .read()
+            .values()
+            .any(|peer| peer.gateway.has_receivers)
+    }
+
+    /// Returns the start time of each live gateway, in Unix milliseconds.
+    pub(crate) fn gateway_start_times(&self) -> BTreeMap<GatewayId, u64> {
+        let peers = self.peers.read();
+        let peers = peers
+            .iter()
+            .map(|(id, peer)| (*id, peer.gateway.started_ms));
+        peers
+            .chain([(self.task.gateway, self.started_ms)])
+            .collect()
+    }
+
+    /// Returns the alerts about all gateways.
+    pub(crate) fn gateway_alerts(&self) -> GroupAlerts {
+        let own = self.describe_gateway().alerts;
+        let peers = self.peers.read();
+        let reports = self.sort_reports(&peers, Some(&own), |peer| Some(&peer.gateway.alerts));
+        let by_key: BTreeMap<_, _> = reports
+            .into_iter()
+            .flatten()
             .map(|alert| (alert.key(), alert.clone()))
             .collect();
-        let mut alerts = vec![GroupAlerts::of_gateways(
-            about_gateways.into_values().collect(),
-        )];
-        for (id, label) in labels {
-            let agreed = intersect_alerts(
-                reports
-                    .values()
-                    .filter_map(|report| report.alerts.groups.get(&id)),
-            );
-            let active = agreed.or_else(|| disconnected.remove(&id));
-            alerts.push(GroupAlerts {
-                id: id.to_string(),
-                label,
-                active,
-                table: snapshots.remove(&id),
-            });
-        }
-        let peer_has_receivers = self
-            .peer_reports
-            .values()
-            .any(|(_, report)| report.has_receivers);
-        Observation {
-            lifecycle,
-            alerts,
-            peer_has_receivers,
-        }
+        GroupAlerts::of_gateways(by_key.into_values().collect())
     }
 
-    /// Publishes this gateway's report for its peers if it has changed.
-    async fn publish_report(
-        &mut self,
-        observed: &PublishedReport,
-        now_ms: u64,
-    ) -> Result<(), StoreError> {
-        let text = serde_json::to_string(observed).unwrap_or_default();
-        if text != self.published {
-            self.task
-                .store
-                .observations()
-                .save(self.task.gateway, now_ms, &text)
-                .await?;
-            self.published = text;
-        }
-        Ok(())
-    }
-
-    /// Reads the reports of peer gateways. Returns `false` if a peer's report is missing or
-    /// unreadable, because an agent that appears to be down may be connected to that peer.
-    async fn load_peer_reports(&mut self) -> Result<bool, StoreError> {
-        let reports = self.task.store.observations().list().await?;
-        self.peer_reports
-            .retain(|id, _| reports.iter().any(|report| report.gateway == *id));
-        let mut is_complete = true;
-        for report in reports
-            .into_iter()
-            .filter(|report| report.gateway != self.task.gateway)
-        {
-            let Some(created_ms) = report.created_ms else {
-                debug!(gateway = %report.gateway, "waiting for health report from peer gateway");
-                is_complete = false;
-                continue;
-            };
-            if self
-                .peer_reports
-                .get(&report.gateway)
-                .is_some_and(|(known, _)| *known == created_ms)
-            {
-                continue;
-            }
-            let text = self
-                .task
-                .store
-                .observations()
-                .get(report.gateway)
-                .await?
-                .unwrap_or_default();
-            match serde_json::from_str(&text) {
-                Ok(observed) => drop(
-                    self.peer_reports
-                        .insert(report.gateway, (created_ms, observed)),
-                ),
-                // A newer version may report alert types that this one cannot parse.
-                Err(_) => {
-                    is_complete = false;
-                    if let Some((_, outdated)) = self.peer_reports.get_mut(&report.gateway) {
-                        outdated.agents.clear();
-                        outdated.usage.clear();
-                    }
-                }
-            }
-        }
-        let mut port_errors = PortErrors::new();
-        for (gateway, (_, observed)) in &self.peer_reports {
-            for (group, errors) in &observed.alerts.port_errors {
-                let errors = errors
-                    .iter()
-                    .map(|(name, error)| (name.clone(), format!("{error} on gateway {gateway}")));
-                port_errors.entry(*group).or_default().extend(errors);
-            }
-        }
-        self.task
+    /// Returns the alerts that the gateways agree on, or `None` if the group does not exist.
+    pub(crate) fn group_alerts(&self, id: GroupId, now_ms: u64) -> Option<GroupAlerts> {
+        let (group, health) = self
+            .task
             .registry
             .health()
-            .set_peer_port_errors(port_errors);
-        self.task
+            .evaluate_stored_group(id, now_ms)?;
+        let evaluation = self.evaluate_alerts(&group, &health, now_ms);
+        let own = match &evaluation {
+            GroupEvaluation::Connected(alerts) => Some(alerts),
+            GroupEvaluation::Disconnected(_) | GroupEvaluation::Unknown => None,
+        };
+        let peers = self.peers.read();
+        let reports = self.sort_reports(&peers, own, |peer| peer.groups.get(&id)?.alerts.as_ref());
+        let active = match (intersect_alerts(reports.into_iter()), evaluation) {
+            (None, GroupEvaluation::Disconnected(alerts)) => Some(alerts),
+            (agreed, _) => agreed,
+        };
+        Some(GroupAlerts {
+            id: id.to_string(),
+            label: group.label.to_string(),
+            active,
+            table: group.view,
+        })
+    }
+
+    /// Returns what lifecycle events are derived from, or `None` if the group does not exist.
+    pub(crate) fn group_lifecycle(&self, id: GroupId, now_ms: u64) -> Option<ObservedGroup> {
+        let (group, health) = self
+            .task
             .registry
-            .set_remote_agents(self.agents_at_available_peers());
-        let with_agents = self
-            .peer_reports
-            .iter()
-            .filter(|(_, (_, report))| !report.agents.is_empty());
-        self.task
-            .peers
-            .set_peers_with_agents(with_agents.map(|(id, _)| *id).collect());
-        self.task.registry.set_peer_usage(self.usage_at_peers());
-        Ok(is_complete)
+            .health()
+            .evaluate_stored_group(id, now_ms)?;
+        let own = GroupReport::new(&group, &health.evaluation);
+        let peers = self.peers.read();
+        let mut reports = self.sort_reports(&peers, own.has_tunnels().then_some(&own), |peer| {
+            peer.groups.get(&id)?.lifecycle.as_ref()
+        });
+        if reports.is_empty() {
+            reports.push(&own);
+        }
+        Some(ObservedGroup::merge(&reports, group.view.as_deref()))
     }
 
-    fn agents_at_available_peers(&self) -> RemoteAgents {
-        let mut all = RemoteAgents::new();
-        for peer in self.task.peers.available() {
-            let Some((_, report)) = self.peer_reports.get(&peer.gateway) else {
-                continue;
-            };
-            for (group, agents) in &report.agents {
-                let at_peer = |agent: &RemoteAgent| RemoteAgent {
-                    gateway: Some(peer.gateway),
-                    ..agent.clone()
-                };
-                all.entry(*group)
-                    .or_default()
-                    .extend(agents.iter().map(|(id, agent)| (*id, at_peer(agent))));
-            }
-        }
-        all
+    /// Orders the reports by gateway, so that the result is the same whichever holds the lease.
+    fn sort_reports<'a, T>(
+        &self,
+        peers: &'a BTreeMap<GatewayId, PeerReports>,
+        own: Option<&'a T>,
+        select: impl Fn(&'a PeerReports) -> Option<&'a T>,
+    ) -> Vec<&'a T> {
+        let of_peers = peers.iter().map(|(id, peer)| (*id, select(peer)));
+        let all: BTreeMap<_, _> = of_peers.chain([(self.task.gateway, own)]).collect();
+        all.into_values().flatten().collect()
     }
 
-    fn usage_at_peers(&self) -> UsageByGroup {
-        let mut all = UsageByGroup::new();
-        for (group, agents) in self
-            .peer_reports
-            .values()
-            .flat_map(|(_, report)| &report.usage)
-        {
-            for (id, usage) in agents {
-                all.entry(*group)
-                    .or_default()
-                    .entry(*id)
-                    .or_default()
-                    .merge(usage);
-            }
+    fn evaluate_alerts(
+        &self,
+        group: &GroupObservation,
+        health: &GroupHealthReport,
+        now_ms: u64,
+    ) -> GroupEvaluation {
+        let registry = &self.task.registry;
+        let names = registry.health().agent_names(group.group);
+        let is_revoked = |id| registry.is_revoked(id);
+        let mut evaluator = self.evaluator.lock();
+        let evaluation = evaluator.evaluate(group, health, &names, is_revoked, now_ms);
+        if evaluation == GroupEvaluation::Unknown && now_ms < evaluator.grace_end_ms() {
+            registry.mark_group_at(group.group, evaluator.grace_end_ms());
         }
-        all
+        evaluation
+    }
+
+    fn describe_gateway(&self) -> PublishedGateway {
+        let mut alerts = (self.task.gateway_alerts)();
+        alerts.retain(|alert| !is_store_outage(alert));
+        PublishedGateway {
+            started_ms: self.started_ms,
+            has_receivers: !self.task.receivers.is_empty(),
+            alerts,
+            port_errors: self.task.registry.health().port_errors(),
+        }
+    }
+
+    /// Returns `None` if this gateway has neither tunnels nor sessions of the group.
+    fn describe_group(&self, id: GroupId, now_ms: u64) -> Option<PublishedGroup> {
+        let registry = &self.task.registry;
+        let (group, health) = registry.health().evaluate_stored_group(id, now_ms)?;
+        let alerts = match self.evaluate_alerts(&group, &health, now_ms) {
+            GroupEvaluation::Connected(alerts) => Some(alerts),
+            GroupEvaluation::Disconnected(_) | GroupEvaluation::Unknown => None,
+        };
+        let lifecycle = GroupReport::new(&group, &health.evaluation);
+        let published = PublishedGroup {
+            alerts,
+            lifecycle: lifecycle.has_tunnels().then_some(lifecycle),
+            agents: describe_local_agents(&group, &health.evaluation),
+            usage: registry.own_usage(id),
+        };
+        (published.lifecycle.is_some() || !published.usage.is_empty()).then_some(published)
     }
 }

@@ -404,13 +404,12 @@ impl Ingress {
     /// `config`.
     pub fn close_stale_ports(&self, group: GroupId, config: &SignedConfig) {
         let mut listeners = self.inner.listeners.lock();
-        let stale = listeners.extract_if(.., |key, listener| {
-            key.group == group
-                && (self.wanted_address(config, &key.resource) != Some(listener.address)
-                    || config
-                        .resource_type(&key.resource)
-                        .and_then(ResourceType::protocol)
-                        != listener.protocol)
+        let stale = listeners.extract_if(ResourceKey::range_of_group(group), |key, listener| {
+            let protocol = config
+                .resource_type(&key.resource)
+                .and_then(ResourceType::protocol);
+            self.wanted_address(config, &key.resource) != Some(listener.address)
+                || protocol != listener.protocol
         });
         let stale: Vec<_> = stale.collect();
         drop(listeners);
@@ -431,6 +430,7 @@ impl Ingress {
             stop.cancel();
             info!(%group, resource = %key.resource, %address, "resource listener stopped");
             self.inner.closing.lock().push(accepting);
+            self.inner.registry.mark_group(group);
         }
     }
 
@@ -460,6 +460,7 @@ impl Ingress {
                 accepting: watch::Sender::new(true),
             };
             self.inner.listeners.lock().insert(key.clone(), listener);
+            self.inner.registry.mark_group(group);
             if self.inner.bind_listener(&key).is_err() {
                 self.inner.tasks.spawn(
                     stop.run_until_cancelled_owned(self.inner.clone().retry_bind(key, address)),
@@ -476,8 +477,8 @@ impl Ingress {
             .inner
             .listeners
             .lock()
-            .iter()
-            .filter(|(key, listener)| key.group == group && !listener.is_bound)
+            .range(ResourceKey::range_of_group(group))
+            .filter(|(_, listener)| !listener.is_bound)
             .map(|(key, _)| key.clone())
             .collect::<Vec<_>>();
         for key in listeners {

@@ -6,6 +6,8 @@
 //! ([`GroupEntry::route`]), and provides the group's status ([`Registry::group`],
 //! [`Registry::health`]).
 //!
+//! Background tasks visit only the groups that have changed ([`Registry::subscribe`]).
+//!
 //! Each group has its own lock, which is never held across an await.
 
 use std::{
@@ -35,6 +37,7 @@ use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHa
 use crate::sessions::{SessionAttempt, SessionCounters, SessionMeters, SessionRecord};
 
 mod agent_usage;
+mod changes;
 mod directory;
 mod drill;
 mod group;
@@ -53,8 +56,9 @@ mod state_copies;
 mod tests;
 mod tunnel;
 
+pub use agent_usage::AgentUsage;
 pub(crate) use agent_usage::CountedSession;
-pub use agent_usage::{AgentUsage, UsageByGroup};
+pub use changes::ChangedGroups;
 pub use directory::GroupDirectory;
 pub use drill::{DrillMode, Drills};
 pub(crate) use group::AgentLiveness;
@@ -66,7 +70,7 @@ use health_registry::GatewayHealthFacts;
 pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
 pub(crate) use locks::GroupLocks;
 pub use quotas::QuotaTable;
-pub use remote_agents::{RemoteAgent, RemoteAgents, TargetReport, describe_local_agents};
+pub use remote_agents::{RemoteAgent, TargetReport, describe_local_agents};
 pub(crate) use report_budget::{ReportBudget, ReservedBytes};
 pub(crate) use routing::{
     AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult,
@@ -86,6 +90,10 @@ pub struct Registry {
 struct RegistryInner {
     generation: Generation,
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
+    /// The ID of every tunnel by its group, so that groups without one need not be visited.
+    tunnel_ids: RwLock<BTreeSet<(GroupId, u64)>>,
+    marks: Arc<changes::GroupMarks>,
+    peer_reports: Arc<remote_agents::PeerReportClock>,
     revoked: RwLock<BTreeSet<AgentId>>,
     /// The agents that have opened a tunnel since [`Registry::take_arrivals`] was last called.
     arrivals: Mutex<BTreeSet<AgentId>>,
@@ -260,6 +268,7 @@ impl Registry {
             group.update_policy(|policy| policy.resources = Arc::default());
             group.close_tunnels(None, reason)
         });
+        self.inner.marks.mark_removed(group);
         self.notify_changed();
         closed
     }
@@ -295,6 +304,7 @@ impl Registry {
         } else {
             group.admit_tunnel(&tunnel, Instant::now())?;
         }
+        self.inner.tunnel_ids.write().insert((tunnel.group, number));
         // A concurrent revocation or drill either finds the tunnel in its group, or is detected
         // here.
         let rejection = if self.is_revoked(identity.agent) {
@@ -356,6 +366,10 @@ impl Registry {
         if let Some(group) = self.get_group(tunnel.group) {
             group.remove_tunnel(tunnel);
         }
+        self.inner
+            .tunnel_ids
+            .write()
+            .remove(&(tunnel.group, tunnel.id));
         self.notify_changed();
     }
 
@@ -407,9 +421,9 @@ impl Registry {
     pub fn has_live_tunnel(&self) -> bool {
         let is_alive =
             |tunnel: &Arc<AgentTunnel>| tunnel.liveness_and_draining().0 == Liveness::Alive;
-        self.all_groups()
-            .iter()
-            .any(|group| group.tunnels().iter().any(is_alive))
+        let tunnel_ids = self.inner.tunnel_ids.read();
+        let mut groups = tunnel_ids.iter().filter_map(|(id, _)| self.get_group(*id));
+        groups.any(|group| group.tunnels().iter().any(is_alive))
     }
 
     /// Returns whether the agent is a member. After a restore, it may be known as a voter before it
@@ -486,7 +500,7 @@ impl Registry {
 
     /// Returns the tunnels of all groups.
     pub fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        self.all_groups()
+        self.connected_groups()
             .iter()
             .flat_map(|group| group.tunnels())
             .collect()
@@ -494,7 +508,7 @@ impl Registry {
 
     /// Like [`Self::tunnels`], but includes the lingering ones.
     pub(crate) fn all_tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        self.all_groups()
+        self.connected_groups()
             .iter()
             .flat_map(|group| group.all_tunnels())
             .collect()
@@ -507,7 +521,7 @@ impl Registry {
         let mut groups = self.inner.groups.write();
         groups
             .entry(group)
-            .or_insert_with(|| Arc::new(GroupEntry::new(group, Instant::now())))
+            .or_insert_with(|| Arc::new(GroupEntry::new(group, &self.inner, Instant::now())))
             .clone()
     }
 
@@ -515,6 +529,20 @@ impl Registry {
     /// locked.
     fn all_groups(&self) -> Vec<Arc<GroupEntry>> {
         self.inner.groups.read().values().cloned().collect()
+    }
+
+    fn connected_groups(&self) -> Vec<Arc<GroupEntry>> {
+        let mut ids: Vec<_> = self
+            .inner
+            .tunnel_ids
+            .read()
+            .iter()
+            .map(|(id, _)| *id)
+            .collect();
+        ids.dedup();
+        ids.into_iter()
+            .filter_map(|id| self.get_group(id))
+            .collect()
     }
 
     pub(crate) fn get_group(&self, group: GroupId) -> Option<Arc<GroupEntry>> {

@@ -8,6 +8,7 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
+    ops::RangeInclusive,
     path::Path,
     sync::{
         Arc, OnceLock,
@@ -352,6 +353,17 @@ impl SessionLog {
 pub struct ResourceKey {
     pub group: GroupId,
     pub resource: Name,
+}
+
+impl ResourceKey {
+    /// Returns the range of all of a group's keys.
+    pub(crate) fn range_of_group(group: GroupId) -> RangeInclusive<Self> {
+        let key = |name: &str| Self {
+            group,
+            resource: name.parse().expect("the name is valid"),
+        };
+        key("0")..=key(&"z".repeat(Name::MAX_LEN))
+    }
 }
 
 /// The number of one group's sessions that are open or being opened.

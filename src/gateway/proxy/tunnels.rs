@@ -408,6 +408,7 @@ impl AgentTunnelsInner {
         };
         let closed = tokio::select! {
             closed = handle.closed() => closed,
+            closed = self.forward_status_changes(&tunnel) => closed,
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
             () = serving => handle.closed().await,
         };
@@ -449,43 +450,46 @@ impl AgentTunnelsInner {
         }
     }
 
-    /// Notifies the registry of the tunnel's status changes. Closes the tunnel if it fails its echo
-    /// checks, the agent's certificate expires, or the sessions that it was opened to resume have
-    /// ended.
-    async fn monitor_tunnel(&self, tunnel: &AgentTunnel, identity: &PeerIdentity) -> TunnelClosed {
+    /// Notifies the registry of the tunnel's status changes, until it closes.
+    async fn forward_status_changes(&self, tunnel: &AgentTunnel) -> TunnelClosed {
         let mut status = tunnel.handle.status();
+        // It may have changed since the tunnel was admitted.
+        status.mark_changed();
+        while status.changed().await.is_ok() {
+            self.registry.notify_group_changed(tunnel.group);
+        }
+        tunnel.handle.closed().await
+    }
+
+    /// Closes the tunnel if it fails its echo checks, the agent's certificate expires, or the
+    /// sessions that it was opened to resume have ended.
+    async fn monitor_tunnel(&self, tunnel: &AgentTunnel, identity: &PeerIdentity) -> TunnelClosed {
+        let status = tunnel.handle.status();
         let mut echoes = interval_at(Instant::now() + self.echo_interval, self.echo_interval);
         echoes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut misses = 0;
         loop {
-            tokio::select! {
-                changed = status.changed() => {
-                    if changed.is_err() {
-                        return tunnel.handle.closed().await;
-                    }
-                    self.registry.notify_group_changed(tunnel.group);
+            echoes.tick().await;
+            if tunnel.hello.slot == replica::RESUME_SLOT {
+                tunnel.handle.close_if_idle();
+            }
+            match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
+                Ok(_) => misses = 0,
+                Err(_) if status.borrow().closed.is_some() => return tunnel.handle.closed().await,
+                Err(error) => {
+                    misses += 1;
+                    warn!(agent = %identity.agent, tunnel = tunnel.id, misses, error = &error as &dyn Error, "tunnel echo check failed");
                 }
-                _ = echoes.tick() => {
-                    if tunnel.hello.slot == replica::RESUME_SLOT {
-                        tunnel.handle.close_if_idle();
-                    }
-                    match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
-                        Ok(_) => misses = 0,
-                        Err(_) if status.borrow().closed.is_some() => return tunnel.handle.closed().await,
-                        Err(error) => {
-                            misses += 1;
-                            warn!(agent = %identity.agent, tunnel = tunnel.id, misses, error = &error as &dyn Error, "tunnel echo check failed");
-                        }
-                    }
-                    // Keeps the metrics current.
-                    tunnel.handle.sample_tcp_stats();
-                    if misses >= MAX_ECHO_FAILURES {
-                        tunnel.handle.close(CloseReason::ConnectionLost, "echo check failed");
-                    } else if let Some(detail) = self.check_agent_expiry(identity).await {
-                        // The agent is not revoked, and gets the full reason when it reconnects.
-                        tunnel.handle.close(CloseReason::Recycled, &detail);
-                    }
-                }
+            }
+            // Keeps the metrics current.
+            tunnel.handle.sample_tcp_stats();
+            if misses >= MAX_ECHO_FAILURES {
+                tunnel
+                    .handle
+                    .close(CloseReason::ConnectionLost, "echo check failed");
+            } else if let Some(detail) = self.check_agent_expiry(identity).await {
+                // The agent is not revoked, and gets the full reason when it reconnects.
+                tunnel.handle.close(CloseReason::Recycled, &detail);
             }
         }
     }

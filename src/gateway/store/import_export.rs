@@ -412,7 +412,7 @@ pub(crate) fn cached_table(name: &str) -> Option<&'static TableSchema> {
 
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
-const EPHEMERAL_TABLES: [&str; 8] = [
+const EPHEMERAL_TABLES: &[&str] = &[
     "list_version",
     "idempotency_keys",
     "lease_audit",
@@ -421,6 +421,7 @@ const EPHEMERAL_TABLES: [&str; 8] = [
     "gateway_contacts",
     "leases",
     "gateway_observations",
+    "observations",
 ];
 
 #[derive(Serialize, Deserialize)]

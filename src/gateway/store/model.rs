@@ -400,11 +400,20 @@ impl GatewayRecord {
     }
 }
 
-/// When a live gateway last saved its observations. The time is `None` if it never has.
+/// The version of a live gateway's observations, or `None` if it has never saved any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObservationSummary {
     pub gateway: GatewayId,
-    pub created_ms: Option<u64>,
+    pub version: Option<ObservationVersion>,
+}
+
+/// Identifies one save of a gateway's observations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ObservationVersion {
+    /// A random number below 2^63. Observations of different epochs are unrelated.
+    pub epoch: u64,
+    /// Counts the saves of the epoch, from 1.
+    pub number: u64,
 }
 
 #[cfg(test)]

@@ -1564,27 +1564,42 @@ async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {
     let two = gateway(2);
     store.gateways().heartbeat(&one).await.unwrap();
     store.gateways().heartbeat(&two).await.unwrap();
-    store.observations().save(one.id, 1, "old").await.unwrap();
-    store.observations().save(one.id, 2, "new").await.unwrap();
+    let observations = store.observations();
+    let save = async |epoch, number, changes: &[(&str, &str)]| {
+        let version = ObservationVersion { epoch, number };
+        observations.save(one.id, version, changes).await.unwrap()
+    };
+    let read = async |after| {
+        let changes = observations.list_changes(one.id, after).await.unwrap();
+        let mut texts: Vec<_> = changes.into_iter().map(|(_, text)| text).collect();
+        texts.sort();
+        texts
+    };
+    assert!(save(6, 1, &[("c", "earlier epoch")]).await);
+    assert!(save(7, 1, &[("a", "kept"), ("b", "old")]).await);
+    assert!(save(7, 2, &[("b", "new")]).await);
+    assert!(!save(7, 4, &[("b", "gap")]).await);
+    assert!(!save(6, 3, &[("b", "earlier epoch")]).await);
     let mut expected = vec![
         ObservationSummary {
             gateway: one.id,
-            created_ms: Some(2),
+            version: Some(ObservationVersion {
+                epoch: 7,
+                number: 2,
+            }),
         },
         ObservationSummary {
             gateway: two.id,
-            created_ms: None,
+            version: None,
         },
     ];
     expected.sort_by_key(|sight| sight.gateway.to_string());
     assert_eq!(store.observations().list().await.unwrap(), expected);
-    assert_eq!(
-        store.observations().get(one.id).await.unwrap().as_deref(),
-        Some("new")
-    );
+    assert_eq!(read(0).await, ["kept", "new"]);
+    assert_eq!(read(1).await, ["new"]);
     store.gateways().deregister(one.id).await.unwrap();
     assert_eq!(store.observations().list().await.unwrap().len(), 1);
-    assert_eq!(store.observations().get(one.id).await.unwrap(), None);
+    assert!(read(0).await.is_empty());
 }
 
 async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {

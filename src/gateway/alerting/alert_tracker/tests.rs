@@ -268,3 +268,25 @@ fn restored_tracker_does_not_repeat_notifications() {
     restored_again.restore(restored.snapshot());
     assert_eq!(run_tracker(&mut restored_again, 300..900, &[]), []);
 }
+
+#[test]
+fn updates_are_needed_only_while_time_can_change_the_state() {
+    let down = [Alert {
+        kind: AlertKind::GroupDown,
+        id: String::new(),
+        name: String::new(),
+        reason: String::new(),
+        condition: String::new(),
+        expected: false,
+    }];
+    let mut tracker = AlertTracker::default();
+    let mut next_after = |alerts: &[Alert], now_ms| {
+        tracker.update(alerts, now_ms);
+        tracker.next_update_ms(now_ms)
+    };
+    assert_eq!(next_after(&down, 1_000), Some(1_000), "pending");
+    assert_eq!(next_after(&down, 10_000), None, "firing");
+    assert_eq!(next_after(&[], 20_000), Some(20_000), "resolving");
+    assert_eq!(next_after(&[], 40_000), Some(20_000 + FLAP_WINDOW_MS));
+    assert_eq!(next_after(&[], 20_000 + FLAP_WINDOW_MS), None);
+}

@@ -3,26 +3,18 @@
 //! Agents may be connected to any gateway, so the most favorable report counts: an agent is
 //! connected and a resource is up if that is so at any gateway.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
     group::state::HealthState,
-    id::{AgentId, GatewayId, GroupId, Name},
+    id::{AgentId, Name},
     status::GroupHealth,
 };
 use warren_proxy::registry::RoutingTable;
 use warren_proxy::registry::{GroupObservation, HealthEvaluation};
 
 use crate::evaluate::sanitize_line;
-
-/// What one gateway observes of the groups that have a tunnel to it.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct GatewayReport {
-    /// Changes when the gateway restarts.
-    pub started_ms: u64,
-    pub groups: BTreeMap<GroupId, GroupReport>,
-}
 
 /// What one gateway observes of one group.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -44,23 +36,15 @@ pub(super) struct Cause {
     pub message: String,
 }
 
-/// What all live gateways observe.
-#[derive(Debug, Default)]
-pub(crate) struct ClusterObservation {
-    /// The start time of each gateway.
-    pub(super) gateways: BTreeMap<GatewayId, u64>,
-    pub(super) groups: BTreeMap<GroupId, ObservedGroup>,
-}
-
 /// What all live gateways observe of one group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ObservedGroup {
+pub(crate) struct ObservedGroup {
     /// The agents that have a tunnel, and whether each has joined the group.
-    pub agents: BTreeMap<AgentId, bool>,
-    pub state: String,
-    pub cause: Cause,
+    pub(super) agents: BTreeMap<AgentId, bool>,
+    pub(super) state: String,
+    pub(super) cause: Cause,
     /// `None` until a majority has reported the group's config.
-    pub resources: Option<BTreeMap<Name, ResourceHealth>>,
+    pub(super) resources: Option<BTreeMap<Name, ResourceHealth>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -172,39 +156,12 @@ impl GroupReport {
     }
 }
 
-impl ClusterObservation {
-    /// `offline` has the local reports of the groups that have no tunnel here. `agreed` has the
-    /// views that a majority has reported, and `current` those that this gateway acts on.
-    pub(crate) fn merge(
-        gateways: &BTreeMap<GatewayId, &GatewayReport>,
-        offline: &BTreeMap<GroupId, GroupReport>,
-        tables: &BTreeMap<GroupId, Arc<RoutingTable>>,
-    ) -> Self {
-        let mut reports = BTreeMap::<GroupId, Vec<&GroupReport>>::new();
-        for (group, report) in gateways.values().flat_map(|gateway| &gateway.groups) {
-            reports.entry(*group).or_default().push(report);
-        }
-        for (group, report) in offline {
-            reports.entry(*group).or_insert_with(|| vec![report]);
-        }
-        let groups = reports.into_iter().map(|(group, reports)| {
-            let resources = tables
-                .get(&group)
-                .map(|table| merge_resources(&reports, table));
-            (
-                group,
-                ObservedGroup {
-                    resources,
-                    ..merge_agents_and_state(&reports)
-                },
-            )
-        });
+impl ObservedGroup {
+    /// Combines the gateways' reports. `table` is the one that this gateway routes by.
+    pub(crate) fn merge(reports: &[&GroupReport], table: Option<&RoutingTable>) -> Self {
         Self {
-            gateways: gateways
-                .iter()
-                .map(|(id, report)| (*id, report.started_ms))
-                .collect(),
-            groups: groups.collect(),
+            resources: table.map(|table| merge_resources(reports, table)),
+            ..merge_agents_and_state(reports)
         }
     }
 }

@@ -1,35 +1,31 @@
 //! Feeds observations to each group's tracker, and records the resulting events in the store.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use tokio::{
-    sync::{Notify, watch},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 use tracing::debug;
 use warren_core::{
     id::{GatewayId, GroupId, Name},
     metadata::Metadata,
 };
+use warren_proxy::registry::ChangedGroups;
 use warren_store::{
-    GroupSubjects, LifecycleChange, NewEvent, Result, Subscription, Table, clock::now_ms,
+    GroupSubjects, Keys, LifecycleChange, NewEvent, Result, Subscription, Table, clock::now_ms,
 };
 
 use super::{
     event::{EventData, EventObject, ObjectMetadata, RESOURCE_DELETED},
-    observation::ClusterObservation,
     tracker::{GroupTracker, ReportedState, Subject, TrackerClock, Transition},
 };
-use crate::{EventTask, metrics, observer::Observation, warn_once};
+use crate::{
+    EventTask, metrics,
+    observer::{Observer, yield_periodically},
+    warn_once,
+};
 
 /// After a longer gap between two observations, the gateway or its store was stalled and may have
 /// lost tunnels.
 const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
-const METADATA_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of groups in one transaction, which blocks all other writers.
 const GROUPS_PER_TRANSACTION: usize = 16;
 
@@ -37,14 +33,13 @@ const GROUPS_PER_TRANSACTION: usize = 16;
 struct Recorder<'a> {
     task: &'a EventTask,
     groups: BTreeMap<GroupId, TrackedGroup>,
+    changed: ChangedGroups,
     /// The deleted groups whose last event was recorded, while they are still observed.
     finished: BTreeSet<GroupId>,
     gateways: BTreeMap<GatewayId, u64>,
     started: Instant,
     clock: TrackerClock,
-    /// The store's change counter when deleted groups were last listed.
-    group_changes: Subscription,
-    metadata_refreshed: Instant,
+    store_changes: Subscription,
 }
 
 #[derive(Default)]
@@ -53,25 +48,18 @@ struct TrackedGroup {
     version: u64,
 }
 
-/// Records events until the observations end. Notifies `recorded` after each transaction.
-pub(crate) async fn run(
-    task: &EventTask,
-    mut observations: watch::Receiver<Arc<Observation>>,
-    recorded: &Notify,
-) {
+/// Records events until it is dropped. Notifies `recorded` after each transaction.
+pub(crate) async fn run(task: &EventTask, observer: &Observer, recorded: &Notify) {
     let mut recorder = None;
     let mut has_failed = false;
-    while observations.changed().await.is_ok() {
-        let observation = observations.borrow_and_update().clone();
+    let mut rounds = observer.subscribe();
+    while rounds.changed().await.is_ok() {
         let result = async {
             let mut current = match recorder.take() {
                 Some(current) => current,
                 None => Recorder::load(task).await?,
             };
-            recorder = current
-                .record(&observation.lifecycle, recorded)
-                .await?
-                .then_some(current);
+            recorder = current.record(observer, recorded).await?.then_some(current);
             Ok(())
         };
         warn_once(
@@ -95,10 +83,14 @@ impl<'a> Recorder<'a> {
                 },
             )
         });
-        let group_changes = task.store.changes().subscribe(&[Table::Groups]);
+        let store_changes = task
+            .store
+            .changes()
+            .subscribe(&[Table::Groups, Table::ResourceMetadata]);
         Ok(Self {
             task,
             groups: groups.collect(),
+            changed: task.registry.subscribe(),
             finished: BTreeSet::new(),
             gateways: BTreeMap::new(),
             started: Instant::now(),
@@ -106,39 +98,48 @@ impl<'a> Recorder<'a> {
                 now_ms: 0,
                 disrupted_ms: 0,
             },
-            group_changes,
-            metadata_refreshed: Instant::now(),
+            store_changes,
         })
     }
 
     /// Returns `false` if the store has a different state, or the lease was lost.
-    async fn record(
-        &mut self,
-        observation: &ClusterObservation,
-        recorded: &Notify,
-    ) -> Result<bool> {
+    async fn record(&mut self, observer: &Observer, recorded: &Notify) -> Result<bool> {
         let task = self.task;
-        self.advance_clock(observation);
-        let mut changed = self.refresh_resource_metadata().await?;
+        self.advance_clock(observer.gateway_start_times());
+        let in_store = self.store_changes.take();
+        let mut changed = self
+            .refresh_resource_metadata(in_store.keys(Table::ResourceMetadata))
+            .await?;
+        let deleted = match in_store.keys(Table::Groups) {
+            Keys::All => task.store.lifecycle_events().list_deleted_groups().await?,
+            Keys::Only(ids) => {
+                task.store
+                    .lifecycle_events()
+                    .filter_deleted_groups(&ids)
+                    .await?
+            }
+        };
+        in_store.finish();
         self.finished
-            .retain(|id| observation.groups.contains_key(id));
-        for id in self.list_deleted_groups().await? {
+            .retain(|id| task.registry.directory().is_stored(*id));
+        for id in deleted {
             changed.insert(id, self.groups.entry(id).or_default().tracker.finish());
             self.finished.insert(id);
         }
-        for (id, observed) in observation
-            .groups
-            .iter()
-            .filter(|(id, _)| !self.finished.contains(*id))
-        {
-            let tracker = &mut self.groups.entry(*id).or_default().tracker;
-            let transitions = tracker.update(
-                observed,
-                |agent| task.registry.is_revoked(agent),
-                self.clock,
-            );
+        for (index, id) in self.changed.take(now_ms()).into_iter().enumerate() {
+            yield_periodically(index).await;
+            let observed = observer.group_lifecycle(id, now_ms());
+            let Some(observed) = observed.filter(|_| !self.finished.contains(&id)) else {
+                continue;
+            };
+            let tracker = &mut self.groups.entry(id).or_default().tracker;
+            let is_revoked = |agent| task.registry.is_revoked(agent);
+            let transitions = tracker.update(&observed, is_revoked, self.clock);
+            if tracker.has_pending_changes() {
+                task.registry.mark_group(id);
+            }
             if !transitions.is_empty() {
-                changed.insert(*id, transitions);
+                changed.insert(id, transitions);
             }
         }
         let changed: Vec<_> = changed.into_iter().collect();
@@ -169,44 +170,35 @@ impl<'a> Recorder<'a> {
         Ok(true)
     }
 
-    fn advance_clock(&mut self, observation: &ClusterObservation) {
+    fn advance_clock(&mut self, gateways: BTreeMap<GatewayId, u64>) {
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if now_ms - self.clock.now_ms > MAX_OBSERVATION_GAP_MS
-            || observation.gateways != self.gateways
-        {
+        if now_ms - self.clock.now_ms > MAX_OBSERVATION_GAP_MS || gateways != self.gateways {
             self.clock.disrupted_ms = now_ms;
-            self.gateways.clone_from(&observation.gateways);
+            self.gateways = gateways;
         }
         self.clock.now_ms = now_ms;
     }
 
-    async fn list_deleted_groups(&mut self) -> Result<Vec<GroupId>> {
-        let changes = self.group_changes.take();
-        if !changes.affects(Table::Groups) {
-            return Ok(Vec::new());
-        }
-        let deleted = self
-            .task
-            .store
-            .lifecycle_events()
-            .list_deleted_groups()
-            .await?;
-        changes.finish();
-        Ok(deleted)
-    }
-
     /// Returns the groups whose state must be saved, each with no transitions.
-    async fn refresh_resource_metadata(&mut self) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
-        let mut changed = BTreeMap::new();
-        if self.metadata_refreshed.elapsed() >= METADATA_REFRESH_INTERVAL {
-            self.metadata_refreshed = Instant::now();
-            for (id, current) in self.task.store.resource_metadata().list().await? {
-                let group = self.groups.get_mut(&id);
-                if group
-                    .is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current))
-                {
-                    changed.insert(id, Vec::new());
+    async fn refresh_resource_metadata(
+        &mut self,
+        groups: Keys<GroupId>,
+    ) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
+        let repository = self.task.store.resource_metadata();
+        let mut metadata = BTreeMap::new();
+        match groups {
+            Keys::All => metadata = repository.list().await?,
+            Keys::Only(ids) => {
+                for id in ids {
+                    metadata.insert(id, repository.list_in_group(id).await?);
                 }
+            }
+        }
+        let mut changed = BTreeMap::new();
+        for (id, current) in metadata {
+            let group = self.groups.get_mut(&id);
+            if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
+                changed.insert(id, Vec::new());
             }
         }
         Ok(changed)

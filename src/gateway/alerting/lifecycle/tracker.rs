@@ -128,6 +128,11 @@ impl GroupTracker {
         changes.due
     }
 
+    /// Returns whether a change is waiting for its delay, so that time alone may make it due.
+    pub(super) fn has_pending_changes(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     /// Returns the last events of a group that was deleted.
     pub(super) fn finish(&self) -> Vec<Transition> {
         let reported = &self.reported;

@@ -5,7 +5,7 @@
 //! removal once the group has a quorum again.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -17,8 +17,8 @@ use warren_core::{
     group::{membership::MemberRemoval, signed::Signed, timing::Timing},
     id::{AgentId, GroupId},
 };
-use warren_proxy::registry::Registry;
-use warren_store::{Store, audit_writer};
+use warren_proxy::registry::{ChangedGroups, Registry};
+use warren_store::{Store, audit_writer, clock::now_ms};
 
 use super::agent_requests::{GroupRequestError, request_removal};
 use crate::GatewayKey;
@@ -35,6 +35,9 @@ pub struct RevokedMemberRemover {
     registry: Registry,
     store: Store,
     key: Arc<dyn GatewayKey>,
+    changed: ChangedGroups,
+    /// The groups that have a revoked member.
+    pending: BTreeSet<GroupId>,
     /// The members whose removal was proposed, and when to retry each.
     retry_at: BTreeMap<AgentId, Instant>,
 }
@@ -42,6 +45,8 @@ pub struct RevokedMemberRemover {
 impl RevokedMemberRemover {
     pub fn new(registry: Registry, store: Store, key: Arc<dyn GatewayKey>) -> Self {
         Self {
+            changed: registry.subscribe(),
+            pending: BTreeSet::new(),
             registry,
             store,
             key,
@@ -62,10 +67,15 @@ impl RevokedMemberRemover {
     /// Proposes at most one removal per group, for all groups concurrently.
     pub async fn remove_revoked_members(&mut self, now: Instant) {
         self.retry_at.retain(|_, at| *at > now);
+        self.pending.extend(self.changed.take(now_ms()));
+        self.pending.retain(|group| {
+            let table = self.registry.routing_table(*group);
+            table.members.keys().any(|id| self.registry.is_revoked(*id))
+        });
         let due = self
-            .registry
-            .views()
-            .into_iter()
+            .pending
+            .iter()
+            .map(|group| (*group, self.registry.routing_table(*group)))
             .filter(|(_, view)| view.quorum)
             .filter_map(|(group, view)| {
                 let is_due = |id: &&AgentId| {

@@ -120,7 +120,7 @@ async fn session_is_proxied_and_recorded() {
         (record.attempts[0].rule.as_str(), attempt_results(&record)),
         ("only_candidate", vec!["ok"])
     );
-    assert_eq!(fixture.registry.own_usage(test_group_id()), BTreeMap::new());
+    assert!(fixture.registry.own_usage(test_group_id()).is_empty());
 }
 
 /// Rejects the session after the early data has had time to arrive.

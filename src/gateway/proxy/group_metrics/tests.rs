@@ -59,7 +59,8 @@ fn series_without_group_labels_are_sums() {
         meters.count_ended("closed");
     }
     let at_peer = [(test_agent_id(1), RemoteAgent::default())].into();
-    registry.set_remote_agents([(groups[0], at_peer)].into());
+    registry.set_peer_reports(groups[0], at_peer, BTreeMap::new());
+    registry.confirm_peer_reports();
     registry.remove_group(groups[1], warren_tunnel::CloseReason::Revoked);
 
     let all = samples(&metrics);

@@ -7,7 +7,7 @@
 //! gateway terminates stay open, so that callers get an error message.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -20,6 +20,7 @@ use warren_core::{
     config::WhenDown,
     id::{GroupId, Name},
 };
+use warren_store::clock::now_ms;
 
 use super::{IngressInner, ResourceKey};
 use crate::{
@@ -35,11 +36,12 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(ingress: &Arc<IngressInner>) {
     let mut changes = ingress.registry.watch_all();
+    let mut changed = ingress.registry.subscribe();
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut checks = BTreeMap::new();
+    let mut checker = PortChecker::default();
     loop {
-        let all = tokio::select! {
+        let is_tick = tokio::select! {
             () = ingress.stop.cancelled() => return,
             _ = ticks.tick() => true,
             Ok(()) = changes.changed() => {
@@ -48,63 +50,82 @@ pub(super) async fn run(ingress: &Arc<IngressInner>) {
             }
         };
         changes.mark_unchanged();
-        if all {
+        if is_tick {
             ingress.publish_port_errors();
         }
-        checks = check_groups(ingress, checks, all).await;
-        metrics::set_unavailable_listeners(checks.values().map(|checks| checks.refusing).sum());
+        checker.due.extend(changed.take(now_ms()));
+        for group in std::mem::take(&mut checker.due) {
+            checker.check_group(ingress, group, is_tick).await;
+        }
+        metrics::set_unavailable_listeners(checker.refusing);
     }
+}
+
+#[derive(Default)]
+struct PortChecker {
+    /// The last check of each group that has ports.
+    checks: BTreeMap<GroupId, GroupPortCheck>,
+    /// The groups to check at the next tick.
+    due: BTreeSet<GroupId>,
+    /// Number of ports that refuse connections, in all groups.
+    refusing: u32,
 }
 
 /// The result of the last check of a group's ports.
+#[derive(Default)]
 struct GroupPortCheck {
-    /// The group's change counter and number of ports at the time of the check.
-    version: (u64, usize),
+    /// The group's change counter at the time of the check.
+    version: u64,
     refusing: u32,
     /// Since when each resource has had no available agent on this gateway.
     no_agent_since: BTreeMap<Name, Instant>,
+    /// Whether a resource will become unavailable unless an agent connects soon.
+    is_waiting: bool,
 }
 
-/// Pauses or resumes the listeners of each group that has changed since the checks in `before`, or
-/// of every group if `all` is set. Returns the new checks. Skipping unchanged groups keeps a small
-/// group's updates from triggering a scan of a large group.
-async fn check_groups(
-    ingress: &IngressInner,
-    mut before: BTreeMap<GroupId, GroupPortCheck>,
-    all: bool,
-) -> BTreeMap<GroupId, GroupPortCheck> {
-    let keys: Vec<ResourceKey> = ingress.listeners.lock().keys().cloned().collect();
-    let mut after = BTreeMap::new();
-    let mut checked = 0;
-    for keys in keys.chunk_by(|one, next| one.group == next.group) {
-        let id = keys[0].group;
-        let group = ingress.registry.get_or_create_group(id);
-        let version = (*group.watch().borrow(), keys.len());
-        let mut last = before.remove(&id);
-        if let Some(same) = last.take_if(|last| !all && last.version == version) {
-            after.insert(id, same);
-            continue;
+impl PortChecker {
+    /// Pauses or resumes the group's listeners.
+    async fn check_group(&mut self, ingress: &IngressInner, id: GroupId, is_tick: bool) {
+        let group = ingress.registry.get_group(id);
+        let version = group.as_ref().map_or(0, |group| *group.watch().borrow());
+        // Sessions mark their group too. Another group's updates must not cause a scan of its ports.
+        if !is_tick
+            && self
+                .checks
+                .get(&id)
+                .is_some_and(|last| last.version == version)
+        {
+            self.due.insert(id);
+            return;
         }
-        let no_agent_since = last.map(|last| last.no_agent_since).unwrap_or_default();
-        let mut checks = GroupPortCheck {
-            version,
-            refusing: 0,
-            no_agent_since: BTreeMap::new(),
+        let last = self.checks.remove(&id).unwrap_or_default();
+        self.refusing -= last.refusing;
+        let keys: Vec<ResourceKey> = ingress
+            .listeners
+            .lock()
+            .range(ResourceKey::range_of_group(id))
+            .map(|(key, _)| key.clone())
+            .collect();
+        let Some(group) = group.filter(|_| !keys.is_empty()) else {
+            return;
         };
-        for key in keys {
-            checked += 1;
-            if checked % PORTS_PER_YIELD == 0 {
-                yield_now().await;
+        let mut check = GroupPortCheck {
+            version,
+            ..GroupPortCheck::default()
+        };
+        for keys in keys.chunks(PORTS_PER_YIELD) {
+            yield_now().await;
+            for key in keys {
+                let since = last.no_agent_since.get(&key.resource).copied();
+                check.update_listener(ingress, &group, key, since.unwrap_or_else(Instant::now));
             }
-            let since = no_agent_since
-                .get(&key.resource)
-                .copied()
-                .unwrap_or_else(Instant::now);
-            checks.update_listener(ingress, &group, key, since);
         }
-        after.insert(id, checks);
+        self.refusing += check.refusing;
+        if check.is_waiting {
+            self.due.insert(id);
+        }
+        self.checks.insert(id, check);
     }
-    after
 }
 
 impl GroupPortCheck {
@@ -126,8 +147,10 @@ impl GroupPortCheck {
             }
             ResourceAvailability::NoAgent => {
                 self.no_agent_since.insert(key.resource.clone(), since);
-                ingress.dispatcher.is_standalone()
-                    && since.elapsed() > ingress.dispatcher.agent_wait_timeout()
+                let is_standalone = ingress.dispatcher.is_standalone();
+                let is_overdue = since.elapsed() > ingress.dispatcher.agent_wait_timeout();
+                self.is_waiting |= is_standalone && !is_overdue;
+                is_standalone && is_overdue
             }
         };
         let view = group.view();

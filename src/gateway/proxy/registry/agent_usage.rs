@@ -16,7 +16,7 @@ use warren_core::{
     id::{AgentId, GroupId, Name},
 };
 
-use super::{Registry, group::GroupEntryState, remote_agents::MAX_REPORT_AGE};
+use super::{Registry, group::GroupEntryState, remote_agents::PeerReportClock};
 
 /// The age from which a session counts in the balancing of peer gateways. If they reacted to
 /// shorter ones, which have ended by the time they hear of them, they would all swing between
@@ -24,9 +24,6 @@ use super::{Registry, group::GroupEntryState, remote_agents::MAX_REPORT_AGE};
 const SETTLED_AGE: Duration = Duration::from_secs(3);
 /// Maximum number of resources that are named for one agent, in a report that all tenants share.
 const MAX_NAMED_RESOURCES: usize = 16;
-
-/// The usage of the agents of each group. Agents with nothing to report are left out.
-pub type UsageByGroup = BTreeMap<GroupId, BTreeMap<AgentId, AgentUsage>>;
 
 /// What one or more gateways have seen of an agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +96,9 @@ pub(super) struct GroupUsage {
     /// The sessions that peers have routed over this gateway's tunnels. They are known here before
     /// they are reported.
     carried: BTreeMap<AgentId, Arc<Mutex<SessionCounts>>>,
-    /// The sum of the peers' reports, and when they were read.
-    peers: Option<(Instant, BTreeMap<AgentId, AgentUsage>)>,
+    /// The sum of the peers' reports.
+    pub(super) peers: BTreeMap<AgentId, AgentUsage>,
+    peer_reports: Arc<PeerReportClock>,
 }
 
 #[derive(Debug, Default)]
@@ -130,12 +128,13 @@ impl Drop for CountedSession {
 }
 
 impl GroupUsage {
-    pub(super) const fn new(now: Instant) -> Self {
+    pub(super) const fn new(peer_reports: Arc<PeerReportClock>, now: Instant) -> Self {
         Self {
             created: now,
             own: BTreeMap::new(),
             carried: BTreeMap::new(),
-            peers: None,
+            peers: BTreeMap::new(),
+            peer_reports,
         }
     }
 
@@ -182,10 +181,7 @@ impl GroupUsage {
     }
 
     fn recent_peer_usage(&self, now: Instant) -> Option<&BTreeMap<AgentId, AgentUsage>> {
-        self.peers
-            .as_ref()
-            .filter(|(read_at, _)| now < *read_at + MAX_REPORT_AGE)
-            .map(|(_, usage)| usage)
+        self.peer_reports.is_recent(now).then_some(&self.peers)
     }
 
     fn own_usage(&self, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
@@ -222,6 +218,13 @@ impl GroupEntryState {
         usage
     }
 
+    /// Returns whether this gateway has sessions or findings, both of which end without marking the
+    /// group.
+    pub(super) fn has_local_usage(&self, now: Instant) -> bool {
+        let mut carried = self.usage.carried.values();
+        carried.any(|counts| counts.lock().total > 0) || !self.own_usage(now).is_empty()
+    }
+
     /// Returns the usage of the group's agents through all gateways.
     pub(super) fn total_usage(&self, now: Instant) -> BTreeMap<AgentId, AgentUsage> {
         let mut usage = self
@@ -246,13 +249,5 @@ impl Registry {
         self.get_group(group)
             .map(|entry| entry.state.lock().own_usage(Instant::now()))
             .unwrap_or_default()
-    }
-
-    /// Replaces the sum of the peer gateways' parts.
-    pub fn set_peer_usage(&self, mut usage: UsageByGroup) {
-        let now = Instant::now();
-        for entry in self.all_groups() {
-            entry.state.lock().usage.peers = usage.remove(&entry.id).map(|usage| (now, usage));
-        }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use warren_core::id::{CustomerId, GroupId, Tenant};
 use warren_store::{GroupRecord, Scope};
 
-use super::{GroupObservation, Registry};
+use super::Registry;
 
 /// Returned by [`Registry::directory`].
 #[derive(Debug, Clone, Copy)]
@@ -38,16 +38,6 @@ impl GroupDirectory<'_> {
         }
     }
 
-    /// Returns every group that exists in the store, whether or not its agents have connected.
-    pub fn stored_groups(self) -> Vec<GroupObservation> {
-        self.registry
-            .all_groups()
-            .iter()
-            .filter(|group| group.exists_in_store())
-            .map(|group| group.observe())
-            .collect()
-    }
-
     /// Returns the IDs of the groups that have been loaded from the store.
     pub fn stored_group_ids(self) -> Vec<GroupId> {
         let groups = self.registry.inner.groups.read();
@@ -58,7 +48,8 @@ impl GroupDirectory<'_> {
             .collect()
     }
 
-    pub(crate) fn is_stored(self, group: GroupId) -> bool {
+    /// Returns whether the group has been loaded from the store.
+    pub fn is_stored(self, group: GroupId) -> bool {
         self.registry
             .get_group(group)
             .is_some_and(|group| group.exists_in_store())

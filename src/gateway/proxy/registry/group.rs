@@ -5,7 +5,10 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::{Duration, Instant},
 };
@@ -25,12 +28,14 @@ use warren_core::{
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, ReservedBytes,
-    RoutingTable, TunnelAdmissionError,
+    AgentObservation, AgentTunnel, GroupObservation, RegistryInner, RemoteAgent, ReportBudget,
+    ReservedBytes, RoutingTable, TunnelAdmissionError,
     agent_usage::{CountedSession, GroupUsage},
+    changes::GroupMarks,
     drill::Drill,
     health::HealthTracker,
     inbound_pacing::InboundPacing,
+    remote_agents::PeerReportClock,
     routing_table::LocalReports,
     tunnel::{MAX_LINGERING_TUNNELS_PER_AGENT, MAX_TUNNELS_PER_AGENT},
 };
@@ -51,6 +56,9 @@ pub(crate) struct GroupEntry {
     revocations: AtomicU64,
     pub(super) state: Mutex<GroupEntryState>,
     health: Mutex<HealthTracker>,
+    /// Whether an input of the health has changed since it was last evaluated.
+    pub(super) is_health_stale: AtomicBool,
+    marks: Arc<GroupMarks>,
     changed: watch::Sender<u64>,
 }
 
@@ -68,8 +76,9 @@ pub(super) struct GroupEntryState {
     pub(super) usage: GroupUsage,
     retry_budget: RetryBudget,
     pub(super) drill: Option<Drill>,
-    /// The agents that are connected to peer gateways, and when they were last read.
-    pub(super) remote_agents: Option<(Instant, BTreeMap<AgentId, RemoteAgent>)>,
+    /// The agents that are connected to peer gateways. They count while `peer_reports` is recent.
+    pub(super) remote_agents: BTreeMap<AgentId, RemoteAgent>,
+    pub(super) peer_reports: Arc<PeerReportClock>,
 }
 
 /// An agent that has, or recently had, a tunnel.
@@ -91,7 +100,7 @@ pub(super) struct AgentEntry {
 }
 
 impl GroupEntry {
-    pub(super) fn new(id: GroupId, now: Instant) -> Self {
+    pub(super) fn new(id: GroupId, registry: &RegistryInner, now: Instant) -> Self {
         let state = GroupEntryState {
             members: BTreeMap::new(),
             lingering: BTreeMap::new(),
@@ -99,10 +108,11 @@ impl GroupEntry {
             table: Arc::default(),
             pacing: InboundPacing::default(),
             balancer: Balancer::default(),
-            usage: GroupUsage::new(now),
+            usage: GroupUsage::new(registry.peer_reports.clone(), now),
             retry_budget: RetryBudget::new(now),
             drill: None,
-            remote_agents: None,
+            remote_agents: BTreeMap::new(),
+            peer_reports: registry.peer_reports.clone(),
         };
         Self {
             id,
@@ -114,19 +124,27 @@ impl GroupEntry {
             revocations: AtomicU64::new(0),
             state: Mutex::new(state),
             health: Mutex::default(),
+            is_health_stale: AtomicBool::new(true),
+            marks: registry.marks.clone(),
             changed: watch::Sender::new(0),
         }
     }
 
     pub(crate) fn set_label_and_customer(&self, label: &str, customer: Option<CustomerId>) {
-        *self.label.write() = Some(label.into());
+        let before = self.label.write().replace(label.into());
+        if before.as_deref() != Some(label) {
+            self.mark_changed();
+        }
         if self.customer() != customer {
             self.update_policy(|policy| policy.customer = customer);
         }
     }
 
     pub(crate) fn set_expected_agents(&self, expected: u32) {
-        self.health.lock().facts.expected_agents = expected;
+        let before = std::mem::replace(&mut self.health.lock().facts.expected_agents, expected);
+        if before != expected {
+            self.mark_changed();
+        }
     }
 
     pub(super) fn customer(&self) -> Option<CustomerId> {
@@ -145,6 +163,7 @@ impl GroupEntry {
     pub(super) fn update_policy(&self, change: impl FnOnce(&mut GroupPolicy)) {
         self.policy
             .send_modify(|policy| change(Arc::make_mut(policy)));
+        self.mark_changed();
     }
 
     pub(super) fn exists_in_store(&self) -> bool {
@@ -162,11 +181,19 @@ impl GroupEntry {
         self.changed.subscribe()
     }
 
+    /// Call this after changing an input of the group's health. See [`super::changes`].
+    pub(super) fn mark_changed(&self) {
+        self.is_health_stale.store(true, SeqCst);
+        self.marks.mark(self.id);
+    }
+
+    /// Marks the group, and also wakes the tasks that watch it.
     pub(super) fn notify_changed(&self) {
         let restored = self.state.lock().abort_drill_if_last_agent();
         if let Some(member) = restored {
             info!(group = %self.id, agent = %member, "drill aborted because no other agent is available");
         }
+        self.mark_changed();
         self.changed.send_modify(|changes| *changes += 1);
     }
 
@@ -224,8 +251,9 @@ impl GroupEntry {
 
     /// Counts a predecessor's session toward the agent's load, until the result is dropped.
     pub(crate) fn count_session(&self, agent: AgentId, is_for_peer: bool) -> CountedSession {
-        self.state
-            .lock()
+        let mut state = self.state.lock();
+        self.mark_changed();
+        state
             .usage
             .count_session(agent, is_for_peer, Instant::now())
     }
@@ -313,6 +341,7 @@ impl GroupEntry {
         let mut state = self.state.lock();
         let before = state.balancer.ejected_until(agent, now);
         state.balancer.record_open(agent, opened, now);
+        self.mark_changed();
         let after = state.balancer.ejected_until(agent, now);
         if before != after
             && let Some(until) = after
@@ -336,6 +365,7 @@ impl GroupEntry {
         state
             .balancer
             .record_open(session.agent, OpenOutcome::Ok(elapsed), now);
+        self.mark_changed();
         for (agent, outcome) in failed.chain([(session.agent, PathOutcome::Reached)]) {
             if let Some(evidence) =
                 state
@@ -359,6 +389,7 @@ impl GroupEntry {
             .lock()
             .balancer
             .record_response(session, response, now);
+        self.mark_changed();
         if let Some((agent, evidence)) = ejection {
             self.report_ejection(agent, &session.resource, evidence);
         }

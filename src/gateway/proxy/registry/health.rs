@@ -31,9 +31,6 @@ mod failing_targets;
 
 use failing_targets::{collect_failing_targets, describe_down_targets};
 
-/// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a
-/// second.
-const MAX_EVALUATION_AGE_MS: u64 = 2_000;
 /// How long an agent may still appear to be online after its successor has enrolled, in seconds.
 /// Two agents that overlap for longer are different hosts with the same name.
 const MAX_SUCCESSOR_OVERLAP_S: u64 = 60;
@@ -41,7 +38,7 @@ const MAX_SUCCESSOR_OVERLAP_S: u64 = 60;
 type ObservedAgents = BTreeMap<AgentId, AgentObservation>;
 
 /// What the store says about an agent that is not revoked.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrolledAgent {
     pub name: Name,
     /// When the agent enrolled, in Unix seconds.
@@ -97,11 +94,14 @@ pub struct GroupFacts {
 }
 
 impl GroupFacts {
-    /// Replaces the agents with those in `records`.
-    pub(super) fn set_agents<'a>(&mut self, records: impl Iterator<Item = &'a AgentRecord>) {
-        self.enrolled.clear();
-        self.awaiting_approval.clear();
-        self.revoked.clear();
+    /// Replaces the agents with those in `records`. Returns whether anything has changed.
+    pub(super) fn set_agents<'a>(
+        &mut self,
+        records: impl Iterator<Item = &'a AgentRecord>,
+    ) -> bool {
+        let enrolled = std::mem::take(&mut self.enrolled);
+        let awaiting_approval = std::mem::take(&mut self.awaiting_approval);
+        let revoked = std::mem::take(&mut self.revoked);
         for record in records {
             if record.is_revoked() {
                 self.revoked.insert(record.id);
@@ -120,6 +120,27 @@ impl GroupFacts {
                 self.enrolled.insert(record.id, agent);
             }
         }
+        enrolled != self.enrolled
+            || awaiting_approval != self.awaiting_approval
+            || revoked != self.revoked
+    }
+
+    /// Returns when [`Self::certificate_state`] next changes for one of the group's agents, in Unix
+    /// seconds.
+    pub(super) fn next_certificate_change_s(&self, observed: &GroupObservation) -> Option<u64> {
+        let snapshots = observed
+            .members
+            .values()
+            .filter_map(|agent| agent.snapshot.as_ref());
+        let reported = snapshots.map(|own| own.self_report.certificate_expires_s);
+        let stored = self.enrolled.values().map(|agent| agent.not_after_s);
+        stored
+            .chain(reported)
+            .filter(|not_after_s| *not_after_s > 0)
+            .map(|not_after_s| not_after_s.saturating_add(1))
+            .flat_map(|expired_s| [expired_s.saturating_sub(self.renewal_overdue_s), expired_s])
+            .filter(|at_s| *at_s > self.now_s)
+            .min()
     }
 
     fn raised_for(&self, subject: &ConditionSubject) -> ConditionSet {
@@ -657,32 +678,19 @@ fn describe_selection(view: &RoutingTable, name: &Name, resource: &Resource) -> 
 #[derive(Debug, Default)]
 pub(crate) struct HealthTracker {
     pub(crate) facts: GroupFacts,
-    /// The latest result, its time in milliseconds, and the number of enrolled agents at that time.
-    latest: Option<(HealthSummary, u64, usize)>,
-    /// From the latest evaluation.
-    pub(super) marked_state: GroupStateSample,
+    /// The latest result, and the number of enrolled agents at that time.
+    pub(super) latest: Option<(HealthSummary, usize)>,
     group: ChangeTracker<GroupHealth>,
     members: BTreeMap<AgentId, ChangeTracker<MemberStatus>>,
 }
 
 impl HealthTracker {
-    pub(super) fn fresh_assessment(&self, enrolled: usize, now_ms: u64) -> Option<HealthSummary> {
-        let (health, at_ms, counted) = self.latest?;
-        (counted == enrolled && now_ms.abs_diff(at_ms) <= MAX_EVALUATION_AGE_MS).then_some(health)
-    }
-
-    pub(super) fn is_evaluated_within(&self, max_age_ms: u64, now_ms: u64) -> bool {
-        self.latest
-            .is_some_and(|(_, at_ms, _)| now_ms.abs_diff(at_ms) < max_age_ms)
-    }
-
     pub(super) fn record(
         &mut self,
         evaluation: HealthEvaluation,
         now_ms: u64,
     ) -> GroupHealthReport {
-        self.latest = Some((evaluation.summary(), now_ms, self.facts.enrolled.len()));
-        self.marked_state.clone_from(&evaluation.marked_state);
+        self.latest = Some((evaluation.summary(), self.facts.enrolled.len()));
         self.members
             .retain(|id, _| evaluation.members.contains_key(id));
         self.facts.raised.retain(|subject, _| match subject {
@@ -1081,25 +1089,6 @@ mod tests {
         assert_eq!(at(true, 20), (10, 10, 10));
         assert_eq!(at(false, 30), (30, 30, 10));
         assert_eq!(at(false, 40), (30, 30, 10));
-    }
-
-    #[test]
-    fn evaluation_is_reused_while_recent_and_agent_count_matches() {
-        let mut tracker = HealthTracker::default();
-        assert_eq!(tracker.fresh_assessment(0, 0), None);
-        let health = tracker
-            .record(evaluate_group(None, &Default::default()), 5_000)
-            .evaluation
-            .summary();
-        assert_eq!(tracker.fresh_assessment(0, 7_000), Some(health));
-        assert_eq!(
-            [
-                tracker.fresh_assessment(0, 7_001),
-                tracker.fresh_assessment(0, 0),
-                tracker.fresh_assessment(1, 5_000)
-            ],
-            [None; 3]
-        );
     }
 
     #[test]

@@ -5,7 +5,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::atomic::{
+        AtomicU64,
+        Ordering::{Relaxed, SeqCst},
+    },
     time::{Duration, Instant},
 };
 
@@ -21,7 +24,6 @@ use warren_store::{AgentRecord, GroupRecord, LockTarget};
 use super::{
     GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry, evaluate_group,
 };
-use crate::sessions::traffic::GroupStateSample;
 
 /// Maximum number of ports that the gateway's own condition names.
 const MAX_NAMED_PORTS: usize = 5;
@@ -59,7 +61,8 @@ pub(super) struct GatewayHealthFacts {
 }
 
 impl<'a> HealthRegistry<'a> {
-    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue.
+    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue. Call
+    /// this before any group is evaluated.
     pub fn set_certificate_lifetime(self, lifetime: Duration) {
         self.facts()
             .certificate_lifetime_s
@@ -72,23 +75,23 @@ impl<'a> HealthRegistry<'a> {
         group: GroupId,
         agents: impl IntoIterator<Item = &'r AgentRecord>,
     ) {
-        self.registry
-            .get_or_create_group(group)
-            .with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter()));
+        let entry = self.registry.get_or_create_group(group);
+        if entry.with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter())) {
+            entry.mark_changed();
+        }
     }
 
     /// Returns the cached names of the group's admitted agents.
     pub fn agent_names(self, group: GroupId) -> BTreeMap<AgentId, Name> {
-        self.registry
-            .get_or_create_group(group)
-            .with_health_tracker(|tracker| {
-                tracker
-                    .facts
-                    .enrolled
-                    .iter()
-                    .map(|(id, agent)| (*id, agent.name.clone()))
-                    .collect()
-            })
+        let Some(entry) = self.registry.get_group(group) else {
+            return BTreeMap::new();
+        };
+        entry.with_health_tracker(|tracker| {
+            let enrolled = tracker.facts.enrolled.iter();
+            enrolled
+                .map(|(id, agent)| (*id, agent.name.clone()))
+                .collect()
+        })
     }
 
     /// Records only a group's expected number of agents.
@@ -104,17 +107,20 @@ impl<'a> HealthRegistry<'a> {
         })
     }
 
-    /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a
-    /// different number of `enrolled` agents.
+    /// Returns the group's health, which is evaluated only if the group has changed. Returns `None`
+    /// if the registry knows a different number of `enrolled` agents.
     pub fn cached_group_health(
         self,
         group: GroupId,
         enrolled: usize,
         now_ms: u64,
     ) -> Option<HealthSummary> {
-        self.registry
-            .get_group(group)?
-            .with_health_tracker(|tracker| tracker.fresh_assessment(enrolled, now_ms))
+        let entry = self.registry.get_group(group)?;
+        if entry.is_health_stale.load(SeqCst) {
+            self.evaluate(&entry, now_ms);
+        }
+        let (health, counted) = entry.with_health_tracker(|tracker| tracker.latest)?;
+        (counted == enrolled).then_some(health)
     }
 
     /// Evaluates the health of the group and its agents, and records when each last changed.
@@ -140,6 +146,11 @@ impl<'a> HealthRegistry<'a> {
         // The inputs are read under the tracker's lock, so that an older evaluation on another
         // thread cannot be recorded after a newer one.
         group.with_health_tracker(|tracker| {
+            group.is_health_stale.store(false, SeqCst);
+            // This comes first, so that usage that ends during the evaluation causes another one.
+            if group.state.lock().has_local_usage(Instant::now()) {
+                group.mark_changed();
+            }
             let observed = group.observe();
             let policy = group.policy();
             let mut covering = policy
@@ -158,24 +169,13 @@ impl<'a> HealthRegistry<'a> {
             facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
             facts.port_errors = self.port_errors_of_group(group.id);
             facts.now_s = now_ms / 1_000;
+            if let Some(at_s) = facts.next_certificate_change_s(&observed) {
+                self.registry
+                    .mark_group_at(group.id, at_s.saturating_mul(1_000));
+            }
             let evaluation = evaluate_group(Some(&observed), facts);
             (observed, tracker.record(evaluation, now_ms))
         })
-    }
-
-    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the
-    /// state whose changes the traffic history marks.
-    pub fn refresh_health(
-        self,
-        group: GroupId,
-        max_age_ms: u64,
-        now_ms: u64,
-    ) -> Option<GroupStateSample> {
-        let entry = self.registry.get_group(group)?;
-        if !entry.with_health_tracker(|tracker| tracker.is_evaluated_within(max_age_ms, now_ms)) {
-            self.evaluate_health(group, now_ms);
-        }
-        Some(entry.with_health_tracker(|tracker| tracker.marked_state.clone()))
     }
 
     /// Returns the resource ports that are not listening on this gateway.
@@ -196,12 +196,21 @@ impl<'a> HealthRegistry<'a> {
         self.facts()
             .conditions
             .set(ConditionKind::ResourcePortsUnavailable, detail.as_deref());
-        *self.facts().port_errors.write() = errors;
+        self.replace_port_errors(&self.facts().port_errors, &errors);
     }
 
     /// Replaces the resource ports that are not listening on peer gateways.
     pub fn set_peer_port_errors(self, errors: PortErrors) {
-        *self.facts().peer_port_errors.write() = errors;
+        self.replace_port_errors(&self.facts().peer_port_errors, &errors);
+    }
+
+    fn replace_port_errors(self, known: &RwLock<PortErrors>, errors: &PortErrors) {
+        let before = std::mem::replace(&mut *known.write(), errors.clone());
+        for group in before.keys().chain(errors.keys()) {
+            if before.get(group) != errors.get(group) {
+                self.registry.mark_group(*group);
+            }
+        }
     }
 
     fn port_errors_of_group(self, group: GroupId) -> BTreeMap<Name, String> {
@@ -242,12 +251,15 @@ impl<'a> HealthRegistry<'a> {
         };
         let was_raised = entry.with_health_tracker(|tracker| {
             let conditions = tracker.facts.raised.entry(subject.clone()).or_default();
-            let was_raised = conditions.contains(kind);
+            let before = conditions.get(kind).cloned();
             conditions.set(kind, detail);
+            if conditions.get(kind) != before.as_ref() {
+                entry.mark_changed();
+            }
             if conditions.is_empty() {
                 tracker.facts.raised.remove(subject);
             }
-            was_raised
+            before.is_some()
         });
         if was_raised == detail.is_some() {
             return;

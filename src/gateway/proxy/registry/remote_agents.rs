@@ -6,9 +6,11 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use warren_api::v1::ReportedTargetFailure;
 use warren_core::{
@@ -19,7 +21,8 @@ use warren_core::{
 };
 
 use super::{
-    GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable, group::GroupEntryState,
+    AgentUsage, GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable,
+    group::GroupEntryState,
 };
 
 /// How long the peers' reports count. They are read every second while the store is available.
@@ -28,8 +31,15 @@ pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 const MAX_FAILING_CHECKS: usize = 16;
 const MAX_DETAIL_BYTES: usize = 200;
 
-/// The agents of each group that have a working tunnel to one gateway.
-pub type RemoteAgents = BTreeMap<GroupId, BTreeMap<AgentId, RemoteAgent>>;
+/// When the reports of the peer gateways were last known to be current.
+#[derive(Debug, Default)]
+pub(super) struct PeerReportClock(RwLock<Option<Instant>>);
+
+impl PeerReportClock {
+    pub(super) fn is_recent(&self, now: Instant) -> bool {
+        self.0.read().is_some_and(|at| now < at + MAX_REPORT_AGE)
+    }
+}
 
 /// What a gateway publishes about an agent that has a working tunnel to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,31 +163,64 @@ impl Registry {
             .is_some_and(|entry| entry.state.lock().has_member_at_peer())
     }
 
-    /// Replaces the agents that are connected to peer gateways. Pass only those of peers to which
-    /// this gateway can forward sessions.
-    pub fn set_remote_agents(&self, mut agents: RemoteAgents) {
-        for entry in self.all_groups() {
-            let new = agents.remove(&entry.id).unwrap_or_default();
-            let now = Instant::now();
-            let mut state = entry.state.lock();
-            let was_empty = state
-                .remote_agents
-                .as_ref()
-                .is_none_or(|(_, old)| old.is_empty());
-            let has_changed =
-                !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();
-            state
-                .balancer
-                .set_remote_members(new.keys().copied().collect(), now);
-            state.remote_agents = Some((now, new));
-            if has_changed {
-                state.rebuild_table();
-            }
+    /// Replaces what the peer gateways report about a group: the `agents` of those to which this
+    /// gateway can forward sessions, and the sum of all their `usage`. Call it again after a local
+    /// agent has disconnected, because the load balancer then forgets that agent.
+    pub fn set_peer_reports(
+        &self,
+        group: GroupId,
+        agents: BTreeMap<AgentId, RemoteAgent>,
+        usage: BTreeMap<AgentId, AgentUsage>,
+    ) {
+        let Some(entry) = self.get_group(group) else {
+            return;
+        };
+        let mut state = entry.state.lock();
+        let ids = agents.keys().copied().collect();
+        state.balancer.set_remote_members(ids, Instant::now());
+        if state.usage.peers != usage {
+            state.usage.peers = usage;
+            entry.mark_changed();
+        }
+        if state.remote_agents != agents {
+            state.remote_agents = agents;
+            state.rebuild_table();
             drop(state);
-            if has_changed {
-                self.notify_group_changed(entry.id);
+            self.notify_group_changed(group);
+        }
+    }
+
+    /// Records that the reports of all groups are current. They count for 5 s from now.
+    pub fn confirm_peer_reports(&self) {
+        let now = Instant::now();
+        let before = self.inner.peer_reports.0.write().replace(now);
+        if before.is_some_and(|at| now < at + MAX_REPORT_AGE) {
+            return;
+        }
+        for entry in self.groups_with_peer_reports() {
+            entry.state.lock().rebuild_table();
+            self.notify_group_changed(entry.id);
+        }
+    }
+
+    /// Marks the groups whose reports have stopped counting. Call this every second.
+    pub fn expire_peer_reports(&self, now: Instant) {
+        let is_old = |at: &mut Instant| now >= *at + MAX_REPORT_AGE;
+        let expired = self.inner.peer_reports.0.write().take_if(is_old);
+        if expired.is_some() {
+            for entry in self.groups_with_peer_reports() {
+                entry.mark_changed();
             }
         }
+    }
+
+    fn groups_with_peer_reports(&self) -> Vec<Arc<GroupEntry>> {
+        let mut groups = self.all_groups();
+        groups.retain(|entry| {
+            let state = entry.state.lock();
+            !state.remote_agents.is_empty() || !state.usage.peers.is_empty()
+        });
+        groups
     }
 }
 
@@ -202,28 +245,20 @@ impl GroupEntryState {
     }
 
     pub(super) fn has_recent_peer_reports(&self, now: Instant) -> bool {
-        self.remote_agents
-            .as_ref()
-            .is_some_and(|(read_at, _)| now < *read_at + MAX_REPORT_AGE)
+        self.peer_reports.is_recent(now)
     }
 
     pub(super) fn remote_agent(&self, agent: AgentId, now: Instant) -> Option<&RemoteAgent> {
-        self.remote_agents
-            .as_ref()
-            .filter(|_| self.has_recent_peer_reports(now))?
-            .1
-            .get(&agent)
+        let reported = self.remote_agents.get(&agent);
+        reported.filter(|_| self.has_recent_peer_reports(now))
     }
 
     pub(super) fn recent_remote_agents(
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (&AgentId, &RemoteAgent)> {
-        let recent = self
-            .remote_agents
-            .iter()
-            .filter(move |(read_at, _)| now < *read_at + MAX_REPORT_AGE);
-        recent.flat_map(|(_, agents)| agents)
+        let is_recent = self.has_recent_peer_reports(now);
+        self.remote_agents.iter().filter(move |_| is_recent)
     }
 
     /// Returns the agents that peer gateways have recently reported, including any that are

@@ -139,7 +139,9 @@ impl GroupEntry {
         random: u64,
         now: Instant,
     ) -> RouteResult {
-        self.state.lock().route(request, random, now)
+        let result = self.state.lock().route(request, random, now);
+        self.mark_changed();
+        result
     }
 
     pub(crate) fn resource_availability(&self, resource: &Name) -> ResourceAvailability {

@@ -7,7 +7,7 @@
 //! Every limit is per group, so one customer cannot displace another's history. A series takes 7
 //! kB, and a group has one for its total and one for each agent that had traffic in the last day.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{AgentId, GroupId, Name};
 
@@ -44,6 +44,8 @@ const MAX_EDGES: usize = 512;
 /// If the clock is set back by more seconds than this, the history starts over. Otherwise, it
 /// waits.
 const MAX_CLOCK_REGRESSION_S: u64 = 60;
+/// Seconds between two passes that free the expired history of idle groups.
+const SWEEP_INTERVAL_S: u64 = 60;
 
 /// The period that a series covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,13 +154,15 @@ pub struct TrafficHistory {
     /// The time of the last sample, in Unix seconds. 0 before the first.
     sampled_at_s: u64,
     groups: BTreeMap<GroupId, GroupHistory>,
+    /// The groups with current rates or recent failures, which every sample has to update.
+    active: BTreeSet<GroupId>,
     /// The sum of all groups' totals, which would take too long to compute for each request.
     total: TrafficSeries,
 }
 
 impl TrafficHistory {
-    /// Adds a sample that was taken at `now_s`, and drops what has expired or belongs to a deleted
-    /// group.
+    /// Adds a sample that was taken at `now_s`, except for deleted groups, and drops what has
+    /// expired.
     pub fn record(
         &mut self,
         sample: TrafficSample,
@@ -168,12 +172,12 @@ impl TrafficHistory {
         let now_s = now_s - now_s % SAMPLE_INTERVAL_S;
         if self.sampled_at_s == 0 || now_s + MAX_CLOCK_REGRESSION_S < self.sampled_at_s {
             let since_s = now_s.saturating_sub(SAMPLE_INTERVAL_S);
-            *self = Self {
-                recorded_since_s: since_s,
-                sampled_at_s: since_s,
-                ..Self::default()
-            };
+            self.recorded_since_s = since_s;
+            self.sampled_at_s = since_s;
+            self.total = TrafficSeries::default();
+            self.groups.values_mut().for_each(GroupHistory::clear);
         }
+        let is_sweep_due = now_s / SWEEP_INTERVAL_S > self.sampled_at_s / SWEEP_INTERVAL_S;
         // Nothing is known about the open sessions during a longer gap.
         let elapsed_s = now_s
             .saturating_sub(self.sampled_at_s)
@@ -181,14 +185,17 @@ impl TrafficHistory {
         self.sampled_at_s = self.sampled_at_s.max(now_s);
         // A sample describes the time before it was taken.
         let time_s = self.sampled_at_s.saturating_sub(1);
-        let groups_before = self.groups.len();
-        self.groups.retain(|id, _| group_exists(*id));
-        if self.groups.len() < groups_before {
-            self.rebuild_total();
+        self.active.retain(|id| {
+            self.groups.get_mut(id).is_some_and(|group| {
+                group.expire(time_s);
+                !group.edges.is_empty() || !group.failures().is_empty()
+            })
+        });
+        if is_sweep_due {
+            self.groups
+                .values_mut()
+                .for_each(|group| group.expire(time_s));
         }
-        self.groups
-            .values_mut()
-            .for_each(|group| group.expire(time_s));
         for (id, group_sample) in sample
             .groups
             .into_iter()
@@ -200,6 +207,15 @@ impl TrafficHistory {
                 .or_default()
                 .add(group_sample, time_s, elapsed_s);
             self.total.add(time_s, counts);
+            self.active.insert(id);
+        }
+    }
+
+    /// Drops the history of a deleted group.
+    pub fn remove_group(&mut self, group: GroupId) {
+        let removed = self.groups.remove(&group);
+        if removed.is_some_and(|group| group.total.active_at_s > 0) {
+            self.rebuild_total();
         }
     }
 
@@ -309,6 +325,16 @@ impl GroupHistory {
     /// been none.
     pub const fn last_failure_ms(&self) -> u64 {
         self.failures.last_ms()
+    }
+
+    /// Keeps only the last observed state, which is not observed again until it changes.
+    fn clear(&mut self) {
+        let mut markers = std::mem::take(&mut self.markers);
+        markers.expire(u64::MAX);
+        *self = Self {
+            markers,
+            ..Self::default()
+        };
     }
 
     fn expire(&mut self, time_s: u64) {

@@ -1,7 +1,6 @@
 //! The gateway's periodic tasks.
 
 use std::{
-    collections::BTreeSet,
     error::Error,
     time::{Duration, Instant, SystemTime},
 };
@@ -11,9 +10,9 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval, sleep},
 };
 use tracing::{debug, info, warn};
-use warren_core::{group::timing::Timing, id::GroupId, status::ConditionKind};
+use warren_core::{group::timing::Timing, status::ConditionKind};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
-use warren_proxy::{metrics, sessions::traffic::SAMPLE_INTERVAL_S};
+use warren_proxy::{metrics, registry::ChangedGroups, sessions::traffic::SAMPLE_INTERVAL_S};
 use warren_store::{StoreHealth, Table, clock::now_ms};
 
 use super::{
@@ -39,6 +38,7 @@ pub(super) async fn run_maintenance(
     components: GatewayComponents,
     advertisement: UrlAdvertisement,
 ) {
+    let mut changed = components.registry.subscribe();
     let mut isolation = IsolationDetector::default();
     let mut status_ticker = new_ticker(GROUP_STATUS_INTERVAL);
     let mut renewal_ticker = new_ticker(CERTIFICATE_RENEWAL_INTERVAL);
@@ -48,7 +48,7 @@ pub(super) async fn run_maintenance(
                 let detail = isolation.update(find_routes(&components), Instant::now());
                 components.registry.health().gateway_conditions().set(ConditionKind::Isolated, detail);
                 components.registry.advertise_urls(advertisement.urls(components.peers.public_urls()));
-                update_group_statuses(&components).await;
+                update_group_statuses(&components, &mut changed).await;
             }
             _ = renewal_ticker.tick() => {
                 match components.certificate.renew_if_due(SystemTime::now()) {
@@ -100,15 +100,10 @@ fn find_routes(components: &GatewayComponents) -> Routes {
 pub(super) async fn sample_traffic(components: GatewayComponents) {
     const INTERVAL_MS: u64 = SAMPLE_INTERVAL_S * 1_000;
     loop {
-        let groups: BTreeSet<GroupId> = components
-            .registry
-            .directory()
-            .stored_group_ids()
-            .into_iter()
-            .collect();
+        let directory = components.registry.directory();
         components
             .sessions
-            .sample_traffic(now_ms() / 1_000, |group| groups.contains(&group));
+            .sample_traffic(now_ms() / 1_000, |group| directory.is_stored(group));
         // The history's steps follow the wall clock, so that they line up across gateways.
         sleep(Duration::from_millis(INTERVAL_MS - now_ms() % INTERVAL_MS)).await;
     }
@@ -207,31 +202,23 @@ fn new_ticker(period: Duration) -> Interval {
     ticker
 }
 
-/// Recomputes the status of every group, so that the registry and the traffic history record when
-/// it changes. The notifier has usually recomputed it already, unless it is waiting for the store.
-async fn update_group_statuses(components: &GatewayComponents) {
-    for (index, group) in components
-        .registry
-        .directory()
-        .stored_group_ids()
-        .into_iter()
-        .enumerate()
-    {
+/// Recomputes the status of the groups that have changed, so that the registry and the traffic
+/// history record when that happened.
+async fn update_group_statuses(components: &GatewayComponents, changed: &mut ChangedGroups) {
+    let registry = &components.registry;
+    registry.expire_peer_reports(Instant::now());
+    for (index, group) in changed.take(now_ms()).into_iter().enumerate() {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
-        let max_age_ms = GROUP_STATUS_INTERVAL.as_millis() as u64;
         let now_ms = now_ms();
-        if let Some(state) = components
-            .registry
-            .health()
-            .refresh_health(group, max_age_ms, now_ms)
-        {
-            components
-                .sessions
-                .traffic()
-                .write()
-                .observe_group(group, &state, now_ms);
+        let evaluated = registry.health().evaluate_stored_group(group, now_ms);
+        let mut history = components.sessions.traffic().write();
+        match evaluated {
+            Some((_, report)) => {
+                history.observe_group(group, &report.evaluation.marked_state, now_ms)
+            }
+            None => history.remove_group(group),
         }
     }
 }

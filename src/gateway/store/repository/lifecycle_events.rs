@@ -67,6 +67,15 @@ impl LifecycleEventRepository<'_> {
             .await
     }
 
+    /// Like [`Self::list_deleted_groups`], but only among `groups`.
+    pub async fn filter_deleted_groups(self, groups: &BTreeSet<GroupId>) -> Result<Vec<GroupId>> {
+        let text = "SELECT g.id FROM lifecycle_states s JOIN groups g ON g.id = s.group_id \
+            WHERE g.id IN (?) AND g.deleted_s IS NOT NULL";
+        sql("list deleted groups", text)
+            .fetch_by_keys(self.db, groups.iter().copied(), |row| row.parse("id"))
+            .await
+    }
+
     /// Returns a group, its customer and those of `agents` that belong to it, even if they were
     /// deleted.
     pub async fn read_subjects(self, group: GroupId, agents: &[AgentId]) -> Result<GroupSubjects> {

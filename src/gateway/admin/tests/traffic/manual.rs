@@ -55,14 +55,8 @@ async fn history_of_1000_busy_groups_fits_in_50_mib() {
     );
     assert!(used <= MAX_HISTORY_BYTES);
 
-    let groups = gateway.context.store.groups().list().await.unwrap();
-    let registry = &gateway.context.registry;
     let mut latencies = PATHS.map(|_| Vec::new());
     for _ in 0..CALLS {
-        // A running gateway does this in the background.
-        for group in &groups {
-            registry.health().refresh_health(group.id, 1_000, now_ms());
-        }
         for (path, latencies) in PATHS.iter().zip(&mut latencies) {
             latencies.push(time_request(&gateway, path).await);
         }

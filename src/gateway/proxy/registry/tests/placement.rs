@@ -136,7 +136,7 @@ async fn compare_with_one_gateway(agents: &[PlacedAgent], policy: Policy) {
     let offline = (1..).zip(agents).filter(|(_, agent)| !is_online(agent));
     let offline: Vec<_> = offline.map(|(number, _)| test_agent_id(number)).collect();
     let (single, _tunnels) = start_gateway(agents, policy, is_online).await;
-    single.set_remote_agents(RemoteAgents::new());
+    single.confirm_peer_reports();
     let mut gateways = Vec::new();
     for index in 0..GATEWAYS {
         gateways.push(start_gateway(agents, policy, |agent| agent.tunnels[index]).await);
@@ -151,7 +151,8 @@ async fn compare_with_one_gateway(agents: &[PlacedAgent], policy: Policy) {
             .enumerate()
             .filter(|(peer, _)| *peer != index);
         let at_peers = of_peers.flat_map(|(_, agents)| agents.clone()).collect();
-        registry.set_remote_agents([(test_group_id(), at_peers)].into());
+        registry.set_peer_reports(test_group_id(), at_peers, BTreeMap::new());
+        registry.confirm_peer_reports();
         // The first attempt, and each retry.
         let mut tried = Vec::new();
         loop {

@@ -90,7 +90,8 @@ fn traffic_leaves_each_range_when_it_is_too_old() {
     assert_eq!(at(12), ([1, 1, 1], (0, 1)));
     assert_eq!(at(602), ([0, 1, 1], (0, 1)));
     assert_eq!(at(DAY_S), ([0, 0, 1], (0, 1)));
-    assert_eq!(at(DAY_S + 2), ([0, 0, 0], (0, 0)));
+    assert_eq!(at(DAY_S + 2), ([0, 0, 0], (0, 1)));
+    assert_eq!(at(DAY_S + SWEEP_INTERVAL_S), ([0, 0, 0], (0, 0)));
 }
 
 #[test]
@@ -140,9 +141,21 @@ fn deleted_group_is_dropped_even_if_its_sessions_are_still_ending() {
     };
     record(&mut history, both, 2);
     assert_eq!(opened_in_all_groups(&history), [6; 3]);
+    history.remove_group(test_group_id());
     history.record(sample([1]), START_S + 100, |group| group == kept);
     assert!(history.group(test_group_id()).is_none());
     assert_eq!(opened_in_all_groups(&history), [5; 3]);
+}
+
+#[test]
+fn idle_group_is_not_updated_by_samples() {
+    let mut history = TrafficHistory::default();
+    record(&mut history, sample([1]), 2);
+    assert_eq!(history.active.len(), 1);
+    record(&mut history, sample([]), 20);
+    assert!(history.active.is_empty());
+    let group = history.group(test_group_id()).unwrap();
+    assert_eq!(group.current(), CurrentCounts::default());
 }
 
 #[test]

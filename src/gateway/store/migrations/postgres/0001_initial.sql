@@ -432,12 +432,22 @@ CREATE TABLE gateway_contacts (
     contacts BYTEA NOT NULL
 );
 
--- Group health as each gateway observes it, as JSON.
+-- The version of each gateway's observations. A new epoch replaces all of them.
 CREATE TABLE gateway_observations (
     gateway TEXT NOT NULL PRIMARY KEY,
-    created_ms BIGINT NOT NULL,
-    observations TEXT NOT NULL
+    epoch BIGINT NOT NULL,
+    version BIGINT NOT NULL
 );
+
+-- What a gateway observes of itself or of one group, as JSON. Empty if it has withdrawn the observation.
+CREATE TABLE observations (
+    gateway TEXT NOT NULL REFERENCES gateway_observations (gateway) ON DELETE CASCADE,
+    subject TEXT NOT NULL,
+    version BIGINT NOT NULL,
+    observation TEXT NOT NULL,
+    PRIMARY KEY (gateway, subject)
+);
+CREATE INDEX observations_by_version ON observations (gateway, version);
 
 -- The change feed. Triggers add the table and key of each row that changes. The source `reset` means that anything
 -- may have changed.

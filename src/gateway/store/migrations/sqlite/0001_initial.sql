@@ -475,12 +475,22 @@ CREATE TABLE gateway_contacts (
     contacts BLOB NOT NULL
 ) STRICT;
 
--- Group health as each gateway observes it, as JSON.
+-- The version of each gateway's observations. A new epoch replaces all of them.
 CREATE TABLE gateway_observations (
     gateway TEXT NOT NULL PRIMARY KEY,
-    created_ms INTEGER NOT NULL,
-    observations TEXT NOT NULL
+    epoch INTEGER NOT NULL,
+    version INTEGER NOT NULL
 ) STRICT;
+
+-- What a gateway observes of itself or of one group, as JSON. Empty if it has withdrawn the observation.
+CREATE TABLE observations (
+    gateway TEXT NOT NULL REFERENCES gateway_observations (gateway) ON DELETE CASCADE,
+    subject TEXT NOT NULL,
+    version INTEGER NOT NULL,
+    observation TEXT NOT NULL,
+    PRIMARY KEY (gateway, subject)
+) STRICT;
+CREATE INDEX observations_by_version ON observations (gateway, version);
 
 -- Incremented whenever any process changes customers, groups or agents. Validates the cache in sql/lists.rs.
 CREATE TABLE list_version (number INTEGER NOT NULL) STRICT;

@@ -1,0 +1,107 @@
+use warren_core::group::timing::{Timing, millis};
+use warren_proxy::testing::{
+    add_offline_group, connect_agent, echo_handler, group_at, test_group_id,
+};
+use warren_store::GatewayRecord;
+
+use super::*;
+use crate::notifier::tests::event_task;
+
+/// Returns the observer of a gateway with 50 offline groups. Those of one `dir` share a store.
+async fn start_observer(dir: &tempfile::TempDir, number: u64) -> Observer {
+    let mut task = Arc::into_inner(event_task(dir).await).unwrap();
+    task.gateway = GatewayId::from_random(number);
+    let others = (1_001..1_050).map(GroupId::from_random);
+    for group in others.chain([test_group_id()]) {
+        add_offline_group(&task.registry, group);
+    }
+    Observer::new(Arc::new(task), 0)
+}
+
+async fn run_round(observer: &Observer, exchange: &mut Exchange<'_>, now_ms: u64) -> bool {
+    let record = GatewayRecord {
+        id: observer.task.gateway,
+        url: String::new(),
+        address: String::new(),
+        version: String::new(),
+        heartbeat_age_s: 0,
+    };
+    observer
+        .task
+        .store
+        .gateways()
+        .heartbeat(&record)
+        .await
+        .unwrap();
+    exchange.run_round(now_ms).await.unwrap()
+}
+
+#[tokio::test]
+async fn only_changed_groups_are_exchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let near = start_observer(&dir, 1).await;
+    let far = start_observer(&dir, 2).await;
+    let mut near_exchange = Exchange::new(&near);
+    let mut far_exchange = Exchange::new(&far);
+    let now_ms = millis(Timing::current().reconnect_grace);
+    let mut exchange = async || {
+        run_round(&far, &mut far_exchange, now_ms).await;
+        assert!(run_round(&near, &mut near_exchange, now_ms).await);
+    };
+    let count_rows_after = async |version| {
+        let observations = far.task.store.observations();
+        let rows = observations.list_changes(far.task.gateway, version).await;
+        rows.unwrap().len()
+    };
+    let is_down = || {
+        let alerts = near.group_alerts(test_group_id(), now_ms).unwrap();
+        !alerts.active.unwrap().is_empty()
+    };
+    let mut changed = near.task.registry.subscribe();
+    exchange().await;
+    assert_eq!(changed.take(now_ms).len(), 50);
+    assert_eq!(count_rows_after(0).await, 1, "the gateway's own report");
+    assert!(is_down());
+
+    let registry = &far.task.registry;
+    let agent = connect_agent(registry, 1, echo_handler).await;
+    group_at(1, &[1], &["db"]).report(registry, &agent.tunnel);
+    exchange().await;
+    assert_eq!(count_rows_after(1).await, 1);
+    assert_eq!(changed.take(now_ms), [test_group_id()].into());
+    assert!(!is_down());
+
+    exchange().await;
+    assert_eq!(count_rows_after(2).await, 0);
+    assert!(changed.take(now_ms).is_empty());
+
+    // The store loses the reports, and the gateway publishes them again.
+    far.task
+        .store
+        .gateways()
+        .deregister(far.task.gateway)
+        .await
+        .unwrap();
+    for _ in 0..2 {
+        run_round(&far, &mut far_exchange, now_ms).await;
+    }
+    assert_eq!(count_rows_after(0).await, 2);
+
+    registry.remove_group(test_group_id(), warren_tunnel::CloseReason::Revoked);
+    run_round(&far, &mut far_exchange, now_ms).await;
+    run_round(&near, &mut near_exchange, now_ms).await;
+    assert!(is_down());
+}
+
+#[tokio::test]
+async fn offline_groups_are_visited_again_when_the_grace_period_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let observer = start_observer(&dir, 1).await;
+    let mut changed = observer.task.registry.subscribe();
+    for group in changed.take(0) {
+        assert_eq!(observer.group_alerts(group, 0).unwrap().active, None);
+    }
+    let grace_ms = millis(Timing::current().reconnect_grace);
+    assert_eq!(changed.take(grace_ms - 1).len(), 0);
+    assert_eq!(changed.take(grace_ms).len(), 50);
+}
