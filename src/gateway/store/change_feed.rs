@@ -203,14 +203,15 @@ impl ChangeFeed {
     /// Deletes the changes that no gateway needs anymore. Never returns.
     pub(crate) async fn prune(&self) {
         loop {
-            let end = self
-                .0
-                .cursor
-                .lock()
-                .await
-                .as_ref()
-                .map(Cursor::oldest_unread);
+            let earlier = self.0.cursor.lock().await.clone();
             sleep(Duration::from_secs(2 * cursor::MAX_AGE_S)).await;
+            if self.poll().await.is_err() {
+                continue;
+            }
+            let current = self.0.cursor.lock().await.clone();
+            let end = earlier
+                .zip(current)
+                .and_then(|(earlier, current)| earlier.prunable_at(&current));
             let delete = sql("delete old changes", "DELETE FROM changes WHERE xid < $1");
             if let Err(error) = delete.bind(end).execute(&self.0.db).await {
                 debug!(error = &error as &dyn Error, "failed to delete old changes");

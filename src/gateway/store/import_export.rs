@@ -413,6 +413,7 @@ pub(crate) fn cached_table(name: &str) -> Option<&'static TableSchema> {
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
 const EPHEMERAL_TABLES: &[&str] = &[
+    "port_quarantines",
     "list_version",
     "idempotency_keys",
     "lease_audit",

@@ -138,7 +138,8 @@ impl RevocationJournal {
     }
 
     /// Returns the revocations that this process has learned of within `period`, as lines, for a
-    /// gateway that cannot read the database. If there are too many, the oldest are left out.
+    /// gateway that cannot read the database. If there are too many, it leaves out the oldest of
+    /// those that expire, which are mostly leases.
     pub fn export_recent(&self, period: Duration) -> String {
         let since = Instant::now().checked_sub(period);
         let state = self.state.lock();
@@ -147,7 +148,7 @@ impl RevocationJournal {
             .iter()
             .filter(|(_, at)| Some(**at) >= since)
             .collect();
-        recent.sort_by_key(|(_, at)| Reverse(**at));
+        recent.sort_by_key(|(record, at)| (record.expires_s.is_some(), Reverse(**at)));
         recent
             .into_iter()
             .take(MAX_EXPORTED)
@@ -430,5 +431,18 @@ mod tests {
         );
         journal.mark_unconfirmed();
         assert_eq!(journal.list_missing(before, 0, 9).len(), 2);
+    }
+
+    #[test]
+    fn leases_do_not_displace_other_revocations_from_an_export() {
+        let journal = RevocationJournal::default();
+        journal.add_stored([revocation(1, None)]);
+        let lease = |created_ms| Revocation {
+            created_ms,
+            ..revocation(2, Some(9))
+        };
+        journal.add_stored((0..MAX_EXPORTED as u64).map(lease));
+        let lines = journal.export_recent(Duration::MAX);
+        assert!(lines.contains(&format_line(&revocation(1, None))));
     }
 }

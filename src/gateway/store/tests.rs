@@ -30,7 +30,7 @@ use change_feed::{deleted_revocation_is_a_reset, feed_names_the_rows_that_change
 use concurrency::{racing_writers_never_exceed_a_quota, racing_writers_never_share_a_port_or_name};
 use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
-    resources_and_callers_cannot_take_each_others_ports,
+    longest_quarantine_of_any_gateway_applies, resources_and_callers_cannot_take_each_others_ports,
 };
 use group_states::{
     commit, contacts_are_listed_for_each_live_peer,
@@ -134,6 +134,7 @@ macro_rules! on_each_store {
 on_each_store![
     dedicated_port_has_one_caller_and_is_quarantined,
     dedicated_ports_follow_their_caller,
+    longest_quarantine_of_any_gateway_applies,
     resources_and_callers_cannot_take_each_others_ports,
     setting_keeps_first_value_until_swapped,
     names_are_unique_per_owner_and_reusable_after_deletion,

@@ -271,7 +271,8 @@ condition_kinds! {
             "stop the processes that hold the ports, or move the resources to other ports; the gateway keeps \
              retrying";
         StoreUnreachable: Warning "store_unreachable", "store is unreachable",
-            "restore the connection to the database; sessions continue, but admin changes and enrollment fail";
+            "restore the connection to the database; sessions continue, but admin changes, enrollment and new \
+             leases fail, and dedicated ports close after several minutes";
         StoreReadOnly: Warning "store_read_only", "store is read-only",
             "free disk space or make the database writable; sessions continue, but admin changes and \
              enrollment fail";

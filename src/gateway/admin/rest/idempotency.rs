@@ -106,6 +106,8 @@ async fn run_or_replay(
     let seal_key =
         OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
     let store = state.context.store.clone();
+    let tenant = user.scope.tenant();
+    let quotas = state.quotas.clone();
     head.extensions.insert(auth::Actor(user));
     let request = Request::from_parts(head, body.into());
     // Use a separate task, so that the response is saved even if the client disconnects.
@@ -131,6 +133,12 @@ async fn run_or_replay(
                 .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
                 .map_err(internal_error)?;
             let response = saved.may_have_changed().then_some(sealed.as_str());
+            // No key is evicted, so this quota is what bounds a tenant's keys.
+            if let (Some(tenant), Some(text)) = (tenant, response)
+                && !RequestAccount::is_lease()
+            {
+                quotas.charge_audit_entry(tenant, text.len());
+            }
             let expires_ms = RequestAccount::is_lease().then(|| now_ms() + LEASE_KEY_RETENTION_MS);
             if let Err(error) = store.idempotency_keys().complete_or_release(&keyed, response, expires_ms).await {
                 warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");

@@ -156,9 +156,15 @@ impl PeerConnector {
 
     async fn refresh_peers(&mut self) -> Result<(), StoreError> {
         let own = self.dialer.hello.gateway_id;
-        let mut all = with_cached_reads(self.store.gateways().list()).await?;
         // No gateway can record a heartbeat while the store is degraded.
         let has_heartbeats = self.store.health() == StoreHealth::Available;
+        // The local copy has no heartbeats, so every gateway in it would look dead.
+        let list = self.store.gateways().list();
+        let mut all = if has_heartbeats {
+            list.await?
+        } else {
+            with_cached_reads(list).await?
+        };
         self.dialer
             .peers
             .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());

@@ -101,9 +101,11 @@ impl Cursor {
         (self.next, self.in_progress.len())
     }
 
-    /// Returns an ID below which every transaction has ended and has been read.
-    pub(super) fn oldest_unread(&self) -> u64 {
-        self.in_progress.iter().copied().min().unwrap_or(self.next)
+    /// Returns the ID below which every transaction had ended when this cursor was read, unless the
+    /// database has been replaced since. `later` is the current cursor.
+    pub(super) fn prunable_at(&self, later: &Self) -> Option<u64> {
+        let oldest = self.in_progress.iter().copied().min().unwrap_or(self.next);
+        (self.lineage == later.lineage && self.next <= later.next).then_some(oldest)
     }
 
     fn is_valid_in(&self, snapshot: &Snapshot) -> bool {
@@ -176,6 +178,14 @@ mod tests {
         ] {
             assert_eq!(cursor.is_valid_in(&snapshot(later)), is_valid, "{later}");
         }
+    }
+
+    #[test]
+    fn changes_of_another_database_are_not_pruned() {
+        let cursor = |text| snapshot(text).into_cursor(None);
+        let earlier = cursor("5:9:5 8 1000 f 1");
+        assert_eq!(earlier.prunable_at(&cursor("9:9: 9 1120 f 1")), Some(5));
+        assert_eq!(earlier.prunable_at(&cursor("9:9: 9 1120 f 2")), None);
     }
 
     #[test]

@@ -39,13 +39,12 @@ impl CallerRepository<'_> {
     /// Fails if the name is in use, a declared token was revoked, the scope does not exist or the
     /// database operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
-        let mut tx = self
-            .db
-            .begin(
-                "create a caller",
-                WriteLock::Shared(Owner::from(&caller.scope)),
-            )
-            .await?;
+        // A declared token must not be revoked between its check and the commit.
+        let lock = match caller.is_token_declared {
+            true => WriteLock::Exclusive(Owner::from(&caller.scope)),
+            false => WriteLock::Shared(Owner::from(&caller.scope)),
+        };
+        let mut tx = self.db.begin("create a caller", lock).await?;
         insert(&mut tx, caller).await?;
         tx.commit().await
     }

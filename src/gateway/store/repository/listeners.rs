@@ -7,7 +7,7 @@ use warren_core::{
     id::{GroupId, Name, Tenant},
 };
 
-use super::dedicated_ports::MIN_REUSE_DELAY_S;
+use super::dedicated_ports::{MIN_REUSE_DELAY_S, longest_quarantine};
 use crate::{
     Result,
     db::{Database, DbRow, Statement, Transaction, sql},
@@ -89,8 +89,9 @@ pub(super) async fn apply_change(
              VALUES ($1, $2, $3, $4, $5, coalesce((SELECT customer FROM groups WHERE id = $3), $3)) \
              ON CONFLICT (port, host) DO UPDATE SET group_id = $3, resource = $4, type = $5, \
              tenant = excluded.tenant, released_s = NULL WHERE ports.released_s IS NOT NULL \
-             AND (ports.type IS NOT NULL OR ports.released_s <= {} - {MIN_REUSE_DELAY_S})",
-            tx.unix_time_sql()
+             AND (ports.type IS NOT NULL OR ports.released_s <= {} - {})",
+            tx.unix_time_sql(),
+            longest_quarantine(tx, &MIN_REUSE_DELAY_S.to_string())
         );
         let host = address
             .host

@@ -203,3 +203,20 @@ pub(super) async fn resources_and_callers_cannot_take_each_others_ports(fixture:
         1
     );
 }
+
+pub(super) async fn longest_quarantine_of_any_gateway_applies(fixture: TestStore) {
+    let store = &fixture.store;
+    let ports = store.dedicated_ports();
+    let site = create_group(store, 1).await;
+    let claim = async |number, resource| {
+        let caller = caller(number, &site, &[resource]);
+        let outcome = ports
+            .save_caller(None, &caller, &[port(1, &site, resource)], 0)
+            .await;
+        drop(store.callers().delete(caller.id).await);
+        matches!(outcome.unwrap(), PortSaveOutcome::Saved(_))
+    };
+    assert!(claim(1, "a").await && claim(2, "b").await);
+    ports.require_quarantine(QUARANTINE_S).await.unwrap();
+    assert!(!claim(3, "c").await);
+}

@@ -86,10 +86,14 @@ impl IngressInner {
         let activity = ports
             .read_activity(self.dedicated.quarantine.as_secs())
             .await?;
-        if let Some(activity) = activity
-            && let Err(error) = ports.save_activity(activity).await
-        {
-            report_store_error(&error);
+        if let Some(activity) = activity {
+            let saved = ports.save_activity(activity).await;
+            let required = ports
+                .require_quarantine(self.dedicated.quarantine.as_secs())
+                .await;
+            if let Err(error) = saved.and(required) {
+                report_store_error(&error);
+            }
         }
         Ok(activity)
     }

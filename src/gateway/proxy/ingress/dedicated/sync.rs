@@ -8,7 +8,9 @@ use std::{
 
 use tokio::time::sleep;
 use warren_net::sampled;
-use warren_store::{Keys, PortHolder, PortRecord, Table, clock::now_s, with_cached_reads};
+use warren_store::{
+    Credential, Keys, PortHolder, PortRecord, Table, clock::now_s, with_cached_reads,
+};
 
 use super::{DedicatedState, LeasedPort, MAX_STALENESS, report_store_error};
 use crate::{
@@ -111,6 +113,7 @@ impl IngressInner {
         loop {
             sleep(CHECK_INTERVAL).await;
             let now_s = now_s();
+            let journal = self.store.revocations().journal();
             let mut unavailable = 0;
             let mut state = self.dedicated.state.lock();
             let is_verified = self.are_leases_verified(self.dedicated.max_unverified_age());
@@ -125,7 +128,9 @@ impl IngressInner {
                 self.bind_leased_ports(&mut state, ports);
             }
             for leased in state.leased.values_mut() {
-                let is_valid = leased.lease.is_valid(now_s);
+                // During an outage, the journal may know more than the copy of the table.
+                let token = Credential::Token(leased.lease.token_hash());
+                let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
                 if !is_valid {
                     leased.lease.close();
                 }

@@ -283,6 +283,12 @@ CREATE INDEX ports_by_resource ON ports (group_id, resource);
 CREATE UNIQUE INDEX ports_by_caller ON ports (caller, group_id, resource) WHERE caller IS NOT NULL;
 CREATE INDEX ports_by_version ON ports (version);
 
+-- The quarantines that gateways rely on to serve dedicated ports without the store. The longest one applies to all.
+CREATE TABLE port_quarantines (
+    seconds INTEGER NOT NULL PRIMARY KEY,
+    expires_s INTEGER NOT NULL
+) STRICT;
+
 CREATE TABLE audit (
     number INTEGER PRIMARY KEY AUTOINCREMENT,
     at_ms INTEGER NOT NULL,

@@ -47,8 +47,8 @@ impl DedicatedPortRepository<'_> {
         quarantine_s: u64,
     ) -> Result<PortSaveOutcome> {
         let lock = match previous {
-            None => WriteLock::Shared(Owner::from(&caller.scope)),
-            Some(_) => WriteLock::Exclusive(Owner::from(&caller.scope)),
+            None if !caller.is_token_declared => WriteLock::Shared(Owner::from(&caller.scope)),
+            _ => WriteLock::Exclusive(Owner::from(&caller.scope)),
         };
         let mut tx = self
             .db
@@ -146,6 +146,21 @@ impl DedicatedPortRepository<'_> {
             .bind(ACTIVITY_KEY)
             .fetch_optional(self.db, |row| read_activity(row, max_gap_s))
             .await
+    }
+
+    /// Makes all gateways observe at least this quarantine, for twice its length. A gateway that
+    /// loses the store depends on that, whatever the others' settings are.
+    pub async fn require_quarantine(self, seconds: u64) -> Result<()> {
+        let text = format!(
+            "INSERT INTO port_quarantines (seconds, expires_s) VALUES ($1, {} + 2 * $1) \
+             ON CONFLICT (seconds) DO UPDATE SET expires_s = excluded.expires_s",
+            self.db.unix_time_sql()
+        );
+        sql("save the quarantine of dedicated ports", text)
+            .bind(seconds)
+            .execute(self.db)
+            .await
+            .map(drop)
     }
 
     /// Saves a result of [`Self::read_activity`].
@@ -297,13 +312,14 @@ async fn save_in_transaction(
     let now = tx.unix_time_sql();
     let first_version = version_floor(tx);
     let version = next_version(tx);
+    let quarantine = longest_quarantine(tx, "$6");
     let claim = format!(
         "INSERT INTO ports (port, group_id, resource, caller, tenant, version) \
          VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {first_version}) \
          ON CONFLICT (port, host) DO UPDATE SET group_id = $2, resource = $3, type = NULL, caller = $4, released_s = NULL, \
          tenant = excluded.tenant, version = {version} \
          WHERE ports.released_s <= {now} - CASE WHEN ports.type IS NOT NULL THEN {QUARANTINE_S} \
-         WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE $6 END \
+         WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE {quarantine} END \
          RETURNING {PORT_COLUMNS}"
     );
     // Two transactions that claim the same ports in different orders would deadlock.
@@ -399,6 +415,15 @@ fn release(tx: &Transaction, condition: &str) -> Statement {
          RETURNING {PORT_COLUMNS}"
     );
     sql("release dedicated ports", text)
+}
+
+/// Returns an SQL expression for the longest quarantine that any gateway requires, in seconds. It is
+/// at least `own`.
+pub(crate) fn longest_quarantine(tx: &Transaction, own: &str) -> String {
+    let now = tx.unix_time_sql();
+    format!(
+        "coalesce((SELECT max(seconds) FROM port_quarantines WHERE seconds > {own} AND expires_s > {now}), {own})"
+    )
 }
 
 /// Returns an SQL expression for the next version of a row of `ports`.
