@@ -32,7 +32,8 @@ FORMATS = {
     "seconds": st.builds("{}s".format, st.integers(0, 300)),
     "date-time": st.builds("{}-01-31T08:00:00Z".format, st.integers(1970, 9999)),
     "cursor": st.one_of(st.just(""), st.builds("gwy-0k3v9m2xqd.{}.{}".format, ports, ports)),
-    "page-token": st.sampled_from(["", "YWZ0ZXI6YQ"]),
+    "page-token": st.just(""),
+    "group-id": st.just("grp-n5wqaahkx0"),
     "config": st.one_of(
         st.just("{}"),
         st.builds("resources:\n  {}:\n    target: {}\n".format, names, targets),

@@ -63,7 +63,8 @@ export class Deployment {
       await deployment.api('POST', 'customers', { name, display_name: title });
     }
     for (const [group, site] of Object.entries(SITES)) await deployment.#startSite(group, site);
-    await waitFor('healthy groups', async () => !(await deployment.api('GET', 'groups')).unhealthy_size);
+    await waitFor('healthy groups', async () =>
+      (await deployment.api('GET', 'groups')).groups.every(({ state }) => state === 'healthy'));
     for (const group of Object.keys(SITES)) await deployment.#waitForVoters(group);
     deployment.#clients.forEach((startClient) => startClient());
     return deployment;

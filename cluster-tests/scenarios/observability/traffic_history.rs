@@ -319,4 +319,25 @@ fn history_of_two_gateways_agrees_with_their_metrics_and_respects_scopes() {
         &path,
         |traffic| (charted_bytes(traffic) - site_bytes).abs() < 1.0,
     );
+
+    drop(open);
+    site.agents
+        .iter_mut()
+        .for_each(|agent| agent.process.kill());
+    site.run_json(&["groups", "create", "a-sign-up"]);
+    site.upgrade_gateway(Default::default());
+    let usage = site.run_json(&["customers", "usage", "acme", "--days", "2"]);
+    let bytes = items(&usage["days"])
+        .iter()
+        .map(|day| day["bytes_to_target"].as_u64().unwrap());
+    assert_eq!(
+        bytes.sum::<u64>(),
+        1_000,
+        "usage survives a restart: {usage}"
+    );
+    eventually("the outage is ranked before the sign-up", TIMEOUT, || {
+        let status = site.run(&["status"]).try_json()?;
+        let states = items(&status["groups"]).iter().map(|group| &group["state"]);
+        (states.eq(["down", "awaiting_setup"]) && status["unhealthy_groups"] == 1).then_some(())
+    });
 }

@@ -82,6 +82,7 @@ serializable!(
     ListAuditResponse,
     ListCallersResponse,
     ListCustomersResponse,
+    CustomerUsage,
     ListDeliveriesResponse,
     ListGroupsResponse,
     ListLifecycleEventsResponse,

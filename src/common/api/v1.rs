@@ -4077,6 +4077,40 @@ pub struct ListCustomersResponse {
     pub total_size: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCustomerUsageRequest {
+    /// Customer name or ID.
+    #[prost(string, tag = "1")]
+    pub customer: ::prost::alloc::string::String,
+    /// Number of days to return, including today. The default is 30 and the maximum is 400.
+    #[prost(uint32, tag = "2")]
+    pub days: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CustomerUsage {
+    /// One entry for each day, including days without traffic, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub days: ::prost::alloc::vec::Vec<DailyUsage>,
+}
+/// The traffic of one day, from midnight to midnight UTC.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DailyUsage {
+    /// Start of the day.
+    #[prost(message, optional, tag = "1")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// New sessions, including those that failed to open.
+    #[prost(uint64, tag = "2")]
+    pub sessions: u64,
+    /// Sessions that failed to open or were reset, other than by their caller.
+    #[prost(uint64, tag = "3")]
+    pub failed_sessions: u64,
+    /// Bytes sent from callers to targets.
+    #[prost(uint64, tag = "4")]
+    pub bytes_to_target: u64,
+    /// Bytes sent from targets to callers.
+    #[prost(uint64, tag = "5")]
+    pub bytes_to_caller: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetCustomerRequest {
     /// Customer name or ID.
     #[prost(string, tag = "1")]
@@ -4191,9 +4225,15 @@ pub struct ListGroupsRequest {
     /// Return only groups whose full name (`CUSTOMER/GROUP`) or display name contains this string.
     #[prost(string, tag = "2")]
     pub search: ::prost::alloc::string::String,
-    /// Return only groups whose state is not `healthy`.
+    /// Return only groups that are down, degraded or at risk.
     #[prost(bool, tag = "3")]
     pub unhealthy: bool,
+    /// Return only groups in this state.
+    #[prost(enumeration = "GroupState", tag = "6")]
+    pub state: i32,
+    /// Return only the groups with these IDs.
+    #[prost(string, repeated, tag = "7")]
+    pub group_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Maximum number of results to return. By default, all results are returned.
     #[prost(uint32, tag = "4")]
     pub page_size: u32,
@@ -4215,12 +4255,9 @@ pub struct ListGroupsResponse {
     /// Pass this as `page_token` to get the next page. Empty on the last page.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
-    /// Number of matching groups across all pages, ignoring the `unhealthy` filter.
+    /// Number of matching results across all pages.
     #[prost(uint32, tag = "3")]
     pub total_size: u32,
-    /// Number of matching groups whose state is not `healthy`.
-    #[prost(uint32, tag = "4")]
-    pub unhealthy_size: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetGroupRequest {
@@ -4609,6 +4646,12 @@ pub struct ListAgentsRequest {
     /// Omit revoked agents.
     #[prost(bool, tag = "5")]
     pub exclude_revoked: bool,
+    /// Return only agents that run exactly this Warren version.
+    #[prost(string, tag = "6")]
+    pub version: ::prost::alloc::string::String,
+    /// Return only the agents of the groups with these IDs.
+    #[prost(string, repeated, tag = "7")]
+    pub group_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Return only results with exactly this external ID.
     #[prost(string, tag = "71")]
     pub external_id: ::prost::alloc::string::String,
@@ -5557,9 +5600,18 @@ pub struct GetOverviewRequest {
     /// Include only groups whose full name (`CUSTOMER/GROUP`) or display name contains this string, in the totals too.
     #[prost(string, tag = "3")]
     pub search: ::prost::alloc::string::String,
-    /// List only groups whose state is not `healthy`. The totals are not affected.
+    /// List only groups that are down, degraded or at risk. The totals are not affected.
     #[prost(bool, tag = "4")]
     pub unhealthy: bool,
+    /// List only groups in this state. The totals are not affected.
+    #[prost(enumeration = "GroupState", tag = "7")]
+    pub state: i32,
+    /// List only the groups with these IDs. The totals are not affected.
+    #[prost(string, repeated, tag = "8")]
+    pub group_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Return only `connected_groups`. Gateways use this to rank the groups that are connected to their peers.
+    #[prost(bool, tag = "9")]
+    pub connected_only: bool,
     /// Maximum number of groups to return. By default, all groups are returned.
     #[prost(uint32, tag = "5")]
     pub page_size: u32,
@@ -5569,12 +5621,18 @@ pub struct GetOverviewRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Overview {
-    /// Number of matching groups across all pages, ignoring the `unhealthy` filter.
+    /// Number of matching groups across all pages, ignoring `unhealthy`, `state` and `group_ids`.
     #[prost(uint32, tag = "1")]
     pub total_size: u32,
-    /// Number of matching groups whose state is not `healthy`.
+    /// Number of those groups that are down, degraded or at risk.
     #[prost(uint32, tag = "2")]
     pub unhealthy_size: u32,
+    /// Number of those groups that are down.
+    #[prost(uint32, tag = "15")]
+    pub down_size: u32,
+    /// Number of those groups that no agent has joined yet. They count as neither healthy nor unhealthy.
+    #[prost(uint32, tag = "16")]
+    pub awaiting_setup_size: u32,
     /// Number of agents, excluding revoked agents.
     #[prost(uint32, tag = "3")]
     pub agents: u32,
@@ -5596,7 +5654,7 @@ pub struct Overview {
     /// Traffic over time.
     #[prost(message, optional, tag = "9")]
     pub total: ::core::option::Option<TrafficSeries>,
-    /// Unhealthy groups, then healthy ones. Each set is sorted by customer, then by name.
+    /// Sorted by state (down, degraded, at risk, healthy, awaiting setup), then by customer and name.
     #[prost(message, repeated, tag = "10")]
     pub groups: ::prost::alloc::vec::Vec<GroupActivity>,
     /// Pass this as `page_token` to get the next page. Empty on the last page.
@@ -5611,6 +5669,22 @@ pub struct Overview {
     /// Gateways whose traffic is missing from this response.
     #[prost(message, repeated, tag = "14")]
     pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+    /// The matching groups that have an online agent. Empty unless the request has `connected_only`.
+    #[prost(message, repeated, tag = "17")]
+    pub connected_groups: ::prost::alloc::vec::Vec<ConnectedGroup>,
+}
+/// The state of a group that has an online agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectedGroup {
+    /// Group ID.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Overall health of the group.
+    #[prost(enumeration = "GroupState", tag = "2")]
+    pub state: i32,
+    /// Number of agents that have a working tunnel.
+    #[prost(uint32, tag = "3")]
+    pub online_agents: u32,
 }
 /// A group with a summary of its traffic.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7501,6 +7575,31 @@ pub mod customers_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Customers", "Get"));
             self.inner.unary(req, path, codec).await
         }
+        /// Get a customer's usage
+        ///
+        /// Returns the daily sessions and bytes of a customer's groups, added up over all gateways. Gateways save their
+        /// counts once a minute and when they stop. Days are kept for 400 days.
+        pub async fn get_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetCustomerUsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::CustomerUsage>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Customers/GetUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Customers", "GetUsage"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Update a customer
         ///
         /// Changes a customer's display name, external ID or labels. Omitted fields keep their values.
@@ -7591,6 +7690,14 @@ pub mod customers_server {
             &self,
             request: tonic::Request<super::GetCustomerRequest>,
         ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status>;
+        /// Get a customer's usage
+        ///
+        /// Returns the daily sessions and bytes of a customer's groups, added up over all gateways. Gateways save their
+        /// counts once a minute and when they stop. Days are kept for 400 days.
+        async fn get_usage(
+            &self,
+            request: tonic::Request<super::GetCustomerUsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::CustomerUsage>, tonic::Status>;
         /// Update a customer
         ///
         /// Changes a customer's display name, external ID or labels. Omitted fields keep their values.
@@ -7806,6 +7913,51 @@ pub mod customers_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Customers/GetUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetUsageSvc<T: Customers>(pub Arc<T>);
+                    impl<
+                        T: Customers,
+                    > tonic::server::UnaryService<super::GetCustomerUsageRequest>
+                    for GetUsageSvc<T> {
+                        type Response = super::CustomerUsage;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetCustomerUsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Customers>::get_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetUsageSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

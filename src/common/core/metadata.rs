@@ -38,13 +38,13 @@ pub struct MetadataUpdate {
 }
 
 /// Selects objects in a list. The default selects all of them.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataFilter {
     /// In lowercase.
-    search: String,
-    external_id: String,
+    pub search: String,
+    pub external_id: String,
     /// Required keys, each with its value unless any value matches.
-    labels: Vec<(String, Option<String>)>,
+    pub labels: Vec<(String, Option<String>)>,
 }
 
 /// An invalid value. It is never quoted, because it may contain control characters.
@@ -171,18 +171,23 @@ impl MetadataFilter {
     ///
     /// # Errors
     ///
-    /// Fails if there are too many labels, or one has an invalid key.
+    /// Fails if there are too many labels, one has an invalid key, or a value is too long or has
+    /// control characters.
     pub fn parse(
         search: &str,
         external_id: &str,
         labels: &[String],
     ) -> Result<Self, MetadataError> {
+        check_text("search", search, MAX_VALUE_CHARS)?;
+        check_text("external_id", external_id, MAX_VALUE_CHARS)?;
         check_label_count(labels.len())?;
         let labels = labels.iter().enumerate().map(|(index, text)| {
             let (key, value) = text
                 .split_once('=')
                 .map_or((&**text, None), |(key, value)| (key, Some(value)));
-            check_label_key(&format!("labels[{index}]"), key)?;
+            let field = format!("labels[{index}]");
+            check_label_key(&field, key)?;
+            check_text(&field, value.unwrap_or_default(), MAX_VALUE_CHARS)?;
             Ok((key.to_owned(), value.map(str::to_owned)))
         });
         let labels = labels.collect::<Result<_, MetadataError>>()?;

@@ -27,7 +27,7 @@ mod lookup;
 pub(crate) mod pagination;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
-mod scoped_store;
+pub(crate) mod scoped_store;
 pub(crate) mod scoped_traffic;
 
 /// The admin API as seen by one user, for one request.

@@ -31,6 +31,7 @@ mod idempotency;
 mod malformed;
 mod metadata;
 mod pagination;
+mod request_cost;
 mod rest;
 mod scopes;
 mod sdk_document;

@@ -80,6 +80,20 @@ pub(crate) fn timestamp_millis(
     Ok(time::to_millis(value))
 }
 
+/// Maximum length of a text filter, in characters.
+pub(crate) const MAX_FILTER_CHARS: usize = 255;
+
+/// Returns `None` for an empty filter. Control characters are rejected, because PostgreSQL fails on
+/// a NUL.
+pub(crate) fn text_filter(field: &str, text: String) -> Result<Option<String>, Problem> {
+    if text.chars().count() > MAX_FILTER_CHARS || text.contains(char::is_control) {
+        let message =
+            format!("must have at most {MAX_FILTER_CHARS} characters, and no control characters");
+        return Err(Problem::invalid_field(field, message));
+    }
+    Ok(Some(text).filter(|text| !text.is_empty()))
+}
+
 /// The error for a `page_token` that no earlier response contained.
 pub(crate) fn invalid_page_token() -> Problem {
     Problem::invalid_field(

@@ -258,6 +258,18 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of connections, tunnels and requests that were rejected, by reason.",
     ),
     metric(
+        warren_store::STORE_STATEMENTS_TOTAL,
+        Counter,
+        &[],
+        "Number of SQL statements sent to the store.",
+    ),
+    metric(
+        warren_store::STORE_ROWS_TOTAL,
+        Counter,
+        &[],
+        "Number of rows that SQL statements returned or changed.",
+    ),
+    metric(
         warren_store::audit_writer::AUDIT_ENTRIES_DROPPED_TOTAL,
         Counter,
         &["reason"],

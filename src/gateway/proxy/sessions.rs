@@ -23,6 +23,7 @@ use warren_core::{
     trace::SpanId,
 };
 use warren_net::line_appender::LineAppender;
+use warren_store::repository::daily_usage::UnsavedUsage;
 
 use crate::registry::Registry;
 use history::SessionHistory;
@@ -81,6 +82,7 @@ pub struct SessionLog {
     gateway: Arc<OnceLock<GatewayId>>,
     /// It has a lock of its own, so that reading it never delays a session.
     traffic: Arc<RwLock<TrafficHistory>>,
+    unsaved_usage: Arc<Mutex<UnsavedUsage>>,
 }
 
 #[derive(Debug, Default)]
@@ -405,9 +407,15 @@ impl SessionLog {
             }
         }
         let sample = std::mem::take(&mut self.state.lock().sample);
+        sample.add_to_usage(&mut self.unsaved_usage.lock(), now_s);
         self.traffic.write().record(sample, now_s, |group| {
             group == NO_GROUP || group_exists(group)
         });
+    }
+
+    /// Returns the usage that has been sampled since the last call.
+    pub fn take_usage(&self) -> UnsavedUsage {
+        std::mem::take(&mut self.unsaved_usage.lock())
     }
 
     /// Returns the traffic history of all groups.

@@ -77,6 +77,7 @@ mod handover;
 mod isolation;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use advertised_urls::UrlAdvertisement;
 pub use handover::GatewayHandover;
@@ -437,6 +438,12 @@ impl Gateway {
             async move { callers.revalidate_tokens_forever().await }.boxed(),
         ]
         .map(tokio::spawn);
+        let sessions_ended = CancellationToken::new();
+        let usage_task = tokio::spawn(usage::save_usage(
+            components.sessions.clone(),
+            store.clone(),
+            sessions_ended.clone(),
+        ));
         // Only a shared store has other gateways.
         let dialing = CancellationToken::new();
         let peering_task = store
@@ -502,6 +509,8 @@ impl Gateway {
             .iter()
             .chain(&owner_tasks)
             .for_each(JoinHandle::abort);
+        sessions_ended.cancel();
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, usage_task).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, audit_writer::flush_file(store)).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);

@@ -35,7 +35,6 @@ use crate::{
 };
 
 mod batched_fsync;
-mod list_cache;
 mod listen_notify;
 mod migrations;
 mod postgres;
@@ -43,14 +42,15 @@ mod replica;
 mod row;
 mod sqlite;
 mod statement;
+pub(crate) mod work_counter;
 mod write_lock;
 
 use batched_fsync::Wal;
-pub(crate) use list_cache::{ListCache, ListCaches};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
+use work_counter::WorkCounter;
 pub(crate) use write_lock::{Owner, WriteLock};
 
 /// Timeout for getting a connection from the pool.
@@ -100,6 +100,7 @@ pub(crate) struct Database {
     journal: RevocationJournal,
     /// Notified after each write of this process.
     written: Arc<Notify>,
+    pub(crate) work: WorkCounter,
 }
 
 #[derive(Debug, Clone)]
@@ -128,6 +129,7 @@ pub(crate) struct ConnectionGuard {
     in_flight: bool,
     in_transaction: bool,
     timeout: Duration,
+    work: WorkCounter,
 }
 
 /// A transaction, which is rolled back unless [`Transaction::commit`] succeeds.
@@ -169,6 +171,7 @@ impl Database {
             fallback: Arc::default(),
             journal: RevocationJournal::default(),
             written: Arc::default(),
+            work: WorkCounter::default(),
         })
     }
 
@@ -180,6 +183,7 @@ impl Database {
             fallback: Arc::default(),
             journal: RevocationJournal::default(),
             written: Arc::default(),
+            work: WorkCounter::default(),
         }
     }
 
@@ -336,6 +340,7 @@ impl Database {
                 in_flight: false,
                 in_transaction: false,
                 timeout: RESPONSE_TIMEOUT,
+                work: self.work.clone(),
             })
         })
     }
@@ -548,6 +553,7 @@ impl ConnectionGuard {
                 }
             };
             self.finish_statement(operation, result)
+                .inspect(|rows| self.work.add_rows(*rows))
         })
     }
 
@@ -571,6 +577,7 @@ impl ConnectionGuard {
                 }
             };
             self.finish_statement(operation, result)
+                .inspect(|rows: &Vec<DbRow>| self.work.add_rows(rows.len() as u64))
         })
     }
 
@@ -597,6 +604,7 @@ impl ConnectionGuard {
 
     fn start_statement(&mut self, operation: &'static str) -> Result<&mut AnyPoolConnection> {
         self.in_flight = true;
+        self.work.add_statement();
         self.connection
             .as_mut()
             .ok_or_else(|| classify_error(operation, sqlx::Error::PoolClosed))

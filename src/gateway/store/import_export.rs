@@ -91,7 +91,7 @@ const fn auto_increment_table(
     }
 }
 
-static TABLES: [TableSchema; 21] = [
+static TABLES: [TableSchema; 22] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -112,6 +112,7 @@ static TABLES: [TableSchema; 21] = [
         "id",
         &[
             ("id", Text),
+            ("sort_key", Text),
             ("name", Text),
             ("customer", Text),
             ("created_s", Number),
@@ -123,6 +124,18 @@ static TABLES: [TableSchema; 21] = [
             ("display_name", Text),
             ("external_id", Text),
             ("labels", Text),
+        ],
+    ),
+    table(
+        "daily_usage",
+        "customer, day",
+        &[
+            ("customer", Text),
+            ("day", Number),
+            ("sessions", Number),
+            ("failed_sessions", Number),
+            ("bytes_to_target", Number),
+            ("bytes_to_caller", Number),
         ],
     ),
     table(
@@ -255,6 +268,7 @@ static TABLES: [TableSchema; 21] = [
         "id",
         &[
             ("id", Text),
+            ("sort_key", Text),
             ("name", Text),
             ("role", Text),
             ("customer", Text),
@@ -286,6 +300,7 @@ static TABLES: [TableSchema; 21] = [
         "id",
         &[
             ("id", Text),
+            ("sort_key", Text),
             ("name", Text),
             ("customer", Text),
             ("group_id", Text),
@@ -321,6 +336,7 @@ static TABLES: [TableSchema; 21] = [
         "id",
         &[
             ("id", Text),
+            ("sort_key", Text),
             ("customer", Text),
             ("url", Text),
             ("event_types", Text),
@@ -414,7 +430,6 @@ pub(crate) fn cached_table(name: &str) -> Option<&'static TableSchema> {
 #[cfg(test)]
 const EPHEMERAL_TABLES: &[&str] = &[
     "port_quarantines",
-    "list_version",
     "idempotency_keys",
     "lease_audit",
     "changes",

@@ -35,13 +35,15 @@ pub mod testing;
 pub use cache_file::StoreCacheConfig;
 pub use change_feed::{ChangeFeed, Changes, Keys, Subscription, Table};
 pub use db::with_cached_reads;
-use db::{ChangeListener, Database, ListCaches, ListenerTimeouts};
+pub use db::work_counter::{STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork};
+use db::{ChangeListener, Database, ListenerTimeouts};
 pub use error::{Result, StoreError};
 pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
+pub use repository::selection::{Page, Selection};
 pub use repository::usage::with_tenant_account;
 pub use revocation_journal::RevocationJournal;
 
@@ -51,7 +53,6 @@ pub struct Store {
     database: Database,
     change_feed: ChangeFeed,
     change_listener: ChangeListener,
-    list_caches: Arc<ListCaches>,
     health: watch::Sender<StoreHealth>,
     audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     has_successor: Arc<AtomicBool>,
@@ -102,7 +103,6 @@ impl Store {
             change_feed: ChangeFeed::new(database.clone()),
             database,
             change_listener: ChangeListener::default(),
-            list_caches: Arc::default(),
             health: watch::Sender::default(),
             audit_file: Arc::default(),
             has_successor: Arc::default(),
@@ -131,6 +131,11 @@ impl Store {
     pub async fn close(&self) {
         self.change_listener.stop();
         self.database.close().await;
+    }
+
+    /// Returns how many statements and rows this store and its clones have processed.
+    pub fn work(&self) -> StoreWork {
+        self.database.work.total()
     }
 
     /// Whether other gateways can use this store too, which is the case for PostgreSQL.

@@ -11,6 +11,7 @@ pub mod alert_observations;
 pub mod audit_log;
 pub mod callers;
 pub mod customers;
+pub mod daily_usage;
 mod enrollment;
 pub mod gateways;
 pub mod group_states;
@@ -25,6 +26,7 @@ pub mod notifier;
 pub mod registration_tokens;
 pub mod resource_metadata;
 pub mod revocations;
+pub mod selection;
 pub mod settings;
 pub mod usage;
 pub mod users;
@@ -45,12 +47,14 @@ impl Store {
         customers::CustomerRepository { db: &self.database }
     }
 
+    /// Each customer's sessions and bytes per day.
+    pub fn daily_usage(&self) -> daily_usage::DailyUsageRepository<'_> {
+        daily_usage::DailyUsageRepository { db: &self.database }
+    }
+
     /// Agent groups.
     pub fn groups(&self) -> groups::GroupRepository<'_> {
-        groups::GroupRepository {
-            db: &self.database,
-            cache: &self.list_caches.groups,
-        }
+        groups::GroupRepository { db: &self.database }
     }
 
     /// Each group's signed config, its history, and the record of its site.
@@ -75,10 +79,7 @@ impl Store {
 
     /// Enrolled agents and their revocations.
     pub fn agents(&self) -> agents::AgentRepository<'_> {
-        agents::AgentRepository {
-            db: &self.database,
-            cache: &self.list_caches.agents,
-        }
+        agents::AgentRepository { db: &self.database }
     }
 
     /// The record of every credential that was deleted, rotated or revoked.

@@ -23,6 +23,7 @@ mod group_states;
 mod metadata;
 mod outage;
 mod revocations;
+mod selection;
 mod tls;
 mod webhooks;
 
@@ -46,6 +47,7 @@ use revocations::{
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired, revoked_token_cannot_be_declared_again,
 };
+use selection::{filters_match_like_the_metadata_filter, selections_are_scoped_and_paged};
 use webhooks::{
     alerts_share_the_outbox_but_reach_only_their_receiver,
     deliveries_are_ordered_per_group_and_pruned,
@@ -132,11 +134,14 @@ macro_rules! on_each_store {
 }
 
 on_each_store![
+    filters_match_like_the_metadata_filter,
+    selections_are_scoped_and_paged,
     dedicated_port_has_one_caller_and_is_quarantined,
     dedicated_ports_follow_their_caller,
     longest_quarantine_of_any_gateway_applies,
     resources_and_callers_cannot_take_each_others_ports,
     setting_keeps_first_value_until_swapped,
+    usage_is_added_up_per_customer_and_expires,
     names_are_unique_per_owner_and_reusable_after_deletion,
     concurrent_enrollments_respect_max_uses,
     same_key_gets_same_agent_with_any_token,
@@ -295,6 +300,41 @@ async fn enroll_agent(
         .unwrap()
         .unwrap()
         .agent
+}
+
+async fn usage_is_added_up_per_customer_and_expires(fixture: TestStore) {
+    use repository::daily_usage::{RETENTION_DAYS, UnsavedUsage, Usage};
+
+    let store = &fixture.store;
+    let acme = create_customer(store, 1, "acme").await;
+    for group in [
+        group_record(1, "a", Some(&acme)),
+        group_record(2, "b", Some(&acme)),
+        group_record(3, "c", None),
+    ] {
+        store.groups().create(&group).await.unwrap();
+    }
+    let usage = |times: u64| Usage {
+        sessions: 2 * times,
+        failed_sessions: times,
+        bytes_to_target: times << 40,
+        bytes_to_caller: 3 * times,
+    };
+    // Most of these groups do not exist, and they take more than one statement.
+    let add = async |day: u64| {
+        let mut unsaved: UnsavedUsage = (1..300)
+            .map(|number| ((day, GroupId::from_random(number)), usage(1)))
+            .collect();
+        store.daily_usage().add(&mut unsaved).await.unwrap();
+        assert!(unsaved.is_empty());
+    };
+    tokio::join!(add(10), add(10), add(11));
+    let list = async |first_day| store.daily_usage().list(acme.id, first_day).await.unwrap();
+    assert_eq!(list(0).await, [(10, usage(4)), (11, usage(2))].into());
+    assert_eq!(list(11).await, [(11, usage(2))].into());
+    let later = 10 + u64::from(RETENTION_DAYS);
+    add(later).await;
+    assert_eq!(list(0).await, [(11, usage(2)), (later, usage(2))].into());
 }
 
 async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {

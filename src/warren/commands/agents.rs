@@ -33,6 +33,9 @@ pub(crate) enum AgentsCommand {
         /// Show only agents that belong to this customer (name or ID)
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
+        /// Show only agents that run exactly this Warren version
+        #[arg(long, value_name = "VERSION")]
+        agent_version: Option<String>,
         #[command(flatten)]
         filter: FilterArgs,
         #[command(flatten)]
@@ -137,6 +140,7 @@ pub(crate) async fn run(
             group,
             all,
             customer,
+            agent_version,
             filter,
             pagination: PaginationArgs { limit, page_token },
         } => {
@@ -151,6 +155,8 @@ pub(crate) async fn run(
                 page_size: limit,
                 page_token,
                 exclude_revoked,
+                version: agent_version.unwrap_or_default(),
+                group_ids: Vec::new(),
             };
             let response = with_deadline(api.agents().list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);

@@ -35,6 +35,16 @@ pub(crate) enum CustomersCommand {
         /// Customer name or ID
         customer: String,
     },
+    /// Show a customer's sessions and bytes per day
+    ///
+    /// Days run from midnight to midnight UTC. Gateways save their counts once a minute.
+    Usage {
+        /// Customer name or ID
+        customer: String,
+        /// Number of days to show, including today (at most 400)
+        #[arg(long, value_name = "N", default_value_t = 30)]
+        days: u32,
+    },
     /// Change a customer's display name, external ID, labels or quotas
     #[command(override_usage = "warren customers update <OPTIONS> <CUSTOMER>")]
     #[command(group = MetadataArgs::required_group().arg("quotas"))]
@@ -120,6 +130,10 @@ pub(crate) async fn run(
             let response =
                 with_deadline(customers.get(v1::GetCustomerRequest { customer })).await?;
             format.show(&response)
+        }
+        CustomersCommand::Usage { customer, days } => {
+            let request = v1::GetCustomerUsageRequest { customer, days };
+            format.show(&with_deadline(customers.get_usage(request)).await?)
         }
         CustomersCommand::Delete { customer } => {
             let response = with_deadline(customers.delete(v1::DeleteCustomerRequest {

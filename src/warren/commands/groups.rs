@@ -1,6 +1,6 @@
 //! `warren groups`: manages groups and shows their health.
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use warren_api::v1;
 use warren_core::{
     bandwidth::BandwidthLimit,
@@ -44,9 +44,12 @@ pub(crate) enum GroupsCommand {
         customer: Option<String>,
         #[command(flatten)]
         filter: FilterArgs,
-        /// Show only groups that are not healthy
+        /// Show only groups that are down, degraded or at risk
         #[arg(long = "unhealthy")]
         unhealthy: bool,
+        /// Show only groups in this state
+        #[arg(long, value_name = "STATE", conflicts_with = "unhealthy")]
+        state: Option<GroupStateArg>,
         #[command(flatten)]
         pagination: PaginationArgs,
     },
@@ -124,6 +127,27 @@ pub(crate) enum GroupsCommand {
     },
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum GroupStateArg {
+    Down,
+    Degraded,
+    AtRisk,
+    Healthy,
+    AwaitingSetup,
+}
+
+impl From<GroupStateArg> for v1::GroupState {
+    fn from(state: GroupStateArg) -> Self {
+        match state {
+            GroupStateArg::Down => Self::Down,
+            GroupStateArg::Degraded => Self::Degraded,
+            GroupStateArg::AtRisk => Self::AtRisk,
+            GroupStateArg::Healthy => Self::Healthy,
+            GroupStateArg::AwaitingSetup => Self::AwaitingSetup,
+        }
+    }
+}
+
 pub(crate) async fn run(
     command: ApiCommand<GroupsCommand>,
     format: OutputFormat,
@@ -162,6 +186,7 @@ pub(crate) async fn run(
             customer,
             filter,
             unhealthy,
+            state,
             pagination: PaginationArgs { limit, page_token },
         } => {
             let customer = customer.unwrap_or_default();
@@ -171,6 +196,8 @@ pub(crate) async fn run(
                 external_id: filter.external_id.unwrap_or_default(),
                 labels: filter.labels,
                 unhealthy,
+                state: state.map(v1::GroupState::from).unwrap_or_default().into(),
+                group_ids: Vec::new(),
                 page_size: limit,
                 page_token,
             };

@@ -2,7 +2,7 @@
 
 use warren_api::{enum_names::ApiEnum, v1};
 
-use super::{format_labels, long_time, or, render_metadata, short_time};
+use super::{format_bytes, format_labels, long_time, or, render_metadata, short_time};
 use crate::output::{TableRow, TextPage, View, cells};
 
 impl TableRow for v1::Customer {
@@ -43,6 +43,29 @@ impl View for v1::Customer {
         page.field("groups", self.groups.join(", "));
         page.field("quotas", quotas.join(", "));
         page.field("created", long_time(self.create_time));
+    }
+}
+
+impl View for v1::CustomerUsage {
+    fn render(&self, page: &mut TextPage) {
+        let row = |day: &v1::DailyUsage| {
+            let start = jiff::Timestamp::from_second(day.start_time.unwrap_or_default().seconds);
+            vec![
+                start.unwrap_or_default().strftime("%F").to_string(),
+                day.sessions.to_string(),
+                day.failed_sessions.to_string(),
+                format_bytes(day.bytes_to_target),
+                format_bytes(day.bytes_to_caller),
+            ]
+        };
+        let columns = [
+            "DAY (UTC)",
+            "SESSIONS",
+            "FAILED",
+            "TO TARGETS",
+            "TO CALLERS",
+        ];
+        page.table(&columns, self.days.iter().map(row));
     }
 }
 

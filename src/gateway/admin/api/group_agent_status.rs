@@ -46,7 +46,7 @@ pub(crate) struct GroupOverview {
 /// The reason code for a group that has no enrolled agents.
 const NO_AGENTS: &str = "no_agents";
 /// How many groups are evaluated before yielding, so that a long list does not stall sessions.
-const GROUPS_PER_YIELD: usize = 64;
+pub(super) const GROUPS_PER_YIELD: usize = 64;
 
 impl ScopedApi {
     /// Loads the agents of all `groups` with one store query, and evaluates each group's health.
@@ -54,26 +54,10 @@ impl ScopedApi {
         &self,
         groups: Vec<GroupRecord>,
     ) -> Result<Vec<GroupOverview>, Problem> {
-        if let [group] = groups.as_slice() {
-            return Ok(vec![self.load_overview(group.clone()).await?]);
-        }
-        Ok(self
-            .build_overviews(groups, &self.store.agents().await?)
-            .await)
-    }
-
-    /// Evaluates the health of each group. `all_agents` may include the agents of other groups.
-    pub(crate) async fn build_overviews(
-        &self,
-        groups: Vec<GroupRecord>,
-        all_agents: &[AgentRecord],
-    ) -> Vec<GroupOverview> {
-        let mut agents: BTreeMap<_, _> =
-            groups.iter().map(|group| (group.id, Vec::new())).collect();
-        for agent in all_agents {
-            if let Some(group_agents) = agents.get_mut(&agent.group) {
-                group_agents.push(agent.clone());
-            }
+        let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+        let mut agents = BTreeMap::<_, Vec<_>>::new();
+        for agent in self.store.agents().find_by_groups(&ids).await? {
+            agents.entry(agent.group).or_default().push(agent);
         }
         let mut all = Vec::with_capacity(groups.len());
         for group in groups {
@@ -83,7 +67,7 @@ impl ScopedApi {
             let group_agents = agents.remove(&group.id).unwrap_or_default();
             all.push(self.build_overview(group, group_agents));
         }
-        all
+        Ok(all)
     }
 
     pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {

@@ -1,23 +1,29 @@
-//! Summarizes groups for lists. Every page reports totals, so groups outside the page must be cheap
-//! to evaluate.
+//! Summarizes groups for lists, and ranks them by state.
+//!
+//! Health is not in the store, so ranking and filtering by state use each gateway's memory. Only the
+//! groups of the requested page are then read from the store.
 
 use std::collections::BTreeMap;
 
-use warren_api::{time, v1::Group};
-use warren_core::status::GroupHealth;
+use tokio::task::yield_now;
+use warren_api::{
+    time,
+    v1::{GetOverviewRequest, Group, GroupState, Overview},
+};
+use warren_core::id::GroupId;
 use warren_proxy::registry::HealthSummary;
 use warren_store::{GroupRecord, clock::now_ms};
 
 use super::{
     ScopedApi,
-    group_agent_status::{GroupOverview, group_health_to_proto},
+    group_agent_status::{GROUPS_PER_YIELD, GroupOverview, group_health_to_proto},
     pagination::count_u32,
+    scoped_store::ListedGroup,
 };
-use crate::error::Problem;
+use crate::{error::Problem, peers::forward::FanoutContext, validate};
 
-/// If more groups than this are listed, their cached health is used instead of being evaluated
-/// again.
-const MAX_FRESHLY_EVALUATED_GROUPS: usize = 100;
+/// Maximum number of entries in a `group_ids` filter.
+pub(crate) const MAX_GROUP_IDS: usize = 1_000;
 
 /// The data of a list entry, before conversion to protobuf.
 pub(crate) struct GroupSummary {
@@ -27,52 +33,140 @@ pub(crate) struct GroupSummary {
     pub(crate) agents: u32,
 }
 
-/// Summarizes `groups`, in no particular order.
-pub(crate) async fn summarize_groups(
-    api: &ScopedApi,
-    groups: Vec<GroupRecord>,
-) -> Result<Vec<GroupSummary>, Problem> {
-    if groups.len() <= MAX_FRESHLY_EVALUATED_GROUPS {
-        return Ok(api
-            .load_overviews(groups)
-            .await?
-            .iter()
-            .map(GroupSummary::from)
-            .collect());
+/// What ranking and totals need to know about a group.
+#[derive(Clone)]
+pub(crate) struct AssessedGroup {
+    pub(crate) group: ListedGroup,
+    pub(crate) state: GroupState,
+    pub(crate) online_agents: u32,
+}
+
+/// The `state` and `unhealthy` filters of a request.
+#[derive(Clone, Copy)]
+pub(crate) struct StateFilter {
+    pub(crate) state: GroupState,
+    pub(crate) unhealthy: bool,
+}
+
+impl StateFilter {
+    pub(crate) fn is_empty(self) -> bool {
+        self.state == GroupState::Unspecified && !self.unhealthy
     }
-    let all_agents = api.store.agents().await?;
-    let mut counts = BTreeMap::<_, (u32, usize)>::new();
-    for agent in all_agents.iter().filter(|agent| !agent.is_revoked()) {
-        let (agents, enrolled) = counts.entry(agent.group).or_default();
-        *agents += 1;
-        *enrolled += usize::from(agent.is_admitted());
+
+    pub(crate) fn matches(self, state: GroupState) -> bool {
+        [GroupState::Unspecified, state].contains(&self.state)
+            && (!self.unhealthy || is_unhealthy(state))
     }
-    let mut summaries = Vec::with_capacity(groups.len());
-    let mut stale = Vec::new();
-    let now_ms = now_ms();
-    for group in groups {
-        let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
-        match api
-            .context
-            .registry
-            .health()
-            .cached_group_health(group.id, enrolled, now_ms)
-        {
-            Some(health) => summaries.push(GroupSummary {
+}
+
+/// Whether a group needs attention. One that no agent has joined yet has no users to fail.
+pub(crate) const fn is_unhealthy(state: GroupState) -> bool {
+    matches!(
+        state,
+        GroupState::Down | GroupState::Degraded | GroupState::AtRisk
+    )
+}
+
+/// Returns a digit that sorts the most severe state first.
+pub(crate) const fn severity_rank(state: GroupState) -> u8 {
+    match state {
+        GroupState::Down => 0,
+        GroupState::Degraded => 1,
+        GroupState::AtRisk => 2,
+        GroupState::Healthy => 3,
+        GroupState::AwaitingSetup | GroupState::Unspecified => 4,
+    }
+}
+
+pub(crate) fn parse_group_ids(ids: &[String]) -> Result<Vec<GroupId>, Problem> {
+    if ids.len() > MAX_GROUP_IDS {
+        let message = format!("must have at most {MAX_GROUP_IDS} entries");
+        return Err(Problem::invalid_field("group_ids", message));
+    }
+    ids.iter()
+        .map(|id| validate::parse_field("group_ids", id))
+        .collect()
+}
+
+/// Formats a `group_ids` filter for peer gateways. If there are too many, it selects all groups.
+pub(crate) fn format_group_ids(ids: &[GroupId]) -> Vec<String> {
+    match ids.len() {
+        0..=MAX_GROUP_IDS => ids.iter().map(ToString::to_string).collect(),
+        _ => Vec::new(),
+    }
+}
+
+impl ScopedApi {
+    /// Returns the latest known state of each group, without reading the store. For a group that
+    /// has no tunnel here, that is the state at a peer gateway that has one. All groups must belong
+    /// to `customer`, unless it is empty.
+    pub(crate) async fn assess_groups(
+        &self,
+        fanout: Option<&FanoutContext>,
+        customer: &str,
+        groups: Vec<ListedGroup>,
+    ) -> Vec<AssessedGroup> {
+        let health = self.context.registry.health();
+        let mut all = Vec::with_capacity(groups.len());
+        let mut remote = BTreeMap::new();
+        for group in groups {
+            if all.len() % GROUPS_PER_YIELD == 0 {
+                yield_now().await;
+            }
+            let enrolled = health.agent_names(group.id).len();
+            let summary = health
+                .cached_group_health(group.id, enrolled, now_ms())
+                .unwrap_or_else(|| {
+                    health
+                        .evaluate_health(group.id, now_ms())
+                        .evaluation
+                        .summary()
+                });
+            if fanout.is_some() && self.is_served_by_peer(group.id) {
+                remote.insert(group.id, all.len());
+            }
+            all.push(AssessedGroup {
                 group,
-                health,
-                agents,
-            }),
-            None => stale.push(group),
+                state: group_health_to_proto(summary.group.status),
+                online_agents: summary.online_agents,
+            });
         }
+        let Some(fanout) = fanout.filter(|_| !remote.is_empty()) else {
+            return all;
+        };
+        let request = GetOverviewRequest {
+            customer: customer.to_owned(),
+            connected_only: true,
+            ..Default::default()
+        };
+        let on_response = |_, peer: Overview| {
+            for theirs in peer.connected_groups {
+                if let Some(position) = theirs
+                    .id
+                    .parse::<GroupId>()
+                    .ok()
+                    .and_then(|id| remote.remove(&id))
+                {
+                    all[position].state = theirs.state();
+                    all[position].online_agents = theirs.online_agents;
+                }
+            }
+        };
+        self.query_available_peers(&fanout.for_overview(), &request, on_response)
+            .await;
+        all
     }
-    summaries.extend(
-        api.build_overviews(stale, &all_agents)
-            .await
-            .iter()
-            .map(GroupSummary::from),
-    );
-    Ok(summaries)
+
+    /// Reads and evaluates the groups with these IDs, in the same order. Omits deleted ones.
+    pub(crate) async fn summarize_groups(
+        &self,
+        ids: &[GroupId],
+    ) -> Result<Vec<GroupSummary>, Problem> {
+        let mut found = self.store.groups_by_id(ids).await?;
+        let groups = ids.iter().filter_map(|id| found.remove(id)).collect();
+        let overviews = self.load_overviews(groups).await?;
+        Ok(overviews.iter().map(GroupSummary::from).collect())
+    }
 }
 
 impl From<&GroupOverview> for GroupSummary {
@@ -87,10 +181,6 @@ impl From<&GroupOverview> for GroupSummary {
 }
 
 impl GroupSummary {
-    pub(crate) fn is_unhealthy(&self) -> bool {
-        self.health.group.status != GroupHealth::Healthy
-    }
-
     pub(crate) fn to_proto(&self) -> Group {
         let Self {
             group,

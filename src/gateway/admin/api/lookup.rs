@@ -1,6 +1,6 @@
 //! Resolves the IDs and names in requests to records. Only the user's scope is searched.
 
-use warren_core::id::{AgentId, GroupId, Name, TokenId};
+use warren_core::id::{AgentId, CustomerId, GroupId, Name, TokenId};
 use warren_store::{
     AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord,
     UserRecord, WebhookRecord, clock::format_timestamp,
@@ -11,19 +11,19 @@ use crate::error::Problem;
 
 mod resolve_in_scope;
 
+/// Maximum number of candidates that an error lists.
+const MAX_CANDIDATES: u32 = 10;
+
 impl ScopedApi {
     pub(crate) async fn find_customer(&self, text: &str) -> Result<CustomerRecord, Problem> {
-        let customers = self.store.customers().await?;
-        let by_id = customers
-            .iter()
-            .find(|customer| customer.id.to_string() == text);
-        let found = by_id.or_else(|| {
-            customers
-                .iter()
-                .find(|customer| customer.name.as_str() == text)
-        });
+        let customers = self.store.customers();
+        // A name never has the form of an ID.
+        let mut found = match text.parse::<CustomerId>() {
+            Ok(id) => customers.find_by_ids([id]).await?,
+            Err(_) => customers.find_by_names(text.parse::<Name>().ok()).await?,
+        };
         let found = found
-            .cloned()
+            .pop()
             .ok_or_else(|| Problem::not_found("customer", text))?;
         self.audit.set_scope(Scope::Customer(CustomerRef {
             id: found.id,
@@ -32,18 +32,12 @@ impl ScopedApi {
         Ok(found)
     }
 
-    /// Keeps only the groups of `customer`, which is a name or an ID. An empty string keeps all
-    /// groups.
-    pub(crate) async fn retain_customer_groups(
-        &self,
-        groups: &mut Vec<GroupRecord>,
-        customer: &str,
-    ) -> Result<(), Problem> {
-        if !customer.is_empty() {
-            let id = self.find_customer(customer).await?.id;
-            groups.retain(|group| group.belongs_to(id));
+    /// Returns the scope that a `customer` filter selects, which is global if the filter is empty.
+    pub(crate) async fn find_customer_scope(&self, customer: &str) -> Result<Scope, Problem> {
+        match customer {
+            "" => Ok(Scope::All),
+            text => Ok(Scope::Customer(self.find_customer(text).await?.into())),
         }
-        Ok(())
     }
 
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
@@ -65,11 +59,9 @@ impl ScopedApi {
         &self,
         text: &str,
     ) -> Result<GroupRecord, Problem> {
-        let group = resolve_in_scope::find_by_scoped_name(
-            self.store.groups().await?,
-            text,
-            self.store.scope(),
-        )?;
+        let group =
+            resolve_in_scope::find_by_scoped_name(self.store.groups(), text, self.store.scope())
+                .await?;
         self.find_group(&group.id.to_string()).await
     }
 
@@ -82,32 +74,35 @@ impl ScopedApi {
         {
             return Ok(group);
         }
-        let mut groups = self.store.groups().await?;
         // A full name wins, so that no customer can make it ambiguous by naming a group.
-        let is_full_name = groups.iter().any(|group| group.label() == text);
-        groups.retain(|group| {
-            if is_full_name {
-                group.label() == text
-            } else {
-                group.name.as_str() == text
-            }
-        });
-        let labels: Vec<String> = groups.iter().map(GroupRecord::label).collect();
-        match groups.len() {
-            0 => Err(Problem::not_found("group", text)),
-            1 => Ok(groups.remove(0)),
-            _ => {
-                let names = groups
-                    .iter()
-                    .zip(labels)
-                    .map(|(group, label)| format!("{label} ({})", group.id));
-                Err(Problem::ambiguous(
-                    "group",
-                    text,
-                    &names.collect::<Vec<_>>(),
-                ))
-            }
+        if let Some(group) = self
+            .store
+            .groups()
+            .find_by_labels(&[text.to_owned()])
+            .await?
+            .pop()
+        {
+            return Ok(group);
         }
+        let name = text
+            .parse()
+            .map_err(|_| Problem::not_found("group", text))?;
+        let mut found = self
+            .store
+            .groups()
+            .named(&name)
+            .page("", MAX_CANDIDATES)
+            .await?;
+        if found.entries.len() <= 1 {
+            return found
+                .entries
+                .pop()
+                .ok_or_else(|| Problem::not_found("group", text));
+        }
+        let describe = |group: &GroupRecord| format!("{} ({})", group.label(), group.id);
+        let mut names: Vec<_> = found.entries.iter().map(describe).collect();
+        names.extend(found.next.map(|_| "and others".to_owned()));
+        Err(Problem::ambiguous("group", text, &names))
     }
 
     /// Finds an agent by ID, even a revoked one, or by a name that only one unrevoked agent has.
@@ -116,23 +111,22 @@ impl ScopedApi {
             let agent = self.store.agent(id).await?;
             return agent.ok_or_else(|| Problem::not_found("agent", text));
         }
-        let agents = self.store.agents().await?;
         // Normalize the name as enrollment does, so that a host name in upper case matches.
-        let name = Name::slugify(text).ok();
-        let is_named =
-            |agent: &&AgentRecord| Some(&agent.name) == name.as_ref() && !agent.is_revoked();
-        let mut agents: Vec<_> = agents.iter().filter(is_named).cloned().collect();
-        match agents.len() {
-            0 => Err(Problem::not_found("agent", text)),
-            1 => Ok(agents.remove(0)),
-            _ => {
-                let mut ids = Vec::new();
-                for agent in &agents {
-                    ids.push(self.describe_namesake(agent).await?);
-                }
-                Err(Problem::ambiguous("agent", text, &ids))
-            }
+        let name = Name::slugify(text).map_err(|_| Problem::not_found("agent", text))?;
+        let namesakes = self.store.agents().named(&name).unrevoked();
+        let mut found = namesakes.page("", MAX_CANDIDATES).await?;
+        if found.entries.len() <= 1 {
+            return found
+                .entries
+                .pop()
+                .ok_or_else(|| Problem::not_found("agent", text));
         }
+        let mut ids = Vec::new();
+        for agent in &found.entries {
+            ids.push(self.describe_namesake(agent).await?);
+        }
+        ids.extend(found.next.map(|_| "and others".to_owned()));
+        Err(Problem::ambiguous("agent", text, &ids))
     }
 
     /// Describes an agent well enough to tell it from another one with the same name.
@@ -174,12 +168,9 @@ impl ScopedApi {
 
     /// Finds a caller by ID or scoped name. See [`resolve_in_scope::find_by_scoped_name`].
     pub(crate) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
-        // There can be a caller for every running execution, so do not read them all.
-        let candidates = self
-            .store
-            .callers_by_id_or_name(text.rsplit('/').next().unwrap_or(text))
-            .await?;
-        let caller = resolve_in_scope::find_by_scoped_name(candidates, text, self.store.scope())?;
+        let caller =
+            resolve_in_scope::find_by_scoped_name(self.store.callers(), text, self.store.scope())
+                .await?;
         self.audit.set_scope(caller.scope.clone());
         Ok(caller)
     }
@@ -197,11 +188,9 @@ impl ScopedApi {
 
     /// Finds a user by ID or scoped name. See [`resolve_in_scope::find_by_scoped_name`].
     pub(crate) async fn find_user(&self, text: &str) -> Result<UserRecord, Problem> {
-        let user = resolve_in_scope::find_by_scoped_name(
-            self.store.users().await?,
-            text,
-            self.store.scope(),
-        )?;
+        let user =
+            resolve_in_scope::find_by_scoped_name(self.store.users(), text, self.store.scope())
+                .await?;
         self.audit.set_scope(user.scope.clone());
         Ok(user)
     }

@@ -1,98 +1,105 @@
 //! Keyset pagination for list methods.
 //!
 //! A page token holds the last key instead of an offset, so concurrent inserts and deletes never
-//! cause other entries to be repeated or skipped.
+//! cause other entries to be repeated or skipped. It also has a checksum of the key and the list's
+//! name, which reveals a token that was damaged or belongs to another list. It is not a secret: any
+//! key is a valid position.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use warren_core::id::Name;
-use warren_store::{GroupRecord, Scope};
+use warren_identity::bearer_secret::hash_secret;
+use warren_store::{Page, Selection};
 
 use crate::{error::Problem, validate};
 
-/// Distinguishes a page token from arbitrary base64 text.
-const TOKEN_PREFIX: &str = "after:";
+const CHECKSUM_BYTES: usize = 4;
+/// The longest key is that of an SSO user.
+const MAX_KEY_BYTES: usize = 1_024;
 
-/// Sorts `all` by key and keeps the page after `token`, with at most `limit` entries (0 for no
-/// limit). Returns the token of the next page, which is empty after the last page.
-///
-/// # Errors
-/// Fails if `token` is neither empty nor a token that this function returned.
-pub(crate) fn paginate<T>(
-    all: &mut Vec<T>,
-    limit: u32,
-    token: &str,
-    key: impl Fn(&T) -> String,
-) -> Result<String, Problem> {
-    let after = decode_page_token(token)?;
-    all.sort_by_cached_key(&key);
-    if !after.is_empty() {
-        all.drain(..all.partition_point(|entry| key(entry) <= after));
-    }
-    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    if limit == 0 || all.len() <= limit {
-        return Ok(String::new());
-    }
-    all.truncate(limit);
-    Ok(encode_page_token(&key(&all[limit - 1])))
+/// The page that a request asks for.
+pub(crate) struct PageRequest {
+    list: &'static str,
+    /// The key of the previous page's last entry. Empty for the first page.
+    pub(crate) after: String,
+    /// 0 for no limit.
+    size: u32,
 }
 
-/// Returns the token of the page that follows the entry with this key.
-pub(crate) fn encode_page_token(key: &str) -> String {
-    URL_SAFE_NO_PAD.encode(format!("{TOKEN_PREFIX}{key}"))
+/// The fields that list responses share.
+pub(crate) struct ListPage<T> {
+    pub(crate) entries: Vec<T>,
+    pub(crate) next_page_token: String,
+    pub(crate) total_size: u32,
 }
 
-/// Returns the key of the previous page's last entry, or an empty string for the first page.
-pub(crate) fn decode_page_token(token: &str) -> Result<String, Problem> {
-    if token.is_empty() {
-        return Ok(String::new());
+impl PageRequest {
+    /// # Errors
+    /// Fails if `token` is neither empty nor a token of the same `list`.
+    pub(crate) fn parse(list: &'static str, size: u32, token: &str) -> Result<Self, Problem> {
+        let mut request = Self {
+            list,
+            after: String::new(),
+            size,
+        };
+        if !token.is_empty() {
+            let key = decode_key(token).filter(|key| request.token_after(key) == token);
+            request.after = key.ok_or_else(validate::invalid_page_token)?;
+        }
+        Ok(request)
     }
-    let text = URL_SAFE_NO_PAD
-        .decode(token)
-        .ok()
-        .and_then(|bytes| String::from_utf8(bytes).ok());
-    text.and_then(|text| text.strip_prefix(TOKEN_PREFIX).map(str::to_owned))
-        .ok_or_else(validate::invalid_page_token)
+
+    /// Returns the token of the page that follows the entry with this key.
+    pub(crate) fn token_after(&self, key: &str) -> String {
+        let checksum = hash_secret(&format!("{} {key}", self.list));
+        URL_SAFE_NO_PAD.encode([&checksum[..CHECKSUM_BYTES], key.as_bytes()].concat())
+    }
+
+    /// Reads the page from the store.
+    pub(crate) async fn fetch<T: Clone>(
+        &self,
+        selection: Selection<'_, T>,
+    ) -> Result<ListPage<T>, Problem> {
+        let Page { entries, next } = selection.clone().page(&self.after, self.size).await?;
+        let total_size = match self.after.is_empty() && next.is_none() {
+            true => count_u32(&entries),
+            false => selection.count().await?,
+        };
+        Ok(ListPage {
+            entries,
+            next_page_token: next.map(|key| self.token_after(&key)).unwrap_or_default(),
+            total_size,
+        })
+    }
+
+    /// Takes the page from a list that is in memory anyway, in any order.
+    pub(crate) fn take<T>(&self, all: Vec<T>, key: impl Fn(&T) -> String) -> ListPage<T> {
+        let total_size = count_u32(&all);
+        let keyed = all.into_iter().map(|entry| (key(&entry), entry));
+        let mut rest: Vec<_> = keyed.filter(|(key, _)| *key > self.after).collect();
+        rest.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let size = self.size as usize;
+        let mut next_page_token = String::new();
+        if size > 0 && rest.len() > size {
+            rest.truncate(size);
+            next_page_token = self.token_after(&rest[size - 1].0);
+        }
+        ListPage {
+            entries: rest.into_iter().map(|(_, entry)| entry).collect(),
+            next_page_token,
+            total_size,
+        }
+    }
 }
 
 pub(crate) fn count_u32(all: impl IntoIterator) -> u32 {
     u32::try_from(all.into_iter().count()).unwrap_or(u32::MAX)
 }
 
-/// Returns the sort key for a group label. Groups without a customer sort first.
-pub(crate) fn group_label_sort_key(label: &str) -> String {
-    if label.contains('/') {
-        label.to_owned()
-    } else {
-        format!("/{label}")
-    }
-}
-
-/// Returns a group's sort key, `CUSTOMER/NAME`. It equals the [`group_label_sort_key`] of the
-/// group's label.
-pub(crate) fn group_sort_key(group: &GroupRecord) -> String {
-    [
-        group
-            .customer
-            .as_ref()
-            .map_or("", |customer| customer.name.as_str()),
-        "/",
-        group.name.as_str(),
-    ]
-    .concat()
-}
-
-/// Returns a key that sorts by customer, group and name. A comma sorts before every character of a
-/// name.
-pub(crate) fn scoped_name_sort_key(scope: &Scope, name: &Name) -> String {
-    let (customer, group) = match scope {
-        Scope::All => (None, ""),
-        Scope::Customer(customer) => (Some(customer), ""),
-        Scope::Group(group) => (group.customer.as_ref(), group.name.as_str()),
-    };
-    format!(
-        "{},{group},{name}",
-        customer.map_or("", |customer| customer.name.as_str())
-    )
+/// Anyone can compute a checksum, so this also rejects the keys that PostgreSQL would fail on.
+fn decode_key(token: &str) -> Option<String> {
+    let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
+    let key = str::from_utf8(bytes.get(CHECKSUM_BYTES..)?).ok()?;
+    let is_valid = key.len() <= MAX_KEY_BYTES && !key.contains(char::is_control);
+    is_valid.then(|| key.to_owned())
 }
 
 #[cfg(test)]
@@ -100,28 +107,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pagination_is_stable_under_inserts_and_deletes() {
-        let list = |names: &[&str]| {
-            names
-                .iter()
-                .map(|name| (*name).to_owned())
-                .collect::<Vec<_>>()
+    fn pages_are_stable_under_inserts_and_deletes() {
+        let take = |token: &str, all: &[&'static str]| {
+            let request = PageRequest::parse("names", 2, token).unwrap();
+            request.take(all.to_vec(), ToString::to_string)
         };
-        let mut first = list(&["b", "acme/a", "c", "a"]);
-        let next = paginate(&mut first, 2, "", |name| group_label_sort_key(name)).unwrap();
-        assert_eq!(
-            (first, decode_page_token(&next).unwrap().as_str()),
-            (list(&["a", "b"]), "/b")
-        );
+        let first = take("", &["b", "d", "c", "a"]);
+        assert_eq!((first.entries, first.total_size), (vec!["a", "b"], 4));
         // `b` was deleted, and `aa` was inserted before it.
-        let mut second = list(&["acme/a", "c", "aa", "a"]);
-        let next = paginate(&mut second, 2, &next, |name| group_label_sort_key(name)).unwrap();
-        assert_eq!((second, next.as_str()), (list(&["c", "acme/a"]), ""));
-        let mut all = list(&["b", "a"]);
+        let second = take(&first.next_page_token, &["d", "c", "aa", "a"]);
+        assert_eq!(second.entries, ["c", "d"]);
+        assert_eq!(second.next_page_token, "");
+    }
+
+    #[test]
+    fn foreign_damaged_and_forged_tokens_are_rejected() {
+        let groups = PageRequest::parse("groups", 1, "").unwrap();
+        let valid = groups.token_after("acme,site,");
         assert_eq!(
-            paginate(&mut all, 0, "", |name| group_label_sort_key(name)).unwrap(),
-            ""
+            PageRequest::parse("groups", 1, &valid).unwrap().after,
+            "acme,site,"
         );
-        assert_eq!(all, list(&["a", "b"]));
+        for (list, token) in [
+            ("agents", valid.clone()),
+            ("groups", valid[..valid.len() - 3].to_owned()),
+            ("groups", groups.token_after("a\0")),
+            ("groups", groups.token_after(&"a".repeat(MAX_KEY_BYTES + 1))),
+        ] {
+            let problem = PageRequest::parse(list, 1, &token).err().unwrap();
+            assert_eq!(problem.field.as_deref(), Some("page_token"));
+        }
     }
 }

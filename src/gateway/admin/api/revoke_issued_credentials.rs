@@ -36,42 +36,20 @@ pub(crate) async fn find_deleted_creator(
     api: &ScopedApi,
     text: &str,
 ) -> Result<Option<UserId>, Problem> {
-    let callers = api
-        .store
-        .callers()
-        .await?
-        .into_iter()
-        .filter_map(|caller| caller.creator);
-    let tokens = api
-        .store
-        .tokens()
-        .await?
-        .into_iter()
-        .filter_map(|token| token.creator);
-    let webhooks = api
-        .store
-        .webhooks()
-        .await?
-        .into_iter()
-        .filter_map(|webhook| webhook.creator);
+    if text.contains(char::is_control) {
+        return Ok(None);
+    }
     let prefix = api
         .store
         .scope()
         .label()
         .map(|scope| format!("{scope}/"))
         .unwrap_or_default();
-    let is_match = |creator: &Creator| {
-        let name = creator.name.strip_prefix(&prefix);
-        name.is_some_and(|name| {
-            name == text || creator.name == text || creator.id.to_string() == text
-        })
-    };
-    let ids: BTreeSet<UserId> = callers
-        .chain(tokens)
-        .chain(webhooks)
-        .filter(is_match)
-        .map(|creator| creator.id)
-        .collect();
+    let mut creators = api.store.callers().find_creators(&prefix, text).await?;
+    creators.extend(api.store.tokens().find_creators(&prefix, text).await?);
+    creators.extend(api.store.webhooks().find_creators(&prefix, text).await?);
+    creators.retain(|creator| creator.name.starts_with(&prefix));
+    let ids: BTreeSet<UserId> = creators.iter().map(|creator| creator.id).collect();
     if ids.len() > 1 {
         let ids: Vec<_> = ids.iter().map(ToString::to_string).collect();
         return Err(Problem::ambiguous("user", text, &ids));
@@ -89,14 +67,13 @@ pub(crate) async fn list_or_revoke_issued_credentials(
     user: UserId,
     revoke: bool,
 ) -> Result<DeleteUserResponse, Problem> {
-    let is_issued = |creator: Option<&Creator>| creator.is_some_and(|creator| creator.id == user);
     let now_s = now_s();
     let mut response = DeleteUserResponse {
         id: user.to_string(),
         ..DeleteUserResponse::default()
     };
-    for caller in api.store.callers().await? {
-        if is_issued(caller.creator.as_ref()) && !caller.is_expired(now_s) {
+    for caller in api.store.callers().created_by(user).all().await? {
+        if !caller.is_expired(now_s) {
             if revoke {
                 api.store
                     .checked_for_scope(&caller.scope)?
@@ -109,12 +86,17 @@ pub(crate) async fn list_or_revoke_issued_credentials(
             response.callers.push(caller.label());
         }
     }
-    let groups = api.store.groups().await?;
-    for token in api.store.tokens().await? {
-        if is_issued(token.creator.as_ref())
-            && let Some(group) = groups.iter().find(|group| group.id == token.group)
-            && token.state(group.generation, now_s) == TokenState::Active
-        {
+    let tokens = api
+        .store
+        .tokens()
+        .created_by(user)
+        .in_state(TokenState::Active, now_s)
+        .all()
+        .await?;
+    let ids: Vec<_> = tokens.iter().map(|token| token.group).collect();
+    let groups = api.store.groups_by_id(&ids).await?;
+    for token in tokens {
+        if let Some(group) = groups.get(&token.group) {
             if revoke {
                 api.store
                     .checked_for_group(group)?
@@ -127,24 +109,20 @@ pub(crate) async fn list_or_revoke_issued_credentials(
             response.registration_tokens.push(token.id.to_string());
         }
     }
-    for webhook in api.store.webhooks().await? {
-        if is_issued(webhook.creator.as_ref()) {
-            if revoke {
-                api.store
-                    .checked_for_scope(&webhook.scope())?
-                    .webhooks()
-                    .delete(webhook.id)
-                    .await?;
-                api.audit
-                    .record_old_value(format_args!("webhook {}", webhook.id));
-            }
-            response.webhooks.push(webhook.id.to_string());
+    for webhook in api.store.webhooks().created_by(user).all().await? {
+        if revoke {
+            api.store
+                .checked_for_scope(&webhook.scope())?
+                .webhooks()
+                .delete(webhook.id)
+                .await?;
+            api.audit
+                .record_old_value(format_args!("webhook {}", webhook.id));
         }
+        response.webhooks.push(webhook.id.to_string());
     }
-    for other in api.store.users().await? {
-        if is_issued(other.creator.as_ref())
-            && other.token.expires_s.is_none_or(|at_s| at_s > now_s)
-        {
+    for other in api.store.users().created_by(user).all().await? {
+        if other.token.expires_s.is_none_or(|at_s| at_s > now_s) {
             response.users.push(other.label());
         }
     }

@@ -3,18 +3,25 @@
 //! Services cannot reach this data in any other way, so they cannot forget the scope check. Records
 //! outside the scope behave as if they did not exist.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tokio::task::yield_now;
 use warren_core::{
-    id::{AgentId, GroupId, TokenId, WebhookId},
+    id::{AgentId, GroupId, Name, TokenId, WebhookId},
+    metadata::{Metadata, MetadataFilter},
     trace::TraceId,
 };
-use warren_proxy::sessions::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
+use warren_proxy::{
+    registry::Registry,
+    sessions::{SessionCounts, SessionFilter, SessionLog, SessionRecord},
+};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
-    GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Store, TokenRecord,
-    UserRecord, WebhookRecord,
+    GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Selection, Store,
+    TokenRecord, UserRecord, WebhookRecord,
 };
 
 use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
@@ -23,14 +30,40 @@ use crate::{context::AdminContext, error::Problem};
 #[derive(Debug, Clone)]
 pub(crate) struct ScopedStore {
     store: Store,
+    registry: Registry,
     sessions: SessionLog,
     scope: Scope,
+}
+
+/// The ID and qualified name of a group in the user's scope.
+#[derive(Debug, Clone)]
+pub(crate) struct ListedGroup {
+    pub(crate) id: GroupId,
+    pub(crate) label: Arc<str>,
+}
+
+impl ListedGroup {
+    /// Returns the key by which the store sorts groups.
+    pub(crate) fn sort_key(&self) -> String {
+        let (customer, name) = self.label.split_once('/').unwrap_or(("", &self.label));
+        format!("{customer},{name},")
+    }
+}
+
+impl From<&GroupRecord> for ListedGroup {
+    fn from(group: &GroupRecord) -> Self {
+        Self {
+            id: group.id,
+            label: group.label().into(),
+        }
+    }
 }
 
 impl ScopedStore {
     pub(crate) fn new(context: &AdminContext, scope: Scope) -> Self {
         Self {
             store: context.store.clone(),
+            registry: context.registry.clone(),
             sessions: context.sessions.clone(),
             scope,
         }
@@ -59,16 +92,48 @@ impl ScopedStore {
         self.checked_for_scope(&Scope::from(group))
     }
 
-    pub(crate) async fn customers(&self) -> Result<Vec<CustomerRecord>> {
-        let mut customers = self.store.customers().list().await?;
-        customers.retain(|customer| self.scope.contains_customer(customer.id));
-        Ok(customers)
+    pub(crate) fn customers(&self) -> Selection<'_, CustomerRecord> {
+        self.store.select_customers(&self.scope)
     }
 
-    pub(crate) async fn groups(&self) -> Result<Vec<GroupRecord>> {
-        let mut groups = self.store.groups().list().await?;
-        groups.retain(|group| self.scope.contains_group(group));
-        Ok(groups)
+    pub(crate) fn groups(&self) -> Selection<'_, GroupRecord> {
+        self.store.select_groups(&self.scope)
+    }
+
+    /// Returns the groups with these IDs.
+    pub(crate) async fn groups_by_id(
+        &self,
+        ids: &[GroupId],
+    ) -> Result<BTreeMap<GroupId, GroupRecord>> {
+        let groups = self.groups().find_by_groups(ids).await?;
+        Ok(groups.into_iter().map(|group| (group.id, group)).collect())
+    }
+
+    /// Lists the groups within `owner` that match `filter`, in no particular order. The list of all
+    /// groups comes from memory, so it may lack one that a peer gateway has just created.
+    pub(crate) async fn list_groups(
+        &self,
+        owner: &Scope,
+        filter: &MetadataFilter,
+    ) -> Result<Vec<ListedGroup>> {
+        if self.scope == Scope::All && *owner == Scope::All && *filter == MetadataFilter::default()
+        {
+            let all = self.registry.directory().stored_group_labels().into_iter();
+            return Ok(all.map(|(id, label)| ListedGroup { id, label }).collect());
+        }
+        let found = self
+            .groups()
+            .within(owner)
+            .matching(filter)
+            .labels()
+            .await?
+            .into_iter();
+        Ok(found
+            .map(|(id, label)| ListedGroup {
+                id,
+                label: label.into(),
+            })
+            .collect())
     }
 
     pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
@@ -85,30 +150,20 @@ impl ScopedStore {
         &self,
         groups: &[GroupRecord],
     ) -> Result<ResourceMetadata> {
-        let visible = groups
-            .iter()
-            .filter(|group| self.scope.contains_group(group));
-        let ids = visible.map(|group| group.id).collect::<BTreeSet<_>>();
-        let rows = self.store.resource_metadata();
-        let mut all = match ids.first() {
-            Some(&id) if ids.len() == 1 => [(id, rows.list_in_group(id).await?)].into(),
-            _ => rows.list().await?,
-        };
-        all.retain(|id, _| ids.contains(id));
+        let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+        let mut all = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (group, name, metadata) in self.resources_with_metadata().find_by_groups(&ids).await? {
+            all.entry(group).or_default().insert(name, metadata);
+        }
         Ok(ResourceMetadata::new(all))
     }
 
-    /// Lists the agents of all groups in the scope.
-    pub(crate) async fn agents(&self) -> Result<Arc<[AgentRecord]>> {
-        let agents = self.store.agents().list().await?;
-        let Some(groups) = self.visible_group_ids().await? else {
-            return Ok(agents);
-        };
-        Ok(agents
-            .iter()
-            .filter(|agent| groups.contains(&agent.group))
-            .cloned()
-            .collect())
+    pub(crate) fn resources_with_metadata(&self) -> Selection<'_, (GroupId, Name, Metadata)> {
+        self.store.select_resource_metadata(&self.scope)
+    }
+
+    pub(crate) fn agents(&self) -> Selection<'_, AgentRecord> {
+        self.store.select_agents(&self.scope)
     }
 
     pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
@@ -118,13 +173,8 @@ impl ScopedStore {
         Ok(self.contains_group(agent.group).await?.then_some(agent))
     }
 
-    /// Lists the registration tokens of all groups in the scope.
-    pub(crate) async fn tokens(&self) -> Result<Vec<TokenRecord>> {
-        let mut tokens = self.store.tokens().list().await?;
-        if let Some(groups) = self.visible_group_ids().await? {
-            tokens.retain(|token| groups.contains(&token.group));
-        }
-        Ok(tokens)
+    pub(crate) fn tokens(&self) -> Selection<'_, TokenRecord> {
+        self.store.select_tokens(&self.scope)
     }
 
     pub(crate) async fn token(&self, id: TokenId) -> Result<Option<TokenRecord>> {
@@ -134,16 +184,12 @@ impl ScopedStore {
         Ok(self.contains_group(token.group).await?.then_some(token))
     }
 
-    pub(crate) async fn users(&self) -> Result<Vec<UserRecord>> {
-        let mut users = self.store.users().list().await?;
-        users.retain(|user| self.scope.contains(&user.scope));
-        Ok(users)
+    pub(crate) fn users(&self) -> Selection<'_, UserRecord> {
+        self.store.select_users(&self.scope)
     }
 
-    pub(crate) async fn callers(&self) -> Result<Vec<CallerRecord>> {
-        let mut callers = self.store.callers().list().await?;
-        callers.retain(|caller| self.scope.contains(&caller.scope));
-        Ok(callers)
+    pub(crate) fn callers(&self) -> Selection<'_, CallerRecord> {
+        self.store.select_callers(&self.scope)
     }
 
     /// Returns the locks that this gateway enforces. One that another gateway has just removed may
@@ -157,8 +203,10 @@ impl ScopedStore {
         ))
     }
 
-    pub(crate) async fn stored_locks(&self) -> Result<Vec<LockRecord>> {
-        Ok(self.filter_locks(self.store.locks().list_stored(self.scope.tenant()).await?))
+    /// Returns the locks of the tenant that `target` belongs to, or else of the user's own.
+    pub(crate) async fn stored_locks(&self, target: &Scope) -> Result<Vec<LockRecord>> {
+        let tenant = target.tenant().or(self.scope.tenant());
+        Ok(self.filter_locks(self.store.locks().list_stored(tenant).await?))
     }
 
     /// Keeps the locks of the targets in the scope, and that of a group's customer.
@@ -174,10 +222,8 @@ impl ScopedStore {
         locks
     }
 
-    pub(crate) async fn webhooks(&self) -> Result<Vec<WebhookRecord>> {
-        let mut webhooks = self.store.webhooks().list().await?;
-        webhooks.retain(|webhook| self.scope.contains(&webhook.scope()));
-        Ok(webhooks)
+    pub(crate) fn webhooks(&self) -> Selection<'_, WebhookRecord> {
+        self.store.select_webhooks(&self.scope)
     }
 
     pub(crate) async fn webhook(&self, id: WebhookId) -> Result<Option<WebhookRecord>> {
@@ -197,17 +243,6 @@ impl ScopedStore {
                 ..filter
             })
             .await
-    }
-
-    /// Lists the callers whose ID or unqualified name is `text`.
-    pub(crate) async fn callers_by_id_or_name(&self, text: &str) -> Result<Vec<CallerRecord>> {
-        // Every ID is also a valid name.
-        let Ok(text) = text.parse() else {
-            return Ok(Vec::new());
-        };
-        let mut callers = self.store.callers().list_by_id_or_name(&text).await?;
-        callers.retain(|caller| self.scope.contains(&caller.scope));
-        Ok(callers)
     }
 
     /// Queries the audit log within the scope. Actions by users outside the scope are included, but
@@ -324,13 +359,10 @@ impl ScopedStore {
     async fn visible_group_ids(&self) -> Result<Option<BTreeSet<GroupId>>> {
         match self.scope {
             Scope::All => Ok(None),
-            Scope::Customer(_) | Scope::Group(_) => Ok(Some(
-                self.groups()
-                    .await?
-                    .into_iter()
-                    .map(|group| group.id)
-                    .collect(),
-            )),
+            Scope::Customer(_) | Scope::Group(_) => {
+                let groups = self.groups().labels().await?;
+                Ok(Some(groups.into_iter().map(|(id, _)| id).collect()))
+            }
         }
     }
 }

@@ -5,7 +5,9 @@ use warren_proxy::sessions::{
     NO_GROUP, SessionLog,
     traffic::{GroupHistory, HistoryRange, RecentFailure, Timeline, TrafficHistory, TrafficSeries},
 };
-use warren_store::{GroupRecord, Scope};
+use warren_store::Scope;
+
+use super::scoped_store::ListedGroup;
 
 /// A read lock on this gateway's traffic history.
 #[derive(Debug)]
@@ -24,11 +26,9 @@ impl<'a> ScopedTraffic<'a> {
         }
     }
 
-    /// Returns a group's history, or `None` if it has none or is outside the scope.
-    pub(crate) fn group(&self, group: &GroupRecord) -> Option<&GroupHistory> {
-        self.history
-            .group(group.id)
-            .filter(|_| *self.scope == Scope::All || self.scope.contains_group(group))
+    /// Returns a group's history, or `None` if it has none.
+    pub(crate) fn group(&self, group: &ListedGroup) -> Option<&GroupHistory> {
+        self.history.group(group.id)
     }
 
     /// Returns the traffic of all groups together, if the scope is global.

@@ -40,10 +40,11 @@ pub(crate) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(crate) static METHODS: [MethodSpec; 81] = [
+pub(crate) static METHODS: [MethodSpec; 82] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
+    viewer_method("Customers/GetUsage"),
     admin_method("Customers/Update").with_min_scope(ScopeLevel::All),
     admin_method("Customers/Delete").with_min_scope(ScopeLevel::All),
     admin_method("Groups/Create").with_min_scope(ScopeLevel::Customer),

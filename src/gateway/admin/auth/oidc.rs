@@ -295,19 +295,23 @@ impl SsoService {
     async fn resolve_scope(&self, rule: &RoleRule) -> Result<Scope, SignInError> {
         let store = &self.api_state.context.store;
         if let Some(label) = &rule.group {
-            let groups = store.groups().list().await?;
-            let group = groups.iter().find(|group| group.label() == *label);
-            return group
+            let groups = store
+                .select_groups(&Scope::All)
+                .find_by_labels(std::slice::from_ref(label))
+                .await?;
+            return groups
+                .first()
                 .map(Scope::from)
                 .ok_or_else(|| SignInError::UnknownScope(format!("group `{label}`")));
         }
         let Some(name) = &rule.customer else {
             return Ok(Scope::All);
         };
-        let customers = store.customers().list().await?;
-        let customer = customers
-            .into_iter()
-            .find(|customer| customer.name.as_str() == name);
+        let customer = store
+            .select_customers(&Scope::All)
+            .find_by_names([name])
+            .await?
+            .pop();
         let customer =
             customer.ok_or_else(|| SignInError::UnknownScope(format!("customer `{name}`")))?;
         Ok(Scope::Customer(customer.into()))

@@ -28,7 +28,9 @@ export function show() {
 
 function content(overview) {
   const { groups, total_size: total, unhealthy_size: unhealthy, online_agents: online, agents } = overview;
-  const health = unhealthy ? t`${unhealthy} of ${total} groups unhealthy` : t`All groups healthy`;
+  const { awaiting_setup_size: waiting } = overview;
+  const health = (unhealthy && t`${unhealthy} of ${total - waiting} groups unhealthy`) ||
+    (total > waiting ? t`All groups healthy` : t`No agent has joined yet`);
   const problems = findProblems(overview);
   const hasMore = problems.length > MAX_PROBLEMS || unhealthy > groups.length;
   const allGroups = el('a', { href: href('groups') }, total > groups.length ? t`View all ${total}` : t`View all`);
@@ -55,13 +57,14 @@ function findProblems({ groups, failures }) {
     const severity = SEVERITIES[group.state];
     if (!severity && !offline) continue;
     const isOutage = severity === 'critical';
+    const isDown = group.state === 'down';
     const kind = problemKind(offline ? 'no_tunnel' : '', severity);
     const agents = offline > 0 && group.agents > 1 && t`${offline} of ${group.agents} agents offline`;
     // An outage leads with its effect, and a risk with its cause.
     const message = group.message.split(': ');
     const [title, ...details] = (isOutage ? [...message, agents] : [agents, ...message]).filter(Boolean);
     const detail = details.join('; ');
-    add(group.id, groupName(group), { kind, isOutage, title: title ?? t`agent offline`, detail });
+    add(group.id, groupName(group), { kind, isDown, isOutage, title: title ?? t`agent offline`, detail });
   }
   for (const failure of failures.filter(isOngoing)) {
     const { kind, title, count, time, links } = failureProblem(failure);
@@ -71,6 +74,6 @@ function findProblems({ groups, failures }) {
     else if (failure.group_id) add(failure.group_id, failure.group, { kind, title, count, time });
     else problems.set(title, { kind, title, count, time, links });
   }
-  const rank = ({ isOutage, kind }) => (isOutage ? 2 : Number(kind === 'bad'));
+  const rank = ({ isDown, isOutage, kind }) => (isOutage ? 2 + Number(isDown) : Number(kind === 'bad'));
   return [...problems.values()].sort((a, b) => rank(b) - rank(a) || a.title.localeCompare(b.title));
 }

@@ -7,7 +7,7 @@ import { t, translate } from './i18n.js';
 
 // Each section has a title and links. Each link is [path, label, whether the user may open it].
 const sections = () => [
-  ['', [['', t`Overview`], ['groups', t`Groups`], ['sessions', t`Sessions`]]],
+  ['', [['', t`Overview`], ['groups', t`Groups`], ['agents', t`Agents`], ['sessions', t`Sessions`]]],
   [t`Access`, [
     ['callers', t`Callers`],
     ['tokens', t`Registration tokens`],

@@ -31,7 +31,7 @@ use warren_proxy::{
     registry::Registry,
 };
 use warren_store::{
-    CallerRecord, Keys, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
+    CallerRecord, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
 };
 
 use super::callers::derive_scram_verifier;
@@ -47,14 +47,15 @@ use crate::{
     limits::preauth_limits::ApiState,
 };
 
+mod current_state;
 mod document;
 pub(crate) mod external_values;
 mod patch;
 mod plan;
 
+use current_state::load_current_state;
 use document::SetupDocument;
-use patch::tree_of;
-use plan::{CurrentState, GroupSetup, Operation, Planner, PortClaim, SetupPlan, Step};
+use plan::{CurrentState, Operation, Planner, PortClaim, SetupPlan, Step};
 
 /// How long a request waits for the groups to install its changes.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,7 +141,8 @@ pub(crate) async fn run(
     })
 }
 
-/// Reads the current state, and plans the document against it on a worker thread.
+/// Reads the document and the state that it concerns, and plans it. The CPU-bound steps run on a
+/// worker thread.
 async fn load_and_plan(
     state: &ApiState,
     actor: &Actor,
@@ -148,13 +150,30 @@ async fn load_and_plan(
     request: &ApplyRequest,
 ) -> Result<(CurrentState, PlanResult), Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let current = load_current_state(&api).await?;
-    let ports = state.context.ingress.port_binder().await?;
     let user = actor.clone();
     let origin = origin.to_owned();
     let request = request.clone();
+    let read = move || (read_document(&origin, &request), origin, request);
+    let (read, origin, request) = state.documents.run(&actor.0.scope, read).await?;
+    let (document, problems) = match read {
+        Ok(read) => read,
+        Err(error) => return Ok((CurrentState::default(), Err(error))),
+    };
+    let current = load_current_state(&api, &document, request.prune).await?;
+    let ports = state.context.ingress.port_binder().await?;
     let plan = move || {
-        let planned = plan_document(&api, &user, &current, ports, &origin, &request);
+        let planned = plan_document(
+            &api,
+            &user,
+            &current,
+            ports,
+            &document,
+            request.prune,
+            &problems,
+        );
+        let planned = problems
+            .into_result(&origin, planned)
+            .map_err(|error| error.with_line_numbers(&request.document));
         (current, planned)
     };
     state.documents.run(&actor.0.scope, plan).await
@@ -362,86 +381,11 @@ pub(super) fn error_to_proto(
     }
 }
 
-async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
-    let store = api.store.checked_for_scope(api.store.scope())?;
-    let mut connected = BTreeSet::new();
-    if store.is_shared() {
-        connected = store.agents().connected_to_any_gateway().await?;
-    }
-    let rules = store.groups().list_service_accounts(&Keys::All).await?;
-    let agents = api.store.agents().await?;
-    let records = api.store.groups().await?;
-    let mut groups = Vec::new();
-    let resource_metadata = api.store.resource_metadata(&records).await?;
-    api.context.control.refresh_all().await?;
-    for record in records {
-        // Converting every group's config takes long enough to stall the sessions on this thread.
-        tokio::task::yield_now().await;
-        let config = api.routing_table(&record).config.clone();
-        let assigned = config
-            .resources()
-            .filter(|(_, known)| known.listen.port != 0);
-        let listen = assigned
-            .map(|(name, known)| {
-                (
-                    name.clone(),
-                    api.context.ingress.local_address(known.listen),
-                )
-            })
-            .collect();
-        let own: Vec<_> = agents
-            .iter()
-            .filter(|it| it.group == record.id && !it.is_revoked())
-            .collect();
-        let is_at_peer = !api.context.registry.can_serve_locally(record.id)
-            && own.iter().any(|agent| connected.contains(&agent.id));
-        let is_writable = api.routing_table(&record).quorum;
-        groups.push(GroupSetup {
-            config: tree_of(&config),
-            listen,
-            service_accounts: ServiceAccountRule::decode_all(
-                rules.get(&record.id).map_or("[]", String::as_str),
-            )?,
-            agent_count: own.len(),
-            is_offline: !is_at_peer && !is_writable,
-            record,
-        });
-    }
-    let customers = api.store.customers().await?;
-    let (callers, other_callers): (Vec<_>, Vec<_>) = store
-        .callers()
-        .list()
-        .await?
-        .into_iter()
-        .partition(|caller| api.store.scope().contains(&caller.scope));
-    let mut other_tokens: BTreeSet<_> = api
-        .store
-        .users()
-        .await?
-        .iter()
-        .map(|user| user.token.hash)
-        .collect();
-    other_tokens.extend(other_callers.iter().map(|caller| caller.token_hash));
-    let revocations = store.revocations().journal().clone();
-    Ok(CurrentState {
-        customers,
-        groups,
-        callers,
-        other_tokens,
-        revocations,
-        resource_metadata,
-    })
-}
-
-/// Also returns the plan's ports, bound, so that nothing takes them before their step.
-fn plan_document(
-    api: &ScopedApi,
-    actor: &Actor,
-    current: &CurrentState,
-    mut ports: PortBinder,
+/// Returns the valid parts of a document, and the errors of the others.
+fn read_document(
     origin: &str,
     request: &ApplyRequest,
-) -> PlanResult {
+) -> Result<(SetupDocument, ProblemCollector), ConfigError> {
     let tree = parse_yaml(origin, &request.document)?;
     // With `prune`, a truncated file would otherwise delete everything.
     if tree.is_null()
@@ -456,17 +400,30 @@ fn plan_document(
     }
     let problems = ProblemCollector::default();
     let document = SetupDocument::read(tree, &request.values, &problems);
+    Ok((document, problems))
+}
+
+/// Also returns the plan's ports, bound, so that nothing takes them before their step.
+fn plan_document(
+    api: &ScopedApi,
+    actor: &Actor,
+    current: &CurrentState,
+    mut ports: PortBinder,
+    document: &SetupDocument,
+    prune: bool,
+    problems: &ProblemCollector,
+) -> (SetupPlan, BTreeMap<GroupId, Vec<Reservation>>) {
     let user = &actor.0;
     let config = &*api.context.config;
     let planner = Planner {
         current,
         user,
         config,
-        prune: request.prune,
+        prune,
         now_s: now_s(),
-        problems: &problems,
+        problems,
     };
-    let plan = planner.plan(&document);
+    let plan = planner.plan(document);
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for claim in &plan.ports {
         let checked = check_listen_allowed(&config.ingress, actor, claim.address).and_then(|()| {
@@ -483,9 +440,7 @@ fn plan_document(
             break;
         }
     }
-    problems
-        .into_result(origin, (plan, held))
-        .map_err(|error| error.with_line_numbers(&request.document))
+    (plan, held)
 }
 
 async fn carry_out(

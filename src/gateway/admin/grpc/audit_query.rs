@@ -17,7 +17,6 @@ const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 10_000;
 /// gRPC clients accept 4 MiB by default.
 const MAX_PAGE_BYTES: usize = 3 << 20;
-pub(crate) const MAX_FILTER_CHARS: usize = 255;
 
 #[tonic::async_trait]
 impl Audit for AdminServices {
@@ -35,15 +34,15 @@ impl Audit for AdminServices {
                 Some(until) => Some(validate::timestamp_millis("until_time", Some(until))?),
                 None => None,
             },
-            search: parse_text_filter("search", params.search)?,
+            search: validate::text_filter("search", params.search)?,
             group: match params.group.parse() {
                 // An ID is not looked up, because the group may have been deleted.
                 Ok(id) => Some(id),
                 Err(_) if params.group.is_empty() => None,
                 Err(_) => Some(api.find_group(&params.group).await?.id),
             },
-            actor: parse_text_filter("actor", params.actor)?,
-            action: parse_text_filter("action", params.action)?,
+            actor: validate::text_filter("actor", params.actor)?,
+            action: validate::text_filter("action", params.action)?,
             failed: params.failed,
             ..AuditFilter::newest(match params.page_size {
                 0 => DEFAULT_PAGE_SIZE,
@@ -66,7 +65,13 @@ impl Audit for AdminServices {
             .last()
             .filter(|_| found == page_size || entries.len() < found);
         let next_page_token = last.map(|last| last.number.to_string()).unwrap_or_default();
-        let agents = api.store.agents().await.map_err(Problem::from)?;
+        let mentioned: Vec<_> = entries.iter().flat_map(mentioned_agents).collect();
+        let agents = api
+            .store
+            .agents()
+            .find_by_ids(mentioned)
+            .await
+            .map_err(Problem::from)?;
         let agents: BTreeMap<_, _> = agents.iter().map(|agent| (agent.id, agent)).collect();
         let entries = entries.into_iter().map(|entry| AuditEntry {
             names: names_by_id(&entry, &agents).into_iter().collect(),
@@ -89,17 +94,6 @@ impl Audit for AdminServices {
     }
 }
 
-/// Returns `None` for an empty filter. Control characters are rejected, because PostgreSQL fails on
-/// a NUL.
-fn parse_text_filter(field: &str, text: String) -> Result<Option<String>, Problem> {
-    if text.chars().count() > MAX_FILTER_CHARS || text.contains(char::is_control) {
-        let message =
-            format!("must have at most {MAX_FILTER_CHARS} characters, and no control characters");
-        return Err(Problem::invalid_field(field, message));
-    }
-    Ok(Some(text).filter(|text| !text.is_empty()))
-}
-
 /// Returns the ID and name of the entry's customer, its group, and those of `agents` that it
 /// mentions.
 fn names_by_id(
@@ -112,11 +106,15 @@ fn names_by_id(
     };
     let customer = entry.customer.filter(|_| !entry.customer_name.is_empty());
     let group = entry.group.filter(|_| !entry.group_name.is_empty());
-    let words = entry.actor.split(' ').chain(entry.subject.split(' '));
-    words
-        .filter_map(|word| agents.get(&word.parse::<AgentId>().ok()?))
+    mentioned_agents(entry)
+        .filter_map(|id| agents.get(&id))
         .map(|agent| (agent.id.to_string(), agent.name.to_string()))
         .chain(customer.map(|id| (id.to_string(), entry.customer_name.clone())))
         .chain(group.map(|id| (id.to_string(), group_label)))
         .collect()
+}
+
+fn mentioned_agents(entry: &AuditRecord) -> impl Iterator<Item = AgentId> {
+    let words = entry.actor.split(' ').chain(entry.subject.split(' '));
+    words.filter_map(|word| word.parse().ok())
 }

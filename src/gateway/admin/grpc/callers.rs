@@ -1,6 +1,6 @@
 //! The `Callers` service: manages callers, their tokens and their grants.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, slice, time::Duration};
 
 use rand::Rng;
 use tonic::{Code, Request, Response};
@@ -16,6 +16,7 @@ use warren_core::{
     config::{SourceAcl, parse_network},
     id::{CallerId, GroupId, Name},
     limits::quota::Quota,
+    metadata::MetadataFilter,
     settings::config_reader::format_duration,
 };
 use warren_identity::bearer_secret;
@@ -27,7 +28,8 @@ use warren_store::{
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{
-        ScopedApi, pagination,
+        ScopedApi,
+        pagination::PageRequest,
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
     auth::Actor,
@@ -70,38 +72,33 @@ impl Callers for AdminServices {
 
     async fn list(&self, request: Request<ListCallersRequest>) -> RpcResult<ListCallersResponse> {
         let api = self.scoped_api(&request)?;
-        let groups = api.store.groups().await.map_err(Problem::from)?;
         let params = request.get_ref();
-        let mut callers = api.store.callers().await.map_err(Problem::from)?;
-        callers.retain(|caller| caller.label().contains(&params.search));
-        let total = pagination::count_u32(&callers);
-        let next = pagination::paginate(
-            &mut callers,
-            params.page_size,
-            &params.page_token,
-            |caller| pagination::scoped_name_sort_key(&caller.scope, &caller.name),
-        )?;
-        let ports = visible_ports(&api, &Actor::from_request(&request)?, &callers).await?;
+        let page = PageRequest::parse("callers", params.page_size, &params.page_token)?;
+        let filter = MetadataFilter::parse(&params.search, "", &[]).map_err(Problem::from)?;
+        let page = page.fetch(api.store.callers().matching(&filter)).await?;
+        let groups = granted_groups(&api, &page.entries).await?;
+        let ports = visible_ports(&api, &Actor::from_request(&request)?, &page.entries).await?;
         let ports_of = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
-        let callers = callers
+        let callers = page
+            .entries
             .iter()
             .map(|caller| caller_to_proto(&api, caller, &groups, ports_of(caller)))
             .collect();
         Ok(Response::new(ListCallersResponse {
             callers,
-            next_page_token: next,
-            total_size: total,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
         }))
     }
 
     async fn get(&self, request: Request<GetCallerRequest>) -> RpcResult<Caller> {
         let api = self.scoped_api(&request)?;
         let caller = api.find_caller(&request.get_ref().caller).await?;
-        let groups = api.store.groups().await.map_err(Problem::from)?;
+        let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
         let mut ports = visible_ports(
             &api,
             &Actor::from_request(&request)?,
-            std::slice::from_ref(&caller),
+            slice::from_ref(&caller),
         )
         .await?;
         Ok(Response::new(caller_to_proto(
@@ -195,7 +192,7 @@ async fn update_caller(
 ) -> Result<Caller, Problem> {
     let previous = api.find_caller(&params.caller).await?;
     let mut caller = previous.clone();
-    let groups = api.store.groups().await?;
+    let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     caller_to_proto(&api, &caller, &groups, &[])
         .allow
         .iter()
@@ -214,6 +211,7 @@ async fn update_caller(
         api.audit
             .record_new_value(describe_expiry(caller.expires_s));
     }
+    let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     let ports = save_caller(&api, Some(&previous), &caller).await?;
     let caller = caller_to_proto(&api, &caller, &groups, &ports);
     caller
@@ -299,6 +297,16 @@ async fn save_caller(
     Ok(Vec::new())
 }
 
+/// Returns the groups that `callers` have grants for.
+async fn granted_groups(
+    api: &ScopedApi,
+    callers: &[CallerRecord],
+) -> Result<BTreeMap<GroupId, GroupRecord>, Problem> {
+    let grants = callers.iter().flat_map(|caller| &caller.allow);
+    let ids: Vec<_> = grants.map(|grant| grant.group).collect();
+    Ok(api.store.groups_by_id(&ids).await?)
+}
+
 /// Returns the dedicated ports of `callers`. Viewers get none, because a port grants access.
 async fn visible_ports(
     api: &ScopedApi,
@@ -312,12 +320,10 @@ async fn visible_ports(
     if user.role < UserRole::Operator || ports.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let only = ports.keys().next().copied().filter(|_| ports.len() == 1);
     let store = api.store.checked_for_scope(api.store.scope())?;
-    for (caller, port) in store.dedicated_ports().list_held(only).await? {
-        if let Some(own) = ports.get_mut(&caller) {
-            own.push(port);
-        }
+    let ids = ports.keys().copied().collect();
+    for (caller, port) in store.dedicated_ports().list_held_by(ids).await? {
+        ports.entry(caller).or_default().push(port);
     }
     Ok(ports)
 }
@@ -428,8 +434,8 @@ async fn build_token_response(
     ports: &[DedicatedPort],
     token: String,
 ) -> Result<CallerToken, Problem> {
-    let groups = api.store.groups().await?;
-    let endpoints = list_endpoints(api, &caller, &groups, ports, &token);
+    let groups = granted_groups(api, slice::from_ref(&caller)).await?;
+    let endpoints = list_endpoints(api, &caller, groups.values().collect(), ports, &token);
     Ok(CallerToken {
         caller: Some(caller_to_proto(api, &caller, &groups, ports)),
         token,
@@ -440,11 +446,11 @@ async fn build_token_response(
 fn caller_to_proto(
     api: &ScopedApi,
     caller: &CallerRecord,
-    groups: &[GroupRecord],
+    groups: &BTreeMap<GroupId, GroupRecord>,
     ports: &[DedicatedPort],
 ) -> Caller {
     let path = |id: GroupId, resource: &str| {
-        let group = groups.iter().find(|group| group.id == id);
+        let group = groups.get(&id);
         format!(
             "{}/{resource}",
             group.map_or_else(|| id.to_string(), GroupRecord::label)

@@ -1,13 +1,15 @@
 //! The `Customers` service: manages the tenants that own groups.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rand::Rng;
 use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
-        CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse,
-        GetCustomerRequest, ListCustomersRequest, ListCustomersResponse, QuotaLimit,
-        UpdateCustomerRequest, customers_server::Customers,
+        CreateCustomerRequest, Customer, CustomerUsage, DailyUsage, DeleteCustomerRequest,
+        DeleteCustomerResponse, GetCustomerRequest, GetCustomerUsageRequest, ListCustomersRequest,
+        ListCustomersResponse, QuotaLimit, UpdateCustomerRequest, customers_server::Customers,
     },
 };
 use warren_core::{
@@ -15,15 +17,24 @@ use warren_core::{
     limits::quota::{MAX_LIMIT, Quota, Quotas},
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
 };
-use warren_store::{CustomerRecord, GroupRecord, Keys, Scope, Updated, clock::now_s};
+use warren_store::{
+    CustomerRecord, Keys, Scope, Updated,
+    clock::now_s,
+    repository::daily_usage::{RETENTION_DAYS, SECONDS_PER_DAY},
+};
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, pagination},
+    api::{ScopedApi, pagination::PageRequest},
     auth::Actor,
     error::Problem,
     validate,
 };
+
+const DEFAULT_USAGE_DAYS: u32 = 30;
+
+/// The names of each customer's groups.
+type GroupNames = BTreeMap<CustomerId, BTreeSet<String>>;
 
 #[tonic::async_trait]
 impl Customers for AdminServices {
@@ -39,35 +50,38 @@ impl Customers for AdminServices {
         request: Request<ListCustomersRequest>,
     ) -> RpcResult<ListCustomersResponse> {
         let api = self.scoped_api(&request)?;
-        let groups = api.store.groups().await.map_err(Problem::from)?;
-        let mut customers = api.store.customers().await.map_err(Problem::from)?;
         let params = request.get_ref();
+        let page = PageRequest::parse("customers", params.page_size, &params.page_token)?;
         let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
             .map_err(Problem::from)?;
-        customers.retain(|customer| filter.matches(customer.name.as_str(), &customer.metadata));
-        let total = pagination::count_u32(&customers);
-        let next = pagination::paginate(
-            &mut customers,
-            params.page_size,
-            &params.page_token,
-            |customer| customer.name.to_string(),
-        )?;
-        let customers = customers
+        let page = page.fetch(api.store.customers().matching(&filter)).await?;
+        let ids: Vec<_> = page.entries.iter().map(|customer| customer.id).collect();
+        let groups = group_names(&api, &ids).await?;
+        let customers = page
+            .entries
             .into_iter()
             .map(|customer| customer_to_proto(&api, customer, &groups))
             .collect();
         Ok(Response::new(ListCustomersResponse {
             customers,
-            next_page_token: next,
-            total_size: total,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
         }))
     }
 
     async fn get(&self, request: Request<GetCustomerRequest>) -> RpcResult<Customer> {
         let api = self.scoped_api(&request)?;
         let customer = api.find_customer(&request.into_inner().customer).await?;
-        let groups = api.store.groups().await.map_err(Problem::from)?;
+        let groups = group_names(&api, &[customer.id]).await?;
         Ok(Response::new(customer_to_proto(&api, customer, &groups)))
+    }
+
+    async fn get_usage(
+        &self,
+        request: Request<GetCustomerUsageRequest>,
+    ) -> RpcResult<CustomerUsage> {
+        let api = self.scoped_api(&request)?;
+        Ok(Response::new(load_usage(&api, request.into_inner()).await?))
     }
 
     async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
@@ -114,7 +128,7 @@ async fn create_customer(
         .record_new_value(format_args!("customer {}", customer.id));
     api.audit
         .record_lines(Metadata::default().diff(&customer.metadata));
-    Ok(customer_to_proto(&api, customer, &[]))
+    Ok(customer_to_proto(&api, customer, &GroupNames::new()))
 }
 
 async fn update_customer(
@@ -123,7 +137,7 @@ async fn update_customer(
     params: UpdateCustomerRequest,
 ) -> Result<Customer, Problem> {
     let id = api.find_customer(&params.customer).await?.id;
-    let groups = api.store.groups().await?;
+    let groups = group_names(&api, &[id]).await?;
     let update = MetadataUpdate::new(
         params.display_name.as_deref(),
         params.external_id.as_deref(),
@@ -173,6 +187,56 @@ async fn delete_customer(
     Ok(DeleteCustomerResponse {})
 }
 
+async fn load_usage(
+    api: &ScopedApi,
+    request: GetCustomerUsageRequest,
+) -> Result<CustomerUsage, Problem> {
+    let count = match request.days {
+        0 => DEFAULT_USAGE_DAYS,
+        1..=RETENTION_DAYS => request.days,
+        _ => {
+            return Err(Problem::invalid_field(
+                "days",
+                format!("must be at most {RETENTION_DAYS}"),
+            ));
+        }
+    };
+    let customer = api.find_customer(&request.customer).await?;
+    let id = customer.id;
+    let store = api
+        .store
+        .checked_for_scope(&Scope::Customer(customer.into()))?;
+    let today = now_s() / SECONDS_PER_DAY;
+    let first_day = (today + 1).saturating_sub(count.into());
+    let stored = store.daily_usage().list(id, first_day).await?;
+    let days = (first_day..=today).map(|day| {
+        let usage = stored.get(&day).copied().unwrap_or_default();
+        DailyUsage {
+            start_time: time::from_seconds(day * SECONDS_PER_DAY),
+            sessions: usage.sessions,
+            failed_sessions: usage.failed_sessions,
+            bytes_to_target: usage.bytes_to_target,
+            bytes_to_caller: usage.bytes_to_caller,
+        }
+    });
+    Ok(CustomerUsage {
+        days: days.collect(),
+    })
+}
+
+async fn group_names(api: &ScopedApi, customers: &[CustomerId]) -> Result<GroupNames, Problem> {
+    let mut names = GroupNames::new();
+    for group in api.store.groups().find_by_customers(customers).await? {
+        if let Some(customer) = group.customer {
+            names
+                .entry(customer.id)
+                .or_default()
+                .insert(group.name.to_string());
+        }
+    }
+    Ok(names)
+}
+
 fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {
     let mut quotas = Quotas::default();
     for QuotaLimit { name, limit } in limits {
@@ -189,18 +253,18 @@ fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {
     Ok(quotas)
 }
 
-fn customer_to_proto(
-    api: &ScopedApi,
-    customer: CustomerRecord,
-    groups: &[GroupRecord],
-) -> Customer {
+fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &GroupNames) -> Customer {
     let defaults = api.context.registry.quotas().defaults();
-    let owned = groups.iter().filter(|group| group.belongs_to(customer.id));
     Customer {
         id: customer.id.to_string(),
         name: customer.name.to_string(),
         create_time: time::from_seconds(customer.created_s),
-        groups: owned.map(|group| group.name.to_string()).collect(),
+        groups: groups
+            .get(&customer.id)
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect(),
         quotas: Quota::ALL
             .iter()
             .map(|quota| QuotaLimit {

@@ -12,7 +12,7 @@ use warren_api::{
 use warren_store::{EventFilter, EventId, EventRecord};
 
 use super::{AdminServices, RpcResult};
-use crate::{api::pagination, error::Problem, validate};
+use crate::{api::pagination::PageRequest, error::Problem, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 1_000;
@@ -28,7 +28,7 @@ impl LifecycleEvents for AdminServices {
     ) -> RpcResult<ListLifecycleEventsResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let page = EventPage::parse(params.page_size, &params.page_token)?;
+        let page = EventPage::parse("events", params.page_size, &params.page_token)?;
         let mut filter = EventFilter {
             newest_first: params.newest_first,
             ..EventFilter::oldest(page.fetch_limit())
@@ -72,18 +72,25 @@ impl LifecycleEvents for AdminServices {
 
 /// One page of a list that is sorted by event ID.
 pub(super) struct EventPage {
+    request: PageRequest,
     size: u32,
     /// The last event of the previous page.
     pub(super) previous: Option<EventId>,
 }
 
 impl EventPage {
-    pub(super) fn parse(page_size: u32, page_token: &str) -> Result<Self, Problem> {
-        let previous = match pagination::decode_page_token(page_token)?.as_str() {
+    pub(super) fn parse(
+        list: &'static str,
+        page_size: u32,
+        page_token: &str,
+    ) -> Result<Self, Problem> {
+        let request = PageRequest::parse(list, page_size, page_token)?;
+        let previous = match request.after.as_str() {
             "" => None,
             key => Some(key.parse().map_err(|_| validate::invalid_page_token())?),
         };
         Ok(Self {
+            request,
             size: if page_size == 0 {
                 DEFAULT_PAGE_SIZE
             } else {
@@ -114,7 +121,8 @@ impl EventPage {
             return String::new();
         }
         entries.truncate(count);
-        pagination::encode_page_token(&event(&entries[count - 1]).id.to_string())
+        self.request
+            .token_after(&event(&entries[count - 1]).id.to_string())
     }
 }
 

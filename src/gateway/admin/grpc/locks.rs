@@ -16,7 +16,7 @@ use warren_store::{LockRecord, LockTarget, Scope, audit_writer::scope_ids, clock
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, pagination},
+    api::{ScopedApi, pagination::PageRequest},
     auth::Actor,
     error::Problem,
     validate,
@@ -38,20 +38,18 @@ impl Locks for AdminServices {
     async fn list(&self, request: Request<ListLocksRequest>) -> RpcResult<ListLocksResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let mut records = api.store.locks_in_effect().await.map_err(Problem::from)?;
-        let total_size = pagination::count_u32(&records);
-        let sort_key = |lock: &LockRecord| format!("{:020}{}", lock.created_s, lock.id);
-        records.sort_by_cached_key(sort_key);
-        let next_page_token =
-            pagination::paginate(&mut records, params.page_size, &params.page_token, sort_key)?;
+        let page = PageRequest::parse("locks", params.page_size, &params.page_token)?;
+        // The journal corrects the list, so it is paginated in memory.
+        let records = api.store.locks_in_effect().await.map_err(Problem::from)?;
+        let page = page.take(records, |lock| format!("{:020}{}", lock.created_s, lock.id));
         let mut locks = Vec::new();
-        for record in records {
+        for record in page.entries {
             locks.push(lock_to_proto(&api, record).await?);
         }
         Ok(Response::new(ListLocksResponse {
             locks,
-            next_page_token,
-            total_size,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
         }))
     }
 
@@ -89,7 +87,7 @@ async fn create_lock(
     let level = user.scope.level();
     let existing = api
         .store
-        .stored_locks()
+        .stored_locks(&scope)
         .await?
         .into_iter()
         .find(|lock| lock.target == target && lock.level == level);
@@ -122,8 +120,10 @@ async fn delete_locks(
     api: &ScopedApi,
     request: &DeleteLockRequest,
 ) -> Result<DeleteLockResponse, Problem> {
-    let mut locks = api.store.stored_locks().await?;
-    match find_target(api, request.kind(), &request.target).await {
+    let found = find_target(api, request.kind(), &request.target).await;
+    let scope = found.as_ref().map_or(api.store.scope(), |(_, scope)| scope);
+    let mut locks = api.store.stored_locks(scope).await?;
+    match found {
         Ok((target, _)) => locks.retain(|lock| lock.target == target),
         // The target may have been deleted.
         Err(problem) => {
@@ -250,14 +250,8 @@ async fn lock_to_proto(api: &ScopedApi, lock: LockRecord) -> Result<Lock, Proble
             )
         }
         LockTarget::Caller(id) => {
-            let callers = api.store.callers_by_id_or_name(&id.to_string()).await?;
-            (
-                LockKind::Caller,
-                callers
-                    .iter()
-                    .find(|caller| caller.id == *id)
-                    .map(|caller| caller.label()),
-            )
+            let caller = api.store.callers().find_by_ids([*id]).await?.pop();
+            (LockKind::Caller, caller.map(|caller| caller.label()))
         }
     };
     Ok(Lock {

@@ -1,9 +1,6 @@
 //! The `Resources` service: manages a group's resources and their listen ports.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tonic::{Code, Request, Response};
@@ -24,7 +21,7 @@ use warren_core::{
     },
     id::Name,
     message_formatting::redact_address,
-    metadata::{Metadata, MetadataFilter, MetadataUpdate},
+    metadata::{Metadata, MetadataUpdate},
     status::target_usage::device_warning,
 };
 use warren_gateway_config::config::IngressConfig;
@@ -38,7 +35,7 @@ use crate::{
         access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
         config_editor::{ConfigEditor, check_listen_allowed, check_revision, parse_listen},
         group_agent_status::GroupOverview,
-        pagination::{self, count_u32, group_label_sort_key},
+        pagination::count_u32,
         resource_metadata::{check_resource_metadata, update_resource_metadata},
     },
     auth::Actor,
@@ -47,9 +44,11 @@ use crate::{
     validate,
 };
 
+mod list;
 mod probe;
 mod warnings;
 
+use list::list_resources;
 use probe::test_resource;
 
 /// Maximum length of a description, in bytes.
@@ -84,74 +83,9 @@ impl Resources for AdminServices {
         request: Request<ListResourcesRequest>,
     ) -> RpcResult<ListResourcesResponse> {
         let api = self.scoped_api(&request)?;
-        let params = request.into_inner();
-        let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
-            .map_err(Problem::from)?;
-        let mut groups = match params.group.as_str() {
-            "" => {
-                api.context
-                    .control
-                    .refresh_all()
-                    .await
-                    .map_err(Problem::from)?;
-                api.store.groups().await.map_err(Problem::from)?
-            }
-            text => {
-                let group = api.find_group(text).await?;
-                api.read_config(&group).await?;
-                vec![group]
-            }
-        };
-        api.retain_customer_groups(&mut groups, &params.customer)
-            .await?;
-        let views: BTreeMap<_, _> = groups
-            .iter()
-            .map(|group| (group.id, api.routing_table(group)))
-            .collect();
-        let metadata = api
-            .store
-            .resource_metadata(&groups)
-            .await
-            .map_err(Problem::from)?;
-        let matching = groups.iter().flat_map(|group| {
-            let view = views.get(&group.id).into_iter();
-            let names = view.flat_map(|view| view.resources.keys());
-            names
-                .filter(|name| filter.matches(name.as_str(), metadata.get(group.id, name)))
-                .map(move |name| (group.id, group.label(), name))
-        });
-        let mut matching: Vec<_> = matching.collect();
-        let total = count_u32(&matching);
-        let next = pagination::paginate(
-            &mut matching,
-            params.page_size,
-            &params.page_token,
-            |(_, label, name)| format!("{}/{name}", group_label_sort_key(label)),
-        )?;
-        let page_groups: BTreeSet<_> = matching.iter().map(|(group, ..)| *group).collect();
-        let groups = groups
-            .into_iter()
-            .filter(|group| page_groups.contains(&group.id))
-            .collect();
-        let overview = api.load_overviews(groups).await?.into_iter();
-        let overview: BTreeMap<_, _> = overview
-            .map(|overview| (overview.group.id, overview))
-            .collect();
-        let resources = matching.iter().filter_map(|(group, _, name)| {
-            let overview = overview.get(group)?;
-            Some(resource_to_proto(
-                &api,
-                overview,
-                name,
-                views.get(group)?.resources.get(*name)?,
-                metadata.get(*group, name),
-            ))
-        });
-        Ok(Response::new(ListResourcesResponse {
-            resources: resources.collect(),
-            next_page_token: next,
-            total_size: total,
-        }))
+        Ok(Response::new(
+            list_resources(&api, request.into_inner()).await?,
+        ))
     }
 
     async fn get(&self, request: Request<GetResourceRequest>) -> RpcResult<v1::Resource> {

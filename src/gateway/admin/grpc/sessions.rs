@@ -15,6 +15,7 @@ use warren_api::v1::{
 };
 use warren_core::{
     id::{AgentId, GroupId},
+    metadata::MetadataFilter,
     trace::TraceId,
 };
 use warren_proxy::sessions::{CallerFilter, SessionFilter, TextSearch};
@@ -54,10 +55,9 @@ impl Sessions for AdminServices {
         let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let mut cursor: SessionCursor = params.page_token.parse()?;
-        let names = group_names(&api).await?;
         let filter = SessionFilter {
             after: cursor.position(api.context.gateway),
-            text: TextSearch::new(&params.search, &names),
+            text: parse_search(&api, &params.search).await?,
             ..build_session_filter(&api, &params).await?
         };
         let limit = filter.limit;
@@ -75,6 +75,8 @@ impl Sessions for AdminServices {
             counts = counts::counts_to_proto(counted.map_err(Problem::from)?);
         }
         let (records, open) = api.store.sessions(filter).await.map_err(Problem::from)?;
+        let groups: Vec<_> = records.iter().map(|record| record.group).collect();
+        let names = group_names(&api, &groups).await?;
         let mut sessions = Vec::with_capacity(records.len());
         for mut record in records {
             if params.omit_attempts {
@@ -133,10 +135,8 @@ impl Sessions for AdminServices {
         };
         let mut found = None;
         if let Some(local) = local.map_err(Problem::from)? {
-            found = Some(
-                api.context
-                    .session_to_proto(local, &group_names(&api).await?),
-            );
+            let names = group_names(&api, &[local.group]).await?;
+            found = Some(api.context.session_to_proto(local, &names));
         }
         let is_complete = found
             .as_ref()
@@ -252,14 +252,27 @@ impl Sessions for AdminServices {
     }
 }
 
-async fn group_names(api: &ScopedApi) -> Result<BTreeMap<GroupId, String>, Problem> {
-    Ok(api
+async fn group_names(
+    api: &ScopedApi,
+    ids: &[GroupId],
+) -> Result<BTreeMap<GroupId, String>, Problem> {
+    let groups = api.store.groups_by_id(ids).await?.into_iter();
+    Ok(groups.map(|(id, group)| (id, group.label())).collect())
+}
+
+/// A search also matches the names of groups.
+async fn parse_search(api: &ScopedApi, text: &str) -> Result<TextSearch, Problem> {
+    if text.is_empty() {
+        return Ok(TextSearch::default());
+    }
+    let groups = api
         .store
-        .groups()
-        .await?
-        .into_iter()
-        .map(|group| (group.id, group.label()))
-        .collect())
+        .list_groups(api.store.scope(), &MetadataFilter::default())
+        .await?;
+    let names = groups
+        .iter()
+        .map(|group| (group.id, group.label.to_string()));
+    Ok(TextSearch::new(text, &names.collect()))
 }
 
 async fn build_session_filter(

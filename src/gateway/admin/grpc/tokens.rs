@@ -24,7 +24,7 @@ use warren_store::{
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, pagination, revoke_issued_credentials::creator_name},
+    api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
     auth::Actor,
     enroll::install_commands::{InstallRequest, build_install_commands},
     error::Problem,
@@ -46,35 +46,28 @@ impl Tokens for AdminServices {
 
     async fn list(&self, request: Request<ListTokensRequest>) -> RpcResult<ListTokensResponse> {
         let api = self.scoped_api(&request)?;
-        let groups = match request.get_ref().group.as_str() {
-            "" => api.store.groups().await.map_err(Problem::from)?,
-            text => vec![api.find_group(text).await?],
-        };
-        let tokens = api.store.tokens().await.map_err(Problem::from)?;
-        let now_s = now_s();
-        let tokens = tokens.iter().filter_map(|token| {
-            let group = groups.iter().find(|group| group.id == token.group)?;
-            Some(token_to_proto(token, group, now_s))
-        });
-        let state = request.get_ref().state();
-        let mut tokens: Vec<_> = tokens
-            .filter(|token| state == TokenState::Unspecified || token.state() == state)
-            .collect();
         let params = request.get_ref();
-        let total = pagination::count_u32(&tokens);
-        // Sort the newest first.
-        let key = |token: &Token| {
-            format!(
-                "{:016x},{}",
-                u64::MAX - time::to_millis(token.create_time),
-                token.id
-            )
-        };
-        let next = pagination::paginate(&mut tokens, params.page_size, &params.page_token, key)?;
+        let page = PageRequest::parse("tokens", params.page_size, &params.page_token)?;
+        let now_s = now_s();
+        let mut tokens = api.store.tokens();
+        if !params.group.is_empty() {
+            tokens = tokens.in_groups(&[api.find_group(&params.group).await?.id]);
+        }
+        if let Some(state) = state_from_proto(params.state()) {
+            tokens = tokens.in_state(state, now_s);
+        }
+        let page = page.fetch(tokens).await?;
+        let ids: Vec<_> = page.entries.iter().map(|token| token.group).collect();
+        let groups = api.store.groups_by_id(&ids).await.map_err(Problem::from)?;
+        let tokens = page
+            .entries
+            .iter()
+            .filter_map(|token| Some(token_to_proto(token, groups.get(&token.group)?, now_s)))
+            .collect();
         Ok(Response::new(ListTokensResponse {
             tokens,
-            next_page_token: next,
-            total_size: total,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
         }))
     }
 
@@ -266,6 +259,17 @@ fn check_customer_owns_group(
             group.name
         )),
         _ => Ok(()),
+    }
+}
+
+const fn state_from_proto(state: TokenState) -> Option<warren_store::TokenState> {
+    match state {
+        TokenState::Unspecified => None,
+        TokenState::Active => Some(warren_store::TokenState::Active),
+        TokenState::Expired => Some(warren_store::TokenState::Expired),
+        TokenState::Exhausted => Some(warren_store::TokenState::Exhausted),
+        TokenState::Rotated => Some(warren_store::TokenState::Rotated),
+        TokenState::Revoked => Some(warren_store::TokenState::Revoked),
     }
 }
 

@@ -11,12 +11,13 @@ use warren_api::{
         traffic_server::Traffic,
     },
 };
+use warren_core::{id::AgentId, metadata::MetadataFilter};
 use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange, TrafficCounts};
 use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::ScopedApi,
+    api::{ScopedApi, scoped_store::ListedGroup},
     error::Problem,
     peers::{fanout::unreachable_gateways, forward::FanoutContext},
 };
@@ -49,7 +50,12 @@ impl Traffic for AdminServices {
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let names = agent_names_in(&api, &group).await?;
-        let mut traffic = local_group_traffic(&api, &group, convert::range(params.range()), &names);
+        let mut traffic = local_group_traffic(
+            &api,
+            &ListedGroup::from(&group),
+            convert::range(params.range()),
+            &names,
+        );
         if let Some(fanout) = fanout {
             let on_response = |_, peer: GroupTraffic| merge::add_group_traffic(&mut traffic, peer);
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
@@ -76,8 +82,17 @@ impl Traffic for AdminServices {
     ) -> RpcResult<CurrentTraffic> {
         let api = self.scoped_api(&request)?;
         let fanout = FanoutContext::from_request(&request);
-        let groups = api.store.groups().await.map_err(Problem::from)?;
-        let names = AgentNames::new(&api.store.agents().await.map_err(Problem::from)?);
+        let groups = api
+            .store
+            .list_groups(api.store.scope(), &MetadataFilter::default())
+            .await
+            .map_err(Problem::from)?;
+        let agents = api
+            .store
+            .agents()
+            .find_by_ids(active_agents(&api, &groups))
+            .await;
+        let names = AgentNames::new(&agents.map_err(Problem::from)?);
         let mut current = local_current_traffic(&api, &groups, &names);
         if let Some(fanout) = fanout {
             let on_response = |_, peer: CurrentTraffic| {
@@ -111,7 +126,7 @@ async fn agent_names_in(api: &ScopedApi, group: &GroupRecord) -> Result<AgentNam
 
 fn local_group_traffic(
     api: &ScopedApi,
-    group: &GroupRecord,
+    group: &ListedGroup,
     range: HistoryRange,
     names: &AgentNames,
 ) -> GroupTraffic {
@@ -157,9 +172,19 @@ fn local_group_traffic(
     }
 }
 
+/// Returns the agents that have open sessions or recent traffic on this gateway.
+fn active_agents(api: &ScopedApi, groups: &[ListedGroup]) -> Vec<AgentId> {
+    let traffic = api.store.traffic();
+    let histories = groups.iter().filter_map(|group| traffic.group(group));
+    histories
+        .flat_map(GroupHistory::edges)
+        .filter_map(|(key, _)| key.agent)
+        .collect()
+}
+
 fn local_current_traffic(
     api: &ScopedApi,
-    groups: &[GroupRecord],
+    groups: &[ListedGroup],
     names: &AgentNames,
 ) -> CurrentTraffic {
     let traffic = api.store.traffic();
@@ -174,7 +199,7 @@ fn local_current_traffic(
         total += history.current();
         edges.extend(history.edges().map(|(key, current)| TrafficEdge {
             gateway: gateway.clone(),
-            group: group.label(),
+            group: group.label.to_string(),
             agent_id: key.agent.map(|id| id.to_string()).unwrap_or_default(),
             agent_name: key.agent.map(|id| names.get(id)).unwrap_or_default(),
             resource: key.resource.to_string(),

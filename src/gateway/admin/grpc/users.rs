@@ -13,7 +13,7 @@ use warren_api::{
         SignOutRequest, SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
     },
 };
-use warren_core::{id::UserId, limits::quota::Quota};
+use warren_core::{id::UserId, limits::quota::Quota, metadata::MetadataFilter};
 use warren_identity::bearer_secret;
 use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s};
 
@@ -22,7 +22,8 @@ use crate::{
     api::revoke_issued_credentials::find_deleted_creator,
     api::revoke_issued_credentials::list_or_revoke_issued_credentials,
     api::{
-        ScopedApi, pagination,
+        ScopedApi,
+        pagination::PageRequest,
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
     auth::{self, Actor},
@@ -49,28 +50,21 @@ impl Users for AdminServices {
     }
 
     async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
-        let mut users = self
-            .scoped_api(&request)?
-            .store
-            .users()
-            .await
-            .map_err(Problem::from)?;
-        users.retain(|user| user.label().contains(&request.get_ref().search));
+        let api = self.scoped_api(&request)?;
         let params = request.get_ref();
-        let total = pagination::count_u32(&users);
+        let page = PageRequest::parse("users", params.page_size, &params.page_token)?;
+        let filter = MetadataFilter::parse(&params.search, "", &[]).map_err(Problem::from)?;
+        let page = page.fetch(api.store.users().matching(&filter)).await?;
         let now_s = now_s();
-        let next =
-            pagination::paginate(&mut users, params.page_size, &params.page_token, |user| {
-                pagination::scoped_name_sort_key(&user.scope, &user.name)
-            })?;
-        let users = users
+        let users = page
+            .entries
             .iter()
             .map(|user| user_to_proto(user, now_s))
             .collect();
         Ok(Response::new(ListUsersResponse {
             users,
-            next_page_token: next,
-            total_size: total,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
         }))
     }
 

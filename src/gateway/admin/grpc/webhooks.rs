@@ -32,7 +32,7 @@ use super::{
     lifecycle_events::{EventPage, check_event_type, event_to_proto},
 };
 use crate::{
-    api::{ScopedApi, pagination, revoke_issued_credentials::creator_name},
+    api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
     auth::Actor,
     error::Problem,
     validate,
@@ -55,29 +55,14 @@ impl Webhooks for AdminServices {
     async fn list(&self, request: Request<ListWebhooksRequest>) -> RpcResult<ListWebhooksResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let mut webhooks = api.store.webhooks().await.map_err(Problem::from)?;
-        if !params.customer.is_empty() {
-            let scope = Scope::Customer(api.find_customer(&params.customer).await?.into());
-            webhooks.retain(|webhook| scope.contains(&webhook.scope()));
-        }
-        let total_size = pagination::count_u32(&webhooks);
-        let next_page_token = pagination::paginate(
-            &mut webhooks,
-            params.page_size,
-            &params.page_token,
-            |webhook| {
-                format!(
-                    "{},{}",
-                    webhook.scope().label().unwrap_or_default(),
-                    webhook.id
-                )
-            },
-        )?;
-        let webhooks = describe_all(&api, webhooks).await?;
+        let page = PageRequest::parse("webhooks", params.page_size, &params.page_token)?;
+        let owner = api.find_customer_scope(&params.customer).await?;
+        let page = page.fetch(api.store.webhooks().within(&owner)).await?;
+        let webhooks = describe_all(&api, page.entries).await?;
         Ok(Response::new(ListWebhooksResponse {
             webhooks,
-            next_page_token,
-            total_size,
+            next_page_token: page.next_page_token,
+            total_size: page.total_size,
         }))
     }
 
@@ -124,7 +109,7 @@ impl Webhooks for AdminServices {
     ) -> RpcResult<ListDeliveriesResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let page = EventPage::parse(params.page_size, &params.page_token)?;
+        let page = EventPage::parse("deliveries", params.page_size, &params.page_token)?;
         let state = match params.state() {
             v1::DeliveryState::Unspecified => None,
             v1::DeliveryState::Pending => Some(DeliveryState::Pending),
@@ -397,11 +382,12 @@ async fn describe_all(
     api: &ScopedApi,
     webhooks: Vec<WebhookRecord>,
 ) -> Result<Vec<Webhook>, Problem> {
+    let ids: Vec<_> = webhooks.iter().map(|webhook| webhook.id).collect();
     let pending = api
         .store
         .checked_for_scope(api.store.scope())?
         .deliveries()
-        .count_pending()
+        .count_pending_of(&ids)
         .await?;
     let to_proto = |webhook: WebhookRecord| {
         let count = pending.get(&webhook.id).copied().unwrap_or_default();

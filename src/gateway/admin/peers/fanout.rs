@@ -21,9 +21,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use tracing::debug;
-use warren_api::v1::{
-    Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse, UnreachableGateway,
-};
+use warren_api::v1::{Agent, Group, ListAgentsResponse, ListGroupsResponse, UnreachableGateway};
 use warren_core::id::{GatewayId, GroupId};
 use warren_proxy::peering::PeerGateway;
 use warren_store::GatewayRecord;
@@ -100,7 +98,7 @@ impl MergeableList for ListGroupsResponse {
     }
 
     fn is_connected(entry: &Group) -> bool {
-        entry.state() != GroupState::Down
+        entry.online_agents > 0
     }
 }
 
@@ -133,11 +131,24 @@ impl ScopedApi {
         let Some(fanout) = fanout.filter(|_| !remote_groups.is_empty()) else {
             return;
         };
-        let peers = self.context.peers.available();
-        self.query_peers(&fanout, request, peers, |_, response| {
+        self.query_available_peers(&fanout, request, |_, response| {
             merge_remote_groups(list, response, &mut remote_groups)
         })
         .await;
+    }
+
+    /// Sends `request` to the available peer gateways, and ignores those that fail.
+    pub(crate) async fn query_available_peers<M: Message, A: Message + Default>(
+        &self,
+        fanout: &FanoutContext,
+        request: &M,
+        on_response: impl FnMut(GatewayId, A),
+    ) {
+        let peers = fanout
+            .includes_peers
+            .then(|| self.context.peers.available());
+        self.query_peers(fanout, request, peers.unwrap_or_default(), on_response)
+            .await;
     }
 
     /// Sends `request` to every process that `fanout` includes, and passes each response to

@@ -80,6 +80,13 @@ impl FanoutContext {
     pub(crate) fn from_request<M>(request: &tonic::Request<M>) -> Option<Self> {
         request.extensions().get().cloned()
     }
+
+    /// Returns a context that calls `Traffic/GetOverview` as the same user.
+    pub(crate) fn for_overview(&self) -> Self {
+        let mut context = self.clone();
+        context.head.uri = Uri::from_static("/warren.v1.Traffic/GetOverview");
+        context
+    }
 }
 
 /// Why a forwarded request got no response.

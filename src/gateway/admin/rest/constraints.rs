@@ -7,12 +7,19 @@ use warren_core::{
     metadata::{LABEL_KEY_PATTERN, MAX_DISPLAY_NAME_CHARS, MAX_LABELS, MAX_VALUE_CHARS},
     status::MAX_EXPECTED_AGENTS,
 };
+use warren_store::repository::daily_usage::RETENTION_DAYS;
 
-use crate::grpc::{audit_query, callers, resources, webhooks};
+use crate::{
+    api::group_summary::MAX_GROUP_IDS,
+    grpc::{callers, resources, webhooks},
+    validate::MAX_FILTER_CHARS,
+};
 
 /// The regular expression for names that `warren_core::id::Name` accepts.
 const NAME_PATTERN: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
 const OPTIONAL_NAME_PATTERN: &str = "^([a-z0-9][a-z0-9._-]{0,62})?$";
+/// The regular expression for any character but a control character.
+const TEXT_CHARACTER: &str = r"[^\u0000-\u001f\u007f-\u009f\u2028-\u202e\u2066-\u2069]";
 /// The regular expression for a config revision written as an entity tag, with or without quotes.
 pub(super) const REVISION_PATTERN: &str = "^(\"[0-9]{1,18}\"|[0-9]{1,18})$";
 
@@ -25,15 +32,15 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         (_, "name") if method.ends_with("/Create") => json!({ "pattern": NAME_PATTERN }),
         (_, "labels") if method.ends_with("/List") => json!({
             "maxItems": MAX_LABELS,
-            "items": { "type": "string", "pattern": LABEL_KEY_PATTERN.replace('$', "(=.*)?$") },
+            "items": { "type": "string", "pattern": LABEL_KEY_PATTERN.replace('$', &format!("(={TEXT_CHARACTER}{{0,{MAX_VALUE_CHARS}}})?$")) },
         }),
         (_, "labels" | "agent_labels") => json!({
             "propertyNames": { "pattern": LABEL_KEY_PATTERN },
             "additionalProperties": text_schema(MAX_VALUE_CHARS),
         }),
-        (_, "external_id") if method.ends_with("/List") => json!({}),
         (_, "external_id" | "agent_external_id") => text_schema(MAX_VALUE_CHARS),
         (_, "display_name" | "agent_display_name") => text_schema(MAX_DISPLAY_NAME_CHARS),
+        ("Customers", "days") => json!({ "maximum": RETENTION_DAYS }),
         ("Groups", "expected_agents") => json!({ "maximum": MAX_EXPECTED_AGENTS }),
         ("Resources", "target") => json!({ "format": "target" }),
         ("Resources", "description") => json!({ "maxLength": resources::MAX_DESCRIPTION_BYTES }),
@@ -62,7 +69,14 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         ("LifecycleEvents", "type") => json!({ "format": "event-type" }),
         ("LifecycleEvents", "after") => json!({ "pattern": "^(evt_[0-9a-f]{32})?$" }),
         ("Sessions", "resource") => json!({ "pattern": OPTIONAL_NAME_PATTERN }),
-        ("Audit", "search" | "actor" | "action") => text_schema(audit_query::MAX_FILTER_CHARS),
+        ("Audit", "search" | "actor" | "action") | ("Agents", "version") => {
+            text_schema(MAX_FILTER_CHARS)
+        }
+        (_, "search") if service != "Sessions" => text_schema(MAX_VALUE_CHARS),
+        (_, "group_ids") => json!({
+            "maxItems": MAX_GROUP_IDS,
+            "items": { "type": "string", "format": "group-id" },
+        }),
         ("Audit", "page_token") => json!({ "pattern": "^[0-9]{0,18}$" }),
         (_, "ttl" | "overlap" | "duration") => json!({ "format": "seconds" }),
         ("Sessions", "page_token") => json!({ "format": "cursor" }),
@@ -75,6 +89,6 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
 
 /// The schema of a string without control characters.
 fn text_schema(max_chars: usize) -> Value {
-    let pattern = r"^[^\u0000-\u001f\u007f-\u009f\u2028-\u202e\u2066-\u2069]*$";
+    let pattern = format!("^{TEXT_CHARACTER}*$");
     json!({ "type": "string", "maxLength": max_chars, "pattern": pattern })
 }

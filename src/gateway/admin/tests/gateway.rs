@@ -163,6 +163,23 @@ impl TestGateway {
         }
     }
 
+    /// Loads the stored groups and agents into the registry, as a running gateway does by itself.
+    pub(crate) async fn sync_registry(&self) {
+        let AdminContext {
+            store, registry, ..
+        } = &self.context;
+        for group in store.groups().list().await.unwrap() {
+            registry.directory().set_group_record(&group);
+        }
+        let mut agents = store.agents().list().await.unwrap();
+        agents.sort_by_key(|agent| agent.group);
+        for of_group in agents.chunk_by(|one, other| one.group == other.group) {
+            registry
+                .health()
+                .set_enrolled_agents(of_group[0].group, of_group);
+        }
+    }
+
     /// Returns the number of resources that the store has, in all groups.
     pub(crate) async fn stored_resource_count(&self) -> usize {
         let states = self.context.store.group_states();

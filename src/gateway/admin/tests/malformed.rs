@@ -530,6 +530,27 @@ async fn every_list_rejects_an_invalid_page_token() {
 }
 
 #[tokio::test]
+async fn every_list_rejects_filters_that_the_store_cannot_take() {
+    let gateway = TestGateway::new().await;
+    let overlong = "a".repeat(256);
+    for operation in operations::list_all() {
+        // Sessions are searched in memory.
+        if operation.takes_body || operation.name.starts_with("Sessions/") {
+            continue;
+        }
+        for field in ["search", "external_id", "version", "group_ids"] {
+            if operation.input.get_field_by_name(field).is_none() {
+                continue;
+            }
+            for value in ["a%00", &overlong] {
+                let request = format!("{}?{field}={value}", request_line(&operation, ""));
+                assert_rejected(&gateway, &request, Value::Null, field, "").await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn invalid_json_is_reported_with_its_position() {
     let gateway = TestGateway::new().await;
     for (body, detail) in [

@@ -339,10 +339,7 @@ async fn lists_are_paginated_and_searchable() {
     // A group with one agent is at risk.
     let unhealthy = send("GET /v1/groups?unhealthy=true&search=s", json!(null)).await;
     assert_eq!(
-        (
-            &unhealthy["unhealthy_size"],
-            &unhealthy["groups"][0]["message"]
-        ),
+        (&unhealthy["total_size"], &unhealthy["groups"][0]["message"]),
         (&json!(1), &json!("only one agent, so there is no failover"))
     );
     assert_eq!(

@@ -22,7 +22,7 @@ use crate::auth::method_table::METHODS;
 
 /// The IDs or the names of one tenant's records.
 #[derive(Debug, Clone, Default)]
-struct TenantNames {
+pub(super) struct TenantNames {
     customer: String,
     group: String,
     agent: String,
@@ -35,15 +35,15 @@ struct TenantNames {
 }
 
 /// A group with one record of each kind.
-struct Tenant {
-    site: FakeSite,
+pub(super) struct Tenant {
+    pub(super) site: FakeSite,
     ids: TenantNames,
-    names: TenantNames,
+    pub(super) names: TenantNames,
     _session: SessionRecorder,
 }
 
 impl Tenant {
-    async fn new(gateway: &TestGateway, customer: &str, group: &str) -> Self {
+    pub(super) async fn new(gateway: &TestGateway, customer: &str, group: &str) -> Self {
         let admin = gateway.admin();
         let agent = format!("{group}-agent");
         let resource = format!("{group}-db");
@@ -238,7 +238,7 @@ fn nonexistent_names(names: &TenantNames) -> TenantNames {
 }
 
 /// Builds a request for `method` that refers to the records in `names`.
-fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
+pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
     let TenantNames {
         customer,
         group,
@@ -260,6 +260,7 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         .encode_to_vec(),
         "Customers/List" => ListCustomersRequest::default().encode_to_vec(),
         "Customers/Get" => GetCustomerRequest { customer }.encode_to_vec(),
+        "Customers/GetUsage" => GetCustomerUsageRequest { customer, days: 0 }.encode_to_vec(),
         "Customers/Update" => UpdateCustomerRequest {
             customer,
             display_name,

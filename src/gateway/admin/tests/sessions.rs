@@ -170,6 +170,7 @@ async fn filters_and_counts_cover_all_gateways() {
     let remote = TestGateway::new().await;
     let local = remote.start_peer().await;
     let site = remote.start_site("site").await;
+    local.sync_registry().await;
     let meters = SessionMeters::for_group("site".into());
     let begin = |gateway: &TestGateway, resource: &str, trace: u8| {
         let key = ResourceKey {

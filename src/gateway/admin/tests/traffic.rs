@@ -32,35 +32,68 @@ async fn create_group(gateway: &TestGateway, name: &str) {
 }
 
 #[tokio::test]
-async fn overview_pages_list_unhealthy_groups_first_on_any_gateway() {
+async fn overview_ranks_and_filters_groups_by_state_on_any_gateway() {
     let remote = TestGateway::new().await;
     let local = remote.start_peer().await;
-    let _site = remote.start_site("alpha").await;
+    create_group(&remote, "awaiting").await;
+    let _healthy = remote.start_site("healthy").await;
     let update = json!({ "expected_agents": 1 });
-    assert_eq!(
-        send_rest(
-            &remote,
-            remote.admin_token(),
-            "PATCH /v1/groups/alpha",
-            update
-        )
-        .await
-        .0,
-        200
-    );
-    create_group(&remote, "beta").await;
+    let (status, ..) = send_rest(
+        &remote,
+        remote.admin_token(),
+        "PATCH /v1/groups/healthy",
+        update,
+    )
+    .await;
+    assert_eq!(status, 200);
+    let _at_risk = remote.start_site("single").await;
+    // This is also what a restarted gateway knows about a group that is down.
+    create_group(&remote, "zenith").await;
+    remote.enroll("zenith", "gone").await;
+    remote.sync_registry().await;
+    local.sync_registry().await;
     for gateway in [&remote, &local] {
-        let first = get(gateway, "overview?page_size=1").await;
-        let counts = ["total_size", "unhealthy_size", "agents", "online_agents"]
-            .map(|key| first[key].as_u64());
-        assert_eq!(counts, [2, 1, 1, 1].map(Some), "{first}");
-        let token = first["next_page_token"].as_str().unwrap();
-        let second = get(gateway, &format!("overview?page_size=1&page_token={token}")).await;
-        let names = [&first, &second].map(|page| page["groups"][0]["group"]["name"].as_str());
-        assert_eq!(
-            (names, second["next_page_token"].as_str()),
-            ([Some("beta"), Some("alpha")], Some(""))
-        );
+        let mut names = Vec::new();
+        let mut token = String::new();
+        for _ in 0..4 {
+            let page = get(gateway, &format!("overview?page_size=1&page_token={token}")).await;
+            let counts = [
+                "total_size",
+                "unhealthy_size",
+                "down_size",
+                "awaiting_setup_size",
+                "agents",
+                "online_agents",
+            ];
+            assert_eq!(
+                counts.map(|key| page[key].as_u64()),
+                [4, 2, 1, 1, 3, 2].map(Some),
+                "{page}"
+            );
+            names.push(page["groups"][0]["group"]["name"].clone());
+            token = page["next_page_token"].as_str().unwrap().to_owned();
+        }
+        assert_eq!(names, ["zenith", "single", "healthy", "awaiting"]);
+        assert_eq!(token, "");
+        for (filter, expected) in [
+            ("state=down", &["zenith"][..]),
+            ("state=healthy", &["healthy"]),
+            ("state=degraded", &[]),
+            ("state=at_risk&search=in", &["single"]),
+            ("unhealthy=true", &["single", "zenith"]),
+        ] {
+            let list = get(gateway, &format!("groups?{filter}")).await;
+            let groups = list["groups"].as_array().unwrap();
+            let names: Vec<_> = groups.iter().map(|group| group["name"].clone()).collect();
+            assert_eq!(names, expected, "{filter}");
+            assert_eq!(list["total_size"], expected.len(), "{filter}");
+            let overview = get(gateway, &format!("overview?{filter}")).await;
+            assert_eq!(
+                overview["groups"].as_array().unwrap().len(),
+                expected.len(),
+                "{filter}"
+            );
+        }
     }
 }
 

@@ -48,6 +48,13 @@ impl GroupDirectory<'_> {
             .collect()
     }
 
+    /// Returns the ID and qualified name of each group that has been loaded from the store.
+    pub fn stored_group_labels(self) -> Vec<(GroupId, Arc<str>)> {
+        let groups = self.registry.all_groups();
+        let stored = groups.iter().filter(|group| group.exists_in_store());
+        stored.map(|group| (group.id, group.label())).collect()
+    }
+
     /// Returns whether the group has been loaded from the store.
     pub fn is_stored(self, group: GroupId) -> bool {
         self.registry

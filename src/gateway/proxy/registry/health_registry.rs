@@ -94,6 +94,15 @@ impl<'a> HealthRegistry<'a> {
         })
     }
 
+    /// Returns the cached number of the group's agents that are not revoked.
+    pub fn agent_count(self, group: GroupId) -> usize {
+        self.registry.get_group(group).map_or(0, |entry| {
+            entry.with_health_tracker(|tracker| {
+                tracker.facts.enrolled.len() + tracker.facts.awaiting_approval.len()
+            })
+        })
+    }
+
     /// Records only a group's expected number of agents.
     pub fn set_expected_agents(self, group: &GroupRecord) {
         let entry = self.registry.get_or_create_group(group.id);

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{AgentId, GroupId, Name};
+use warren_store::repository::daily_usage::{SECONDS_PER_DAY, UnsavedUsage, Usage};
 
 mod counts;
 mod failures;
@@ -113,6 +114,23 @@ impl TrafficSample {
             .edges
             .entry(key)
             .or_default()
+    }
+
+    /// Adds the groups that had traffic to the usage of the day that contains `now_s`.
+    pub(super) fn add_to_usage(&self, unsaved: &mut UnsavedUsage, now_s: u64) {
+        for (id, group) in &self.groups {
+            for EdgeSample { counts, .. } in group.edges.values() {
+                let usage = Usage {
+                    sessions: counts.traffic.opened.into(),
+                    failed_sessions: counts.traffic.failed.into(),
+                    bytes_to_target: counts.traffic.bytes_to_target,
+                    bytes_to_caller: counts.traffic.bytes_to_caller,
+                };
+                if usage != Usage::default() {
+                    *unsaved.entry((now_s / SECONDS_PER_DAY, *id)).or_default() += usage;
+                }
+            }
+        }
     }
 
     /// Adds a failure to its group's table of distinct failures.

@@ -93,6 +93,19 @@ impl Scope {
             Self::Group(group) => Some(group.name.to_string()),
         }
     }
+
+    /// Returns `CUSTOMER,GROUP,NAME` for an object in this scope. A comma sorts before every
+    /// character of a name, so such keys sort by customer, group and name.
+    pub(crate) fn sort_key(&self, name: &str) -> String {
+        match self {
+            Self::All => format!(",,{name}"),
+            Self::Customer(customer) => format!("{},,{name}", customer.name),
+            Self::Group(group) => match &group.customer {
+                Some(customer) => format!("{},{},{name}", customer.name, group.name),
+                None => format!(",{},{name}", group.name),
+            },
+        }
+    }
 }
 
 impl GroupRecord {

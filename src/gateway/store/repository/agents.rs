@@ -1,7 +1,5 @@
 //! Enrolled agents and their revocations.
 
-use std::sync::Arc;
-
 use warren_core::{
     id::{AgentId, GroupId, Name, TokenId},
     metadata::{Metadata, MetadataUpdate},
@@ -14,7 +12,7 @@ use super::{
 use crate::{
     AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Updated,
     clock::{now_ms, now_s},
-    db::{Database, DbRow, ListCache, Owner, Transaction, WriteLock, not_found, sql},
+    db::{Database, DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
 /// Selects the agents of groups that have not been deleted.
@@ -26,7 +24,6 @@ const REVOKE: &str = "revoke an agent";
 #[derive(Debug, Clone, Copy)]
 pub struct AgentRepository<'a> {
     pub(crate) db: &'a Database,
-    pub(crate) cache: &'a ListCache<AgentRecord>,
 }
 
 impl AgentRepository<'_> {
@@ -43,14 +40,12 @@ impl AgentRepository<'_> {
     }
 
     /// Lists the agents of all existing groups in order of enrollment, including revoked agents.
-    pub async fn list(self) -> Result<Arc<[AgentRecord]>> {
+    pub async fn list(self) -> Result<Vec<AgentRecord>> {
         let query = sql(
             "list agents",
             format!("{SELECT} ORDER BY a.enrolled_s, a.id"),
         );
-        self.cache
-            .get_or_load(self.db, query.fetch_all(self.db, agent_from_row))
-            .await
+        query.fetch_all(self.db, agent_from_row).await
     }
 
     /// Lists the agents of `groups` in no order, including revoked agents and deleted groups.
@@ -293,7 +288,7 @@ pub(super) fn approval_from_row(row: &DbRow) -> Result<Approval> {
     })
 }
 
-fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
+pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
     Ok(AgentRecord {
         id: row.parse("id")?,
         group: row.parse("group_id")?,

@@ -376,8 +376,8 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
 fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
     let (customer, group) = users::scope_columns(&caller.scope);
     let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
-                  creator_id, creator_name, dedicated_port, token_declared) \
-                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
+                  creator_id, creator_name, dedicated_port, token_declared, sort_key) \
+                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
     sql("create a caller", format!("{insert} {on_conflict}"))
@@ -393,6 +393,7 @@ fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
         .bind_creator(caller.creator.as_ref())
         .bind(caller.dedicated_port.as_ref().map(ToString::to_string))
         .bind(u32::from(caller.is_token_declared))
+        .bind(caller.scope.sort_key(caller.name.as_str()))
 }
 
 fn encode_grants(grants: &[ResourceGrant]) -> String {
@@ -415,7 +416,7 @@ fn grants_from_row(row: &DbRow) -> Result<Vec<ResourceGrant>> {
         .collect()
 }
 
-fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
+pub(super) fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
     Ok(CallerRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,

@@ -211,7 +211,7 @@ async fn fetch(
     .await
 }
 
-fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
+pub(super) fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
     Ok(CustomerRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,

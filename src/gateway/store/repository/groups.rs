@@ -15,11 +15,11 @@ use super::{
     registration_tokens, revocations, users,
 };
 use crate::{
-    Credential, CustomerRef, GroupRecord, Keys, Result, Revocation, StoreError, Updated,
+    Credential, CustomerRef, GroupRecord, Keys, Result, Revocation, Scope, StoreError, Updated,
     clock::now_ms,
     db::{
-        Database, DbRow, ListCache, Owner, SqlExecutor, Transaction, WriteLock,
-        map_unique_violation, not_found, sql,
+        Database, DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation,
+        not_found, sql,
     },
 };
 
@@ -32,7 +32,6 @@ const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.adopted, g.generation,
 #[derive(Debug, Clone, Copy)]
 pub struct GroupRepository<'a> {
     pub(crate) db: &'a Database,
-    pub(crate) cache: &'a ListCache<GroupRecord>,
 }
 
 impl GroupRepository<'_> {
@@ -56,7 +55,7 @@ impl GroupRepository<'_> {
         let created = sql(
             op,
             "INSERT INTO groups (id, name, customer, created_s, generation, expected_agents, display_name, \
-             external_id, labels, adopted) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
+             external_id, labels, adopted, sort_key) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11 \
              WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
         )
         .bind(group.id)
@@ -67,6 +66,7 @@ impl GroupRepository<'_> {
         .bind(group.expected_agents)
         .bind_metadata(&group.metadata)
         .bind(u32::from(group.is_adopted))
+        .bind(Scope::from(group).sort_key(""))
         .execute(&mut tx)
         .await
         .map_err(|error| map_unique_violation(error, "group", group.label()))?;
@@ -133,15 +133,9 @@ impl GroupRepository<'_> {
 
     /// Lists groups by customer and name.
     pub async fn list(self) -> Result<Vec<GroupRecord>> {
-        let query = sql(
-            "list groups",
-            format!("{SELECT} ORDER BY coalesce(c.name, ''), g.name"),
-        );
-        Ok(self
-            .cache
-            .get_or_load(self.db, query.fetch_all(self.db, group_from_row))
-            .await?
-            .to_vec())
+        sql("list groups", format!("{SELECT} ORDER BY g.sort_key"))
+            .fetch_all(self.db, group_from_row)
+            .await
     }
 
     /// Lists those of `groups` that exist, in no order.
@@ -320,7 +314,7 @@ pub(super) async fn fetch(
         .await
 }
 
-fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
+pub(super) fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
     let customer = match row.parse_optional("customer")? {
         Some(id) => Some(CustomerRef {
             id,

@@ -176,7 +176,7 @@ pub(super) async fn fetch(
         .await
 }
 
-fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
+pub(super) fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
     Ok(TokenRecord {
         id: row.parse("id")?,
         group: row.parse("group_id")?,

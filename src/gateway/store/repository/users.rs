@@ -25,9 +25,9 @@ const IS_GLOBAL_ADMIN: &str = "(role = 'admin' AND customer IS NULL AND group_id
      AND (expires_s IS NULL OR expires_s > $2))";
 
 /// The columns and tables that select users together with the names of their customer and group.
-const USER_COLUMNS: &str =
+pub(super) const USER_COLUMNS: &str =
     "u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name";
-const USER_TABLES: &str = "users u LEFT JOIN customers c ON c.id = u.customer \
+pub(super) const USER_TABLES: &str = "users u LEFT JOIN customers c ON c.id = u.customer \
      LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer";
 
 /// Repository returned by [`Store::users`](crate::Store::users).
@@ -269,8 +269,8 @@ async fn fetch(tx: &mut Transaction, id: UserId) -> Result<Option<UserRecord>> {
 /// not catch.
 async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Result<()> {
     let insert = "INSERT INTO users (id, name, role, customer, group_id, created_s, token_hash, token_created_s, expires_s, \
-                  previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name) \
-                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 \
+                  previous_token_hash, previous_expires_s, sso_subject, creator_id, creator_name, sort_key) \
+                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15 \
                   WHERE ($4 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $4 AND deleted_s IS NULL)) \
                   AND ($5 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $5 AND deleted_s IS NULL))";
     let (customer, group) = scope_columns(&user.scope);
@@ -284,6 +284,7 @@ async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Re
     let created = bind_token(statement, user)
         .bind(user.sso_name.clone())
         .bind_creator(user.creator.as_ref())
+        .bind(user.scope.sort_key(user.display_name()))
         .execute(tx)
         .await;
     match created.map_err(|error| map_unique_violation(error, "user", &user.name))? {
@@ -366,7 +367,7 @@ pub(super) fn scope_from_row(row: &DbRow) -> Result<Scope> {
     )
 }
 
-fn user_from_row(row: &DbRow) -> Result<UserRecord> {
+pub(super) fn user_from_row(row: &DbRow) -> Result<UserRecord> {
     let previous_token = match row.get::<Vec<u8>>("previous_token_hash")?.is_empty() {
         true => None,
         false => Some(PreviousToken {

@@ -74,6 +74,20 @@ impl DeliveryRepository<'_> {
         Ok(counts.into_iter().collect())
     }
 
+    /// Like [`Self::count_pending`], for some webhooks.
+    pub async fn count_pending_of(
+        self,
+        webhooks: &[WebhookId],
+    ) -> Result<BTreeMap<WebhookId, u32>> {
+        let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' \
+            AND destination IN (?) GROUP BY destination";
+        let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
+        let counts: Vec<(WebhookId, u32)> = sql("count pending deliveries", text)
+            .fetch_by_keys(self.db, webhooks.to_vec(), read)
+            .await?;
+        Ok(counts.into_iter().collect())
+    }
+
     /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and
     /// customer. Alerts come first, first attempts come before retries, and customers take turns.
     pub async fn list_due(

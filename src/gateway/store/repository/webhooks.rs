@@ -55,8 +55,8 @@ impl WebhookRepository<'_> {
             });
         }
         let insert = "INSERT INTO webhooks (id, customer, url, event_types, description, paused, created_s, secret, \
-            previous_secret, previous_expires_s, creator_id, creator_name) \
-            SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+            previous_secret, previous_expires_s, creator_id, creator_name, sort_key) \
+            SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
             WHERE $2 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $2 AND deleted_s IS NULL)";
         let created = sql(op, insert)
             .bind(webhook.id)
@@ -70,6 +70,7 @@ impl WebhookRepository<'_> {
             .bind(webhook.previous_secret.as_str())
             .bind(webhook.previous_expires_s)
             .bind_creator(webhook.creator.as_ref())
+            .bind(webhook.scope().sort_key(&webhook.id.to_string()))
             .execute(&mut tx)
             .await?;
         tx.commit().await?;
@@ -167,7 +168,7 @@ pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bo
         > 0)
 }
 
-fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
+pub(super) fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
     let customer = match row.parse_optional("customer")? {
         Some(id) => Some(CustomerRef {
             id,

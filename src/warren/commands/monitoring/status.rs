@@ -8,7 +8,10 @@ use warren_api::{
     v1,
 };
 
-use crate::commands::access::whoami::{CurrentUser, GatewayInfo};
+use crate::commands::{
+    access::whoami::{CurrentUser, GatewayInfo},
+    groups::GroupStateArg,
+};
 use crate::{
     cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
@@ -20,11 +23,20 @@ use crate::{
 /// screen.
 const MAX_GROUPS: u32 = 15;
 const MAX_PROBLEM_ROWS: usize = 15;
+/// The most severe first.
+pub(crate) const UNHEALTHY_STATES: [v1::GroupState; 3] = [
+    v1::GroupState::Down,
+    v1::GroupState::Degraded,
+    v1::GroupState::AtRisk,
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Show only this group (name or ID)
     group: Option<String>,
+    /// Show only groups in this state
+    #[arg(long, value_name = "STATE", conflicts_with = "group")]
+    state: Option<GroupStateArg>,
     #[command(flatten)]
     api: ConnectionArgs,
 }
@@ -32,10 +44,29 @@ pub(crate) struct StatusArgs {
 #[derive(Debug, Serialize)]
 struct StatusOverview {
     gateway: GatewayInfo,
-    total_groups: u32,
-    unhealthy_groups: u32,
-    /// Unhealthy groups first, at most [`MAX_GROUPS`].
+    #[serde(flatten)]
+    counts: GroupCounts,
+    /// Whether `groups` omits some that were asked for.
+    #[serde(skip)]
+    has_more: bool,
+    /// The most severe first, at most [`MAX_GROUPS`].
     groups: Vec<GroupSummary>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct GroupCounts {
+    total_groups: u32,
+    /// Down, degraded or at risk.
+    unhealthy_groups: u32,
+    down_groups: u32,
+    awaiting_setup_groups: u32,
+}
+
+/// The most severe groups, and the counts of all.
+pub(crate) struct RankedGroups {
+    pub(crate) groups: Vec<v1::Group>,
+    pub(crate) counts: GroupCounts,
+    has_more: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -58,54 +89,56 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     let list = match args.group {
         Some(group) => {
             let group = with_deadline(api.groups().get(v1::GetGroupRequest { group })).await?;
-            let unhealthy_size = (group.state() != v1::GroupState::Healthy).into();
-            v1::ListGroupsResponse {
+            let count = |states: &[v1::GroupState]| states.contains(&group.state()).into();
+            let counts = GroupCounts {
+                total_groups: 1,
+                unhealthy_groups: count(&UNHEALTHY_STATES),
+                down_groups: count(&[v1::GroupState::Down]),
+                awaiting_setup_groups: count(&[v1::GroupState::AwaitingSetup]),
+            };
+            RankedGroups {
                 groups: vec![group],
-                total_size: 1,
-                unhealthy_size,
-                ..Default::default()
+                counts,
+                has_more: false,
             }
         }
-        None => list_groups_unhealthy_first(&api, MAX_GROUPS).await?,
+        None => rank_groups(&api, args.state, MAX_GROUPS).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
-    let total_groups = list.total_size;
-    let unhealthy_groups = list.unhealthy_size;
     format.show(&StatusOverview {
         gateway,
-        total_groups,
-        unhealthy_groups,
+        counts: list.counts,
+        has_more: list.has_more,
         groups,
     })
 }
 
-/// Lists up to `limit` groups, starting with those that are not healthy.
-pub(crate) async fn list_groups_unhealthy_first(
+/// Lists up to `limit` groups, starting with those that are down.
+pub(crate) async fn rank_groups(
     api: &AdminClient,
+    state: Option<GroupStateArg>,
     limit: u32,
-) -> anyhow::Result<v1::ListGroupsResponse> {
-    let request = |unhealthy| v1::ListGroupsRequest {
-        unhealthy,
+) -> anyhow::Result<RankedGroups> {
+    let request = v1::GetOverviewRequest {
+        state: state.map(v1::GroupState::from).unwrap_or_default().into(),
         page_size: limit,
         ..Default::default()
     };
-    let mut list = with_deadline(api.groups().list(request(false))).await?;
-    if list.total_size > limit && list.unhealthy_size > 0 {
-        let unhealthy = with_deadline(api.groups().list(request(true)))
-            .await?
-            .groups;
-        list.groups
-            .retain(|group| unhealthy.iter().all(|other| other.id != group.id));
-        list.groups.extend(unhealthy);
-    }
-    list.groups.sort_by_key(|group| {
-        (
-            group.state() == v1::GroupState::Healthy,
-            qualified_group_name(group),
-        )
-    });
-    list.groups.truncate(limit as usize);
-    Ok(list)
+    let overview = with_deadline(api.traffic().get_overview(request)).await?;
+    Ok(RankedGroups {
+        counts: GroupCounts {
+            total_groups: overview.total_size,
+            unhealthy_groups: overview.unhealthy_size,
+            down_groups: overview.down_size,
+            awaiting_setup_groups: overview.awaiting_setup_size,
+        },
+        has_more: !overview.next_page_token.is_empty(),
+        groups: overview
+            .groups
+            .into_iter()
+            .filter_map(|row| row.group)
+            .collect(),
+    })
 }
 
 async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result<GroupSummary> {
@@ -240,32 +273,42 @@ fn describe(subject: String, message: &str) -> String {
     }
 }
 
-/// Formats a count such as `3 (2 healthy)`.
-pub(crate) fn format_group_count(total: u32, unhealthy: u32) -> String {
-    if total == 0 {
-        "0".to_owned()
-    } else {
-        format!("{total} ({} healthy)", total.saturating_sub(unhealthy))
+impl GroupCounts {
+    /// Returns a summary such as `9 (5 healthy, 1 down, 2 awaiting setup)`.
+    pub(crate) fn describe(&self) -> String {
+        if self.total_groups == 0 {
+            return "0".to_owned();
+        }
+        let healthy = self
+            .total_groups
+            .saturating_sub(self.unhealthy_groups + self.awaiting_setup_groups);
+        let mut text = format!("{} ({healthy} healthy", self.total_groups);
+        for (count, state) in [
+            (self.down_groups, "down"),
+            (self.awaiting_setup_groups, "awaiting setup"),
+        ] {
+            if count > 0 {
+                text += &format!(", {count} {state}");
+            }
+        }
+        text + ")"
     }
 }
 
 impl View for StatusOverview {
     fn render(&self, page: &mut TextPage) {
         page.field("gateway", self.gateway.summary());
-        page.field(
-            "groups",
-            format_group_count(self.total_groups, self.unhealthy_groups),
-        );
-        if self.groups.is_empty() {
+        page.field("groups", self.counts.describe());
+        if self.counts.total_groups == 0 {
             return page.lines(["", "To create a group, run `warren groups create NAME`."]);
+        }
+        if self.groups.is_empty() {
+            return page.lines(["", "No groups are in this state."]);
         }
         let columns = ["GROUP", "STATE", "AGENTS ONLINE", "RESOURCES", "SINCE"];
         page.table(&columns, self.groups.iter().map(GroupSummary::cells));
-        let unlisted = (self.total_groups as usize).saturating_sub(self.groups.len());
-        if unlisted > 0 {
-            page.lines([format!(
-                "... and {unlisted} more (see `warren groups list`)"
-            )]);
+        if self.has_more {
+            page.lines(["... and more (see `warren groups list --state STATE`)"]);
         }
         let problems = self.groups.iter().flat_map(|summary| {
             summary
@@ -276,7 +319,7 @@ impl View for StatusOverview {
         let problems: Vec<_> = problems.collect();
         let hidden = problems.len().saturating_sub(MAX_PROBLEM_ROWS);
         if problems.is_empty() {
-            let message = if unlisted > 0 {
+            let message = if self.groups.len() < self.counts.total_groups as usize {
                 "No problems found in these groups."
             } else {
                 "No problems found."

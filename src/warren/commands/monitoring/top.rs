@@ -10,7 +10,7 @@ use warren_api::{
     time, v1,
 };
 
-use super::status::{format_group_count, list_groups_unhealthy_first};
+use super::status::{GroupCounts, UNHEALTHY_STATES, rank_groups};
 use crate::{
     cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
@@ -48,8 +48,8 @@ pub(crate) struct TopArgs {
 
 #[derive(Debug, Serialize)]
 struct TopSnapshot {
-    total_groups: u32,
-    unhealthy_groups: u32,
+    #[serde(flatten)]
+    counts: GroupCounts,
     #[serde(flatten)]
     total: Activity,
     /// Gateways whose sessions are not included.
@@ -88,7 +88,7 @@ pub(crate) async fn run(args: TopArgs, format: OutputFormat) -> anyhow::Result<(
 
 async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
     let traffic = with_deadline(api.traffic().get_current(v1::GetCurrentTrafficRequest {})).await?;
-    let groups = list_groups_unhealthy_first(api, MAX_GROUPS).await?;
+    let groups = rank_groups(api, None, MAX_GROUPS).await?;
     // Idle agents and resources fill any remaining rows.
     let request = v1::ListAgentsRequest {
         exclude_revoked: true,
@@ -124,8 +124,7 @@ async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
         .iter()
         .map(|view| (format!("{}/{}", view.group, view.name), None));
     Ok(TopSnapshot {
-        total_groups: groups.total_size,
-        unhealthy_groups: groups.unhealthy_size,
+        counts: groups.counts,
         total: Activity::from_rates(traffic.rates.unwrap_or_default()),
         unreachable_gateways: traffic
             .unreachable
@@ -174,15 +173,13 @@ fn build_rows(
     keep_top_rows(rows.collect())
 }
 
-/// Keeps the unhealthy entries, then those with the most open sessions, then those with the most
+/// Keeps the unhealthy entries by severity, then those with the most open sessions, then those with the most
 /// new ones.
 fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
-    let healthy = v1::GroupState::Healthy.json_name();
     let rank = |entry: &TopRow| {
-        (
-            entry.state.as_ref().is_some_and(|state| *state != healthy),
-            entry.activity.open_sessions,
-        )
+        let mut mildest_first = UNHEALTHY_STATES.iter().rev();
+        let severity = mildest_first.position(|state| entry.state == Some(state.json_name()));
+        (severity, entry.activity.open_sessions)
     };
     let rate = |entry: &TopRow| entry.activity.new_sessions_per_second;
     entries.sort_by(|a, b| rank(b).cmp(&rank(a)).then(rate(b).total_cmp(&rate(a))));
@@ -192,10 +189,7 @@ fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
 
 impl View for TopSnapshot {
     fn render(&self, page: &mut TextPage) {
-        page.field(
-            "groups",
-            format_group_count(self.total_groups, self.unhealthy_groups),
-        );
+        page.field("groups", self.counts.describe());
         let [open, opened, failed, _, throughput] = self.total.cells();
         page.field("open sessions", open);
         page.field(

@@ -3,15 +3,20 @@
 //! A name never matches a record in a narrower scope, so a repeated delete cannot hit another
 //! record with the same name.
 
-use warren_store::{CallerRecord, GroupRecord, Scope, UserRecord};
+use warren_core::{
+    id::{CallerId, GroupId, Name, UserId},
+    metadata::MetadataFilter,
+};
+use warren_store::{CallerRecord, GroupRecord, Scope, Selection, UserRecord};
 
 use crate::error::Problem;
 
 /// Maximum number of suggestions in a "not found" error.
-const MAX_SUGGESTIONS: usize = 5;
+const MAX_SUGGESTIONS: u32 = 5;
 
-pub(super) trait ScopedRecord {
+pub(super) trait ScopedRecord: Clone {
     const KIND: &'static str;
+    const ID_PREFIX: &'static str;
 
     /// Returns the ID and the qualified name, such as `acme/site-1/ann`.
     fn id_and_name(&self) -> (String, String);
@@ -19,17 +24,20 @@ pub(super) trait ScopedRecord {
 
 /// Returns the record whose ID or qualified name is `text`. The user's own scope may be omitted
 /// from the name.
-pub(super) fn find_by_scoped_name<T: ScopedRecord>(
-    records: Vec<T>,
+pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
+    records: Selection<'_, T>,
     text: &str,
     user_scope: &Scope,
 ) -> Result<T, Problem> {
-    let suffix = format!("/{text}");
-    let qualified = user_scope.label().map(|user_scope| user_scope + &suffix);
-    let (mut found, others): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| {
-        let (id, name) = record.id_and_name();
-        id == text || name == text || Some(name) == qualified
-    });
+    let mut labels = vec![text.to_owned()];
+    labels.extend(user_scope.label().map(|scope| format!("{scope}/{text}")));
+    let mut found = records.clone().find_by_labels(&labels).await?;
+    // Every ID is also a valid name.
+    let id = text
+        .parse::<Name>()
+        .ok()
+        .filter(|_| text.starts_with(T::ID_PREFIX));
+    found.extend(records.clone().find_by_ids(id).await?);
     if found.len() > 1 {
         let names = found
             .iter()
@@ -41,22 +49,32 @@ pub(super) fn find_by_scoped_name<T: ScopedRecord>(
             &names.collect::<Vec<_>>(),
         ));
     }
-    found.pop().ok_or_else(|| {
-        let names = others.iter().map(|record| record.id_and_name().1);
-        let suggestions: Vec<_> = names
-            .filter(|name| name.ends_with(&suffix))
-            .take(MAX_SUGGESTIONS)
+    if let Some(record) = found.pop() {
+        return Ok(record);
+    }
+    let mut problem = Problem::not_found(T::KIND, text);
+    if let Ok(suffix) = MetadataFilter::parse(&format!("/{text}"), "", &[]) {
+        // Only an SSO user has a name that is not valid, and that no index covers.
+        let others = match text.rsplit('/').next().unwrap_or(text).parse() {
+            Ok(name) => records.named(&name),
+            Err(_) => records,
+        };
+        let others = others.matching(&suffix).page("", MAX_SUGGESTIONS).await?;
+        let names: Vec<_> = others
+            .entries
+            .iter()
+            .map(|record| record.id_and_name().1)
             .collect();
-        let mut problem = Problem::not_found(T::KIND, text);
-        if !suggestions.is_empty() {
-            problem.message += &format!("; did you mean `{}`?", suggestions.join("` or `"));
+        if !names.is_empty() {
+            problem.message += &format!("; did you mean `{}`?", names.join("` or `"));
         }
-        problem
-    })
+    }
+    Err(problem)
 }
 
 impl ScopedRecord for CallerRecord {
     const KIND: &'static str = "caller";
+    const ID_PREFIX: &'static str = CallerId::PREFIX;
 
     fn id_and_name(&self) -> (String, String) {
         (self.id.to_string(), self.label())
@@ -65,6 +83,7 @@ impl ScopedRecord for CallerRecord {
 
 impl ScopedRecord for GroupRecord {
     const KIND: &'static str = "group";
+    const ID_PREFIX: &'static str = GroupId::PREFIX;
 
     fn id_and_name(&self) -> (String, String) {
         (self.id.to_string(), self.label())
@@ -73,6 +92,7 @@ impl ScopedRecord for GroupRecord {
 
 impl ScopedRecord for UserRecord {
     const KIND: &'static str = "user";
+    const ID_PREFIX: &'static str = UserId::PREFIX;
 
     fn id_and_name(&self) -> (String, String) {
         (self.id.to_string(), self.label())

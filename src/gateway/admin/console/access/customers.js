@@ -18,7 +18,8 @@ const MAX_GROUP_LINKS = 5;
 export function show() {
   const mayManage = can('admin', 'global');
   const list = pagedList('customers', ({ search }) => ({ search }), ({ customers }, isFiltered) => table(t`Customers`, [
-    [t`Name`, ({ name, display_name: title }) => [el('strong', {}, name), el('div', { class: 'soft' }, title)]],
+    [t`Name`, ({ name, display_name: title }) =>
+      [el('a', { href: href('customers', name) }, name), el('div', { class: 'soft' }, title)]],
     [t`Groups`, groupLinks],
     [t`External ID`, (customer) => customer.external_id],
     [t`Labels`, ({ labels }) => labelLines(labels).map((line) => el('div', {}, el('code', {}, line)))],
@@ -43,7 +44,7 @@ function groupLinks({ name, groups }) {
   const rest = groups.length - MAX_GROUP_LINKS;
   return el('div', { class: 'row' },
     groups.slice(0, MAX_GROUP_LINKS).map((group) => el('a', { href: href('groups', `${name}/${group}`) }, group)),
-    rest > 0 && el('a', { href: href('groups', { search: `${name}/` }) }, t`and ${rest} more`));
+    rest > 0 && el('a', { href: href('customers', name) }, t`and ${rest} more`));
 }
 
 function createCustomer(refresh) {

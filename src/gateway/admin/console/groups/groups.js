@@ -1,6 +1,6 @@
-// The page that lists groups, unhealthy ones first.
+// The page that lists groups, the most severe first.
 
-import { el } from '../dom.js';
+import { el, stateLabel } from '../dom.js';
 import { filterBar } from '../ui/forms.js';
 import { createGroupButton, groupTable, noGroups } from './group-table.js';
 import { card, pageHeader } from '../ui/layout.js';
@@ -8,10 +8,12 @@ import { pagedList } from '../ui/paged-list.js';
 import { unreachableNote } from './problems.js';
 import { currentRange } from '../ui/rates.js';
 import { query } from '../router.js';
-import { t } from '../i18n.js';
+import { t, translate } from '../i18n.js';
 
-/** @param {{search?: string, customer?: string, unhealthy?: string}} query */
-const filters = ({ search, customer, unhealthy }) => ({ search: search?.toLowerCase(), customer, unhealthy });
+const STATES = ['down', 'degraded', 'at_risk', 'healthy', 'awaiting_setup'];
+
+/** @param {{search?: string, customer?: string, unhealthy?: string, state?: string}} query */
+const filters = ({ search, customer, unhealthy, state }) => ({ search, customer, unhealthy, state });
 
 // Shows the page.
 export function show() {
@@ -32,7 +34,11 @@ export function show() {
       description: t`A group is the set of agents that serve one site.`,
       actions: createGroupButton(),
     }),
-    filterBar([['search', t`Search`], ['unhealthy', t`Unhealthy only`, { type: 'checkbox' }]], list.restart),
+    filterBar([
+      ['search', t`Search`],
+      ['state', t`Status`, { options: [['', t`All`], ...STATES.map((state) => [state, translate(stateLabel(state))])] }],
+      ['unhealthy', t`Unhealthy only`, { type: 'checkbox' }],
+    ], list.restart),
     card('', list),
   ];
 }

@@ -61,7 +61,7 @@ pub(super) struct SetupDocument {
 #[derive(Default)]
 pub(super) struct DeclaredMetadata {
     display_name: Option<String>,
-    external_id: Option<String>,
+    pub(super) external_id: Option<String>,
     labels: Option<BTreeMap<String, String>>,
 }
 

@@ -34,13 +34,13 @@ use crate::{
     validate::NAME_IS_ID,
 };
 
-/// What exists in the user's scope.
+/// What exists in the user's scope, as far as the document concerns it.
+#[derive(Default)]
 pub(super) struct CurrentState {
     pub(super) customers: Vec<CustomerRecord>,
     pub(super) groups: Vec<GroupSetup>,
     pub(super) callers: Vec<CallerRecord>,
-    /// The hashes of the tokens of users, and of those declared tokens that a caller outside the
-    /// scope has.
+    /// The hashes of those declared tokens that a user has, or a caller that is not in `callers`.
     pub(super) other_tokens: BTreeSet<[u8; 32]>,
     pub(super) revocations: RevocationJournal,
     pub(super) resource_metadata: ResourceMetadata,

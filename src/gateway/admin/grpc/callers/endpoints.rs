@@ -13,7 +13,7 @@ use warren_core::{
 };
 use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
-use crate::api::ScopedApi;
+use crate::api::{ScopedApi, scoped_store::ListedGroup};
 
 /// Returns the host through which callers reach a local listen address.
 fn public_host(api: &ScopedApi, listen: SocketAddr) -> String {
@@ -70,19 +70,17 @@ pub(super) fn dedicated_host(api: &ScopedApi) -> String {
 }
 
 /// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for
-/// each resource that it may use.
+/// each resource that it may use. `groups` are those of its grants.
 pub(super) fn list_endpoints(
     api: &ScopedApi,
     caller: &CallerRecord,
-    groups: &[GroupRecord],
+    mut groups: Vec<&GroupRecord>,
     ports: &[DedicatedPort],
     token: &str,
 ) -> Vec<Endpoint> {
-    let is_granted =
-        |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
-    let groups: Vec<_> = groups.iter().filter(is_granted).cloned().collect();
+    groups.sort_by_cached_key(|group| ListedGroup::from(*group).sort_key());
     let mut endpoints = Vec::new();
-    for group in &groups {
+    for group in groups {
         let table = api.routing_table(group);
         let mut add = |name: &Name, resource: Option<&Resource>, address, auth: Auth| {
             let user = match resource.and_then(Resource::protocol) {

@@ -11,9 +11,9 @@ use warren_proxy::sessions::traffic::{
     CurrentCounts, EdgeCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure,
     Timeline, TrafficCounts, TrafficSeries,
 };
-use warren_store::{AgentRecord, GroupRecord};
+use warren_store::AgentRecord;
 
-use crate::api::scoped_traffic::ScopedTraffic;
+use crate::api::{scoped_store::ListedGroup, scoped_traffic::ScopedTraffic};
 
 /// The number of values in a sparkline, if it divides the number of steps.
 const SPARKLINE_POINTS: usize = 30;
@@ -24,11 +24,12 @@ pub(super) struct AgentNames(BTreeMap<AgentId, Name>);
 
 impl AgentNames {
     pub(super) fn new(agents: &[AgentRecord]) -> Self {
-        Self::from_records(agents.iter())
-    }
-
-    pub(super) fn from_records<'a>(agents: impl Iterator<Item = &'a AgentRecord>) -> Self {
-        Self(agents.map(|agent| (agent.id, agent.name.clone())).collect())
+        Self(
+            agents
+                .iter()
+                .map(|agent| (agent.id, agent.name.clone()))
+                .collect(),
+        )
     }
 
     /// Returns an empty string for an unknown agent.
@@ -122,7 +123,7 @@ pub(super) fn sparkline(steps: &[TrafficCounts], timeline: &Timeline) -> Vec<f64
     points.collect()
 }
 
-pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -> v1::Marker {
+pub(super) fn marker(marker: &Marker, group: &ListedGroup, names: &AgentNames) -> v1::Marker {
     let (kind, what) = match marker.change {
         GroupChange::AgentOnline(_) => (MarkerKind::AgentOnline, "came online"),
         GroupChange::AgentOffline(_) => (MarkerKind::AgentOffline, "went offline"),
@@ -138,7 +139,7 @@ pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -
     let mut converted = v1::Marker {
         time: time::from_millis(marker.time_ms),
         kind: kind.into(),
-        group: group.label(),
+        group: group.label.to_string(),
         group_id: group.id.to_string(),
         message: what.to_owned(),
         ..Default::default()
@@ -161,7 +162,7 @@ pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -
 
 pub(super) fn failure(
     failure: &RecentFailure,
-    group: Option<&GroupRecord>,
+    group: Option<&ListedGroup>,
     traffic: &ScopedTraffic<'_>,
 ) -> v1::RecentFailure {
     let source = match failure.source {
@@ -171,7 +172,9 @@ pub(super) fn failure(
     };
     v1::RecentFailure {
         source: source.into(),
-        group: group.map(GroupRecord::label).unwrap_or_default(),
+        group: group
+            .map(|group| group.label.to_string())
+            .unwrap_or_default(),
         group_id: group.map(|group| group.id.to_string()).unwrap_or_default(),
         resource: failure
             .resource

@@ -7,22 +7,24 @@ use std::{
 
 use warren_api::{
     time,
-    v1::{GetOverviewRequest, GroupActivity, GroupState, Overview},
+    v1::{self, ConnectedGroup, GetOverviewRequest, GroupActivity, GroupState, Overview},
 };
-use warren_core::metadata::MetadataFilter;
-use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange};
-use warren_store::AgentRecord;
+use warren_core::{id::GroupId, metadata::MetadataFilter};
+use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange, Marker};
 
 use super::{
     convert::{self, AgentNames},
     merge,
 };
 use crate::{
-    api::group_summary::summarize_groups,
     api::{
         ScopedApi,
-        group_summary::GroupSummary,
-        pagination::{self, count_u32},
+        group_summary::{
+            AssessedGroup, GroupSummary, StateFilter, format_group_ids, is_unhealthy,
+            parse_group_ids, severity_rank,
+        },
+        pagination::{PageRequest, count_u32},
+        scoped_store::ListedGroup,
     },
     error::Problem,
     peers::{fanout::unreachable_gateways, forward::FanoutContext},
@@ -31,103 +33,142 @@ use crate::{
 /// The number of markers, and of failures, in an overview.
 const MAX_RECENT: usize = 20;
 
-/// What the totals and the order of a page need to know about a group.
-struct GroupRow {
-    is_unhealthy: bool,
-    agents: u32,
-    online_agents: u32,
-}
-
 pub(super) async fn load_traffic_overview(
     api: &ScopedApi,
     fanout: Option<FanoutContext>,
     request: GetOverviewRequest,
 ) -> Result<Overview, Problem> {
+    let page = PageRequest::parse("overview", request.page_size, &request.page_token)?;
     let filter = MetadataFilter::parse(&request.search, "", &[])?;
-    let mut groups = api.store.groups().await?;
-    api.retain_customer_groups(&mut groups, &request.customer)
-        .await?;
-    groups.retain(|group| {
-        request.search.is_empty() || filter.matches(&group.label(), &group.metadata)
-    });
-    let mut summaries = summarize_groups(api, groups).await?;
-    let agents = api.store.agents().await?;
-    let range = convert::range(request.range());
-    let mut overview = local_totals(api, &summaries, &agents, &request);
-    if let Some(fanout) = fanout {
-        let remote = summaries
-            .iter()
-            .map(|summary| summary.group.id)
-            .filter(|id| api.is_served_by_peer(*id));
-        let mut remote: BTreeSet<_> = remote.map(|id| id.to_string()).collect();
-        overview.groups = local_activities(api, &summaries, range);
-        // Peers may see different groups as unhealthy, so fetch all of their groups and paginate
-        // here.
-        let unpaged = GetOverviewRequest {
-            unhealthy: false,
-            page_size: 0,
-            page_token: String::new(),
-            ..request.clone()
-        };
-        let on_response = |_, peer: Overview| add_peer_overview(&mut overview, peer, &mut remote);
-        let failures = api.query_all_peers(&fanout, &unpaged, on_response).await?;
-        overview.unreachable = unreachable_gateways(failures);
-        let mut all: Vec<_> = overview
-            .groups
-            .drain(..)
-            .filter_map(|mut row| Some((row.group.take()?, row)))
-            .collect();
-        count_and_paginate(
-            &mut overview,
-            &mut all,
-            &request,
-            |(group, _)| GroupRow {
-                is_unhealthy: group.state() != GroupState::Healthy,
-                agents: group.agents,
-                online_agents: group.online_agents,
-            },
-            |(group, _)| [&group.customer, "/", &group.name].concat(),
-        )?;
-        overview.groups = all
-            .into_iter()
-            .map(|(group, row)| GroupActivity {
-                group: Some(group),
-                ..row
-            })
-            .collect();
-    } else {
-        count_and_paginate(
-            &mut overview,
-            &mut summaries,
-            &request,
-            |summary| GroupRow {
-                is_unhealthy: summary.is_unhealthy(),
-                agents: summary.agents,
-                online_agents: summary.health.online_agents,
-            },
-            |summary| pagination::group_sort_key(&summary.group),
-        )?;
-        overview.groups = local_activities(api, &summaries, range);
+    let wanted: BTreeSet<_> = parse_group_ids(&request.group_ids)?.into_iter().collect();
+    let states = StateFilter {
+        state: request.state(),
+        unhealthy: request.unhealthy,
+    };
+    let owner = api.find_customer_scope(&request.customer).await?;
+    let groups = api.store.list_groups(&owner, &filter).await?;
+    let mut all = api
+        .assess_groups(fanout.as_ref(), &request.customer, groups)
+        .await;
+    if request.connected_only {
+        return Ok(list_connected_groups(&all));
     }
+
+    let listed = all.iter().filter(|entry| {
+        states.matches(entry.state) && (wanted.is_empty() || wanted.contains(&entry.group.id))
+    });
+    let page = page.take(listed.collect(), |entry| {
+        format!("{}{}", severity_rank(entry.state), entry.group.sort_key())
+    });
+    let ids: Vec<_> = page.entries.iter().map(|entry| entry.group.id).collect();
+    let next_page_token = page.next_page_token;
+    let summaries = api.summarize_groups(&ids).await?;
+    let markers = local_markers(api, &all).await?;
+    let health = api.context.registry.health();
+    let agents: usize = all
+        .iter()
+        .map(|entry| health.agent_count(entry.group.id))
+        .sum();
+    let mut overview = Overview {
+        groups: local_activities(api, &summaries, convert::range(request.range())),
+        next_page_token,
+        markers,
+        agents: u32::try_from(agents).unwrap_or(u32::MAX),
+        ..local_totals(api, &all, &request)
+    };
+    if let Some(fanout) = fanout {
+        add_peer_overviews(api, &fanout, request, &ids, &mut overview).await?;
+    }
+
+    count_groups(&mut overview, &mut all);
+    // A group's state may have changed since it was ranked.
+    let state = |row: &GroupActivity| row.group.as_ref().map(v1::Group::state).unwrap_or_default();
+    overview.groups.retain(|row| states.matches(state(row)));
+    overview.groups.sort_by_key(|row| severity_rank(state(row)));
     merge::sort_newest_first(&mut overview.markers, &mut overview.failures);
     overview.markers.truncate(MAX_RECENT);
     overview.failures.truncate(MAX_RECENT);
     Ok(overview)
 }
 
-/// Returns an overview with this gateway's traffic, markers and failures, but without groups.
-fn local_totals(
+fn list_connected_groups(all: &[AssessedGroup]) -> Overview {
+    let connected = all.iter().filter(|entry| entry.online_agents > 0);
+    let connected = connected.map(|entry| ConnectedGroup {
+        id: entry.group.id.to_string(),
+        state: entry.state.into(),
+        online_agents: entry.online_agents,
+    });
+    Overview {
+        connected_groups: connected.collect(),
+        ..Default::default()
+    }
+}
+
+/// Adds the peers' totals, and what they know about the groups of the `page`.
+async fn add_peer_overviews(
     api: &ScopedApi,
-    summaries: &[GroupSummary],
-    agents: &[AgentRecord],
-    request: &GetOverviewRequest,
-) -> Overview {
+    fanout: &FanoutContext,
+    request: GetOverviewRequest,
+    page: &[GroupId],
+    overview: &mut Overview,
+) -> Result<(), Problem> {
+    let remote = page.iter().filter(|id| api.is_served_by_peer(**id));
+    let mut remote: BTreeSet<_> = remote.map(ToString::to_string).collect();
+    let request = GetOverviewRequest {
+        range: request.range,
+        customer: request.customer,
+        search: request.search,
+        group_ids: format_group_ids(page),
+        // An empty list of IDs would select all groups.
+        page_size: page.is_empty().into(),
+        ..Default::default()
+    };
+    let on_response = |_, peer: Overview| add_peer_overview(overview, peer, &mut remote);
+    let failures = api.query_all_peers(fanout, &request, on_response).await?;
+    overview.unreachable = unreachable_gateways(failures);
+    Ok(())
+}
+
+/// Returns this gateway's newest markers.
+async fn local_markers(api: &ScopedApi, all: &[AssessedGroup]) -> Result<Vec<v1::Marker>, Problem> {
+    let markers = find_newest_markers(api, all);
+    let named: Vec<_> = markers
+        .iter()
+        .filter_map(|(_, marker)| marker.change.agent())
+        .collect();
+    let names = AgentNames::new(&api.store.agents().find_by_ids(named).await?);
+    Ok(markers
+        .iter()
+        .map(|(group, marker)| convert::marker(marker, group, &names))
+        .collect())
+}
+
+fn find_newest_markers<'a>(
+    api: &ScopedApi,
+    all: &'a [AssessedGroup],
+) -> Vec<(&'a ListedGroup, Marker)> {
+    let traffic = api.store.traffic();
+    // The newest markers are all in the groups that changed last.
+    let changed = all.iter().filter_map(|entry| {
+        let history = traffic.group(&entry.group)?;
+        Some((history.markers().next()?.time_ms, (&entry.group, history)))
+    });
+    let markers = keep_newest(changed).flat_map(|(group, history)| {
+        history
+            .markers()
+            .map(move |marker| (marker.time_ms, (group, *marker)))
+    });
+    keep_newest(markers).collect()
+}
+
+/// Returns an overview with only this gateway's traffic and failures.
+fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewRequest) -> Overview {
     let traffic = api.store.traffic();
     let range = convert::range(request.range());
     let timeline = traffic.timeline(range);
-    let histories = summaries
+    let histories = all
         .iter()
-        .filter_map(|summary| Some((&summary.group, traffic.group(&summary.group)?)));
+        .filter_map(|entry| Some((&entry.group, traffic.group(&entry.group)?)));
     let histories: Vec<_> = histories.collect();
     let mut current = CurrentCounts::default();
     histories
@@ -143,26 +184,11 @@ fn local_totals(
         ),
     };
 
-    // The newest markers are all in the groups that changed last, and likewise for failures.
-    let changed = histories
-        .iter()
-        .filter_map(|entry| Some((entry.1.markers().next()?.time_ms, entry)));
-    let markers = keep_newest(changed).flat_map(|(group, history)| {
-        history
-            .markers()
-            .map(move |marker| (marker.time_ms, (*group, marker)))
-    });
-    let markers: Vec<_> = keep_newest(markers).collect();
-    let named: BTreeSet<_> = markers
-        .iter()
-        .filter_map(|(_, marker)| marker.change.agent())
-        .collect();
-    let names = AgentNames::from_records(agents.iter().filter(|agent| named.contains(&agent.id)));
-
     let ungrouped = traffic
         .failures_without_group()
         .iter()
         .filter(|_| is_unfiltered);
+    // The newest failures are all in the groups that failed last.
     let failing = histories
         .iter()
         .map(|entry| (entry.1.last_failure_ms(), entry));
@@ -181,10 +207,6 @@ fn local_totals(
         step: Some(time::seconds(timeline.step_s)),
         recorded_since_time: time::from_seconds(timeline.recorded_since_s),
         total: Some(convert::series(&steps, &timeline)),
-        markers: markers
-            .iter()
-            .map(|(group, marker)| convert::marker(marker, group, &names))
-            .collect(),
         failures: failures
             .map(|(group, failure)| convert::failure(failure, group, &traffic))
             .collect(),
@@ -202,7 +224,9 @@ fn local_activities(
     let timeline = traffic.timeline(range);
     let window_s = traffic.current_window_s();
     let activities = summaries.iter().map(|summary| {
-        let history = traffic.group(&summary.group).unwrap_or(&empty);
+        let history = traffic
+            .group(&ListedGroup::from(&summary.group))
+            .unwrap_or(&empty);
         GroupActivity {
             group: Some(summary.to_proto()),
             rates: Some(convert::rates(history.current(), window_s)),
@@ -225,37 +249,24 @@ fn keep_newest<T>(entries: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item
     entries.into_iter().map(|(_, entry)| entry)
 }
 
-/// Sets the overview's counts of groups and agents from `all`, and then reduces `all` to the
-/// requested page.
-fn count_and_paginate<T>(
-    overview: &mut Overview,
-    all: &mut Vec<T>,
-    request: &GetOverviewRequest,
-    row: impl Fn(&T) -> GroupRow,
-    name_key: impl Fn(&T) -> String,
-) -> Result<(), Problem> {
+/// Sets the counts of groups and online agents. The groups of the page have just been evaluated, so
+/// their entries replace those in `all`.
+fn count_groups(overview: &mut Overview, all: &mut [AssessedGroup]) {
+    let listed = overview.groups.iter().filter_map(|row| row.group.as_ref());
+    let listed = listed.filter_map(|group| Some((group.id.parse().ok()?, group)));
+    let listed: BTreeMap<GroupId, _> = listed.collect();
+    for entry in all.iter_mut() {
+        if let Some(group) = listed.get(&entry.group.id) {
+            entry.state = group.state();
+            entry.online_agents = group.online_agents;
+        }
+    }
+    let count = |state| count_u32(all.iter().filter(|entry| entry.state == state));
     overview.total_size = count_u32(all.iter());
-    for GroupRow {
-        is_unhealthy,
-        agents,
-        online_agents,
-    } in all.iter().map(&row)
-    {
-        overview.unhealthy_size += u32::from(is_unhealthy);
-        overview.agents += agents;
-        overview.online_agents += online_agents;
-    }
-    if request.unhealthy {
-        all.retain(|entry| row(entry).is_unhealthy);
-    }
-    let key = |entry: &T| {
-        let mut key = name_key(entry);
-        key.insert(0, if row(entry).is_unhealthy { '0' } else { '1' });
-        key
-    };
-    overview.next_page_token =
-        pagination::paginate(all, request.page_size, &request.page_token, key)?;
-    Ok(())
+    overview.unhealthy_size = count_u32(all.iter().filter(|entry| is_unhealthy(entry.state)));
+    overview.down_size = count(GroupState::Down);
+    overview.awaiting_setup_size = count(GroupState::AwaitingSetup);
+    overview.online_agents = all.iter().map(|entry| entry.online_agents).sum();
 }
 
 /// Adds a peer gateway's overview. `remote` holds the IDs of the groups that have no tunnel to any

@@ -1,7 +1,5 @@
 //! Builds a group's topology: tunnels to gateways, links between agents, and traffic to resources.
 
-use std::slice;
-
 use warren_api::{
     time,
     v1::{AgentTunnels, GetTopologyRequest, PeerLink, PeerPath, Topology},
@@ -13,7 +11,7 @@ use warren_tunnel::Liveness;
 use super::agent_names_in;
 use super::local_current_traffic;
 use crate::{
-    api::{ScopedApi, pagination::count_u32},
+    api::{ScopedApi, pagination::count_u32, scoped_store::ListedGroup},
     error::Problem,
     peers::{fanout::unreachable_gateways, forward::FanoutContext},
 };
@@ -31,7 +29,7 @@ pub(super) async fn load_topology(
     let names = agent_names_in(api, &group).await?;
     let observed = api.context.registry.group(group.id);
     let mut topology = Topology {
-        edges: local_current_traffic(api, slice::from_ref(&group), &names).edges,
+        edges: local_current_traffic(api, &[ListedGroup::from(&group)], &names).edges,
         ..local_links(&api.context.gateway.to_string(), observed.as_deref())
     };
     if let Some(fanout) = fanout {

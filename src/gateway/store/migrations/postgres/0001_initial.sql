@@ -1,4 +1,5 @@
 -- Columns that end in _s or _ms hold seconds or milliseconds since the Unix epoch. `labels` is a JSON object.
+-- `sort_key` is CUSTOMER,GROUP,NAME, with the parts that apply. It orders lists and resolves qualified names.
 -- Keep in sync with ../sqlite/0001_initial.sql. Names use the "C" collation so that they sort as they do in SQLite.
 
 CREATE TABLE settings (
@@ -23,6 +24,7 @@ CREATE UNIQUE INDEX customers_by_external_id ON customers (external_id) WHERE de
 
 CREATE TABLE groups (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT COLLATE "C" NOT NULL,
     name TEXT COLLATE "C" NOT NULL,
     customer TEXT REFERENCES customers (id) DEFERRABLE,
     display_name TEXT NOT NULL DEFAULT '',
@@ -40,8 +42,23 @@ CREATE TABLE groups (
     service_accounts TEXT NOT NULL DEFAULT ''
 );
 CREATE UNIQUE INDEX groups_by_name ON groups (coalesce(customer, ''), name) WHERE deleted_s IS NULL;
-CREATE UNIQUE INDEX groups_by_external_id ON groups (coalesce(customer, ''), external_id)
+CREATE UNIQUE INDEX groups_by_sort_key ON groups (sort_key) WHERE deleted_s IS NULL;
+CREATE INDEX groups_by_customer ON groups (customer);
+CREATE INDEX groups_by_unqualified_name ON groups (name, sort_key) WHERE deleted_s IS NULL;
+CREATE UNIQUE INDEX groups_by_external_id ON groups (external_id, coalesce(customer, ''))
     WHERE deleted_s IS NULL AND external_id <> '';
+
+-- Each customer's traffic per day. `day` counts the days since the Unix epoch, in UTC.
+CREATE TABLE daily_usage (
+    customer TEXT NOT NULL,
+    day BIGINT NOT NULL,
+    sessions BIGINT NOT NULL,
+    failed_sessions BIGINT NOT NULL,
+    bytes_to_target BIGINT NOT NULL,
+    bytes_to_caller BIGINT NOT NULL,
+    PRIMARY KEY (customer, day)
+);
+CREATE INDEX daily_usage_by_day ON daily_usage (day);
 
 -- Registration tokens.
 CREATE TABLE tokens (
@@ -72,6 +89,7 @@ CREATE TABLE tokens (
     creator_name TEXT
 );
 CREATE INDEX tokens_by_group ON tokens (group_id);
+CREATE INDEX tokens_by_time ON tokens (created_s, id);
 
 CREATE TABLE agents (
     id TEXT COLLATE "C" NOT NULL PRIMARY KEY,
@@ -124,7 +142,9 @@ CREATE TABLE agents (
     service_account TEXT,
     UNIQUE (token, key_hash)
 );
-CREATE INDEX agents_by_group ON agents (group_id);
+CREATE INDEX agents_by_group ON agents (group_id, name, id);
+CREATE INDEX agents_by_name ON agents (name);
+CREATE INDEX agents_by_external_id ON agents (external_id) WHERE external_id <> '';
 CREATE INDEX agents_swept ON agents (revoked_s) WHERE swept = 1;
 
 -- What operators have taken away. Each gateway keeps a copy, and restores the rows that the database loses.
@@ -190,6 +210,7 @@ CREATE TABLE config_history (
 
 CREATE TABLE users (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT COLLATE "C" NOT NULL,
     name TEXT COLLATE "C" NOT NULL,
     role TEXT NOT NULL CHECK (role IN ('viewer', 'operator', 'admin')),
     -- The user's scope. At most one of the two is set.
@@ -211,6 +232,8 @@ CREATE TABLE users (
 );
 CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
 CREATE INDEX users_with_sso_by_expiry ON users (expires_s) WHERE sso_subject IS NOT NULL;
+CREATE INDEX users_by_sort_key ON users (sort_key, id);
+CREATE INDEX users_by_unqualified_name ON users (name, sort_key);
 CREATE INDEX users_by_previous_token ON users (previous_token_hash);
 
 CREATE TABLE console_sessions (
@@ -226,6 +249,7 @@ CREATE INDEX console_sessions_by_user ON console_sessions (user_id);
 
 CREATE TABLE callers (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT COLLATE "C" NOT NULL,
     name TEXT NOT NULL,
     -- The caller's scope. At most one of the two is set.
     customer TEXT REFERENCES customers (id) DEFERRABLE,
@@ -247,7 +271,8 @@ CREATE TABLE callers (
     creator_name TEXT
 );
 CREATE UNIQUE INDEX callers_by_scoped_name ON callers (coalesce(group_id, customer, ''), name);
-CREATE INDEX callers_by_name ON callers (name);
+CREATE INDEX callers_by_sort_key ON callers (sort_key);
+CREATE INDEX callers_by_name ON callers (name, sort_key);
 CREATE INDEX callers_by_expiry ON callers (expires_s);
 
 -- Locks, which suspend access. They have no foreign keys, because a restored store may get one back before its target.
@@ -361,6 +386,7 @@ CREATE TABLE notifier_state (
 -- Endpoints that receive lifecycle events.
 CREATE TABLE webhooks (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT COLLATE "C" NOT NULL,
     -- NULL if it receives the events of all groups.
     customer TEXT REFERENCES customers (id) DEFERRABLE,
     url TEXT NOT NULL,
@@ -377,6 +403,7 @@ CREATE TABLE webhooks (
     creator_id TEXT,
     creator_name TEXT
 );
+CREATE INDEX webhooks_by_sort_key ON webhooks (sort_key);
 CREATE INDEX webhooks_by_customer ON webhooks (customer);
 
 -- What the events so far have said about each group and its agents and resources, as JSON.

@@ -1,4 +1,5 @@
 -- Columns that end in _s or _ms hold seconds or milliseconds since the Unix epoch. `labels` is a JSON object.
+-- `sort_key` is CUSTOMER,GROUP,NAME, with the parts that apply. It orders lists and resolves qualified names.
 -- Keep in sync with ../postgres/0001_initial.sql.
 
 CREATE TABLE settings (
@@ -23,6 +24,7 @@ CREATE UNIQUE INDEX customers_by_external_id ON customers (external_id) WHERE de
 
 CREATE TABLE groups (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT NOT NULL,
     name TEXT NOT NULL,
     customer TEXT REFERENCES customers (id),
     display_name TEXT NOT NULL DEFAULT '',
@@ -40,8 +42,23 @@ CREATE TABLE groups (
     service_accounts TEXT NOT NULL DEFAULT ''
 ) STRICT;
 CREATE UNIQUE INDEX groups_by_name ON groups (coalesce(customer, ''), name) WHERE deleted_s IS NULL;
-CREATE UNIQUE INDEX groups_by_external_id ON groups (coalesce(customer, ''), external_id)
+CREATE UNIQUE INDEX groups_by_sort_key ON groups (sort_key) WHERE deleted_s IS NULL;
+CREATE INDEX groups_by_customer ON groups (customer);
+CREATE INDEX groups_by_unqualified_name ON groups (name, sort_key) WHERE deleted_s IS NULL;
+CREATE UNIQUE INDEX groups_by_external_id ON groups (external_id, coalesce(customer, ''))
     WHERE deleted_s IS NULL AND external_id <> '';
+
+-- Each customer's traffic per day. `day` counts the days since the Unix epoch, in UTC.
+CREATE TABLE daily_usage (
+    customer TEXT NOT NULL,
+    day INTEGER NOT NULL,
+    sessions INTEGER NOT NULL,
+    failed_sessions INTEGER NOT NULL,
+    bytes_to_target INTEGER NOT NULL,
+    bytes_to_caller INTEGER NOT NULL,
+    PRIMARY KEY (customer, day)
+) STRICT;
+CREATE INDEX daily_usage_by_day ON daily_usage (day);
 
 -- Registration tokens.
 CREATE TABLE tokens (
@@ -72,6 +89,7 @@ CREATE TABLE tokens (
     creator_name TEXT
 ) STRICT;
 CREATE INDEX tokens_by_group ON tokens (group_id);
+CREATE INDEX tokens_by_time ON tokens (created_s, id);
 
 CREATE TABLE agents (
     id TEXT NOT NULL PRIMARY KEY,
@@ -124,7 +142,9 @@ CREATE TABLE agents (
     service_account TEXT,
     UNIQUE (token, key_hash)
 ) STRICT;
-CREATE INDEX agents_by_group ON agents (group_id);
+CREATE INDEX agents_by_group ON agents (group_id, name, id);
+CREATE INDEX agents_by_name ON agents (name);
+CREATE INDEX agents_by_external_id ON agents (external_id) WHERE external_id <> '';
 CREATE INDEX agents_swept ON agents (revoked_s) WHERE swept = 1;
 
 -- What operators have taken away. Each gateway keeps a copy, and restores the rows that the database loses.
@@ -190,6 +210,7 @@ CREATE TABLE config_history (
 
 CREATE TABLE users (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT NOT NULL,
     name TEXT NOT NULL,
     role TEXT NOT NULL CHECK (role IN ('viewer', 'operator', 'admin')),
     -- The user's scope. At most one of the two is set.
@@ -211,6 +232,8 @@ CREATE TABLE users (
 ) STRICT;
 CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
 CREATE INDEX users_with_sso_by_expiry ON users (expires_s) WHERE sso_subject IS NOT NULL;
+CREATE INDEX users_by_sort_key ON users (sort_key, id);
+CREATE INDEX users_by_unqualified_name ON users (name, sort_key);
 CREATE INDEX users_by_previous_token ON users (previous_token_hash);
 
 CREATE TABLE console_sessions (
@@ -226,6 +249,7 @@ CREATE INDEX console_sessions_by_user ON console_sessions (user_id);
 
 CREATE TABLE callers (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT NOT NULL,
     name TEXT NOT NULL,
     -- The caller's scope. At most one of the two is set.
     customer TEXT REFERENCES customers (id),
@@ -247,7 +271,8 @@ CREATE TABLE callers (
     creator_name TEXT
 ) STRICT;
 CREATE UNIQUE INDEX callers_by_scoped_name ON callers (coalesce(group_id, customer, ''), name);
-CREATE INDEX callers_by_name ON callers (name);
+CREATE INDEX callers_by_sort_key ON callers (sort_key);
+CREATE INDEX callers_by_name ON callers (name, sort_key);
 CREATE INDEX callers_by_expiry ON callers (expires_s);
 
 -- Locks, which suspend access. They have no foreign keys, because a restored store may get one back before its target.
@@ -404,6 +429,7 @@ CREATE TABLE notifier_state (
 -- Endpoints that receive lifecycle events.
 CREATE TABLE webhooks (
     id TEXT NOT NULL PRIMARY KEY,
+    sort_key TEXT NOT NULL,
     -- NULL if it receives the events of all groups.
     customer TEXT REFERENCES customers (id),
     url TEXT NOT NULL,
@@ -420,6 +446,7 @@ CREATE TABLE webhooks (
     creator_id TEXT,
     creator_name TEXT
 ) STRICT;
+CREATE INDEX webhooks_by_sort_key ON webhooks (sort_key);
 CREATE INDEX webhooks_by_customer ON webhooks (customer);
 
 -- What the events so far have said about each group and its agents and resources, as JSON.
@@ -497,17 +524,3 @@ CREATE TABLE observations (
     PRIMARY KEY (gateway, subject)
 ) STRICT;
 CREATE INDEX observations_by_version ON observations (gateway, version);
-
--- Incremented whenever any process changes customers, groups or agents. Validates the cache in sql/lists.rs.
-CREATE TABLE list_version (number INTEGER NOT NULL) STRICT;
-INSERT INTO list_version (number) VALUES (0);
-
-CREATE TRIGGER customers_insert AFTER INSERT ON customers BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER customers_update AFTER UPDATE ON customers BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER customers_delete AFTER DELETE ON customers BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER groups_insert AFTER INSERT ON groups BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER groups_update AFTER UPDATE ON groups BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER groups_delete AFTER DELETE ON groups BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER agents_insert AFTER INSERT ON agents BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER agents_update AFTER UPDATE ON agents BEGIN UPDATE list_version SET number = number + 1; END;
-CREATE TRIGGER agents_delete AFTER DELETE ON agents BEGIN UPDATE list_version SET number = number + 1; END;

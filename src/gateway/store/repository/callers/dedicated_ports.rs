@@ -111,6 +111,21 @@ impl DedicatedPortRepository<'_> {
         }
     }
 
+    /// Lists the ports that these callers have.
+    pub async fn list_held_by(
+        self,
+        callers: Vec<CallerId>,
+    ) -> Result<Vec<(CallerId, DedicatedPort)>> {
+        let text = format!(
+            "SELECT {PORT_COLUMNS}, caller FROM ports WHERE caller IN (?) ORDER BY caller, group_id, resource"
+        );
+        sql("list dedicated ports", text)
+            .fetch_by_keys(self.db, callers, |row| {
+                Ok((row.parse("caller")?, port_from_row(row)?))
+            })
+            .await
+    }
+
     /// Lists the ports that one caller has, or that any caller has.
     pub async fn list_held(
         self,

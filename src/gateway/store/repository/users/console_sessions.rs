@@ -56,11 +56,12 @@ impl ConsoleSessionRepository<'_> {
             record_revocations(&mut tx, &before, None).await?;
             delete_row(&mut tx, before.id).await?;
         }
-        let extend = "UPDATE users SET sso_subject = $2, expires_s = $3 WHERE id = $1 AND sso_subject IS NOT NULL";
+        let extend = "UPDATE users SET sso_subject = $2, expires_s = $3, sort_key = $4 WHERE id = $1 AND sso_subject IS NOT NULL";
         let extend = sql(op, extend)
             .bind(user.id)
             .bind(user.sso_name.clone())
-            .bind(user.token.expires_s);
+            .bind(user.token.expires_s)
+            .bind(user.scope.sort_key(user.display_name()));
         if extend.execute(&mut tx).await? == 0 {
             // An SSO user has no API token, so its row gets a hash that belongs to none.
             let token = UserToken {

@@ -1,0 +1,64 @@
+// A customer's page: its groups, the most severe first, and its daily usage.
+
+import { encodePath } from '../api.js';
+import { el, formatBytes, table } from '../dom.js';
+import { groupTable } from '../groups/group-table.js';
+import { card, facts, linkButton, pageHeader } from '../ui/layout.js';
+import { liveView } from '../live.js';
+import { metadataFacts } from '../ui/metadata.js';
+import { unreachableNote } from '../groups/problems.js';
+import { sparkline, stat } from '../ui/rates.js';
+import { href } from '../router.js';
+import { t } from '../i18n.js';
+
+const MAX_GROUPS = 20;
+const DAYS = 30;
+
+// Shows the page.
+export function show(name) {
+  const load = (read) => Promise.all([
+    read(encodePath('customers', name)),
+    read('overview', { customer: name, page_size: MAX_GROUPS }),
+    read(encodePath('customers', name, 'usage'), { days: DAYS }),
+  ]);
+  const crumbs = [[t`Customers`, '#/customers']];
+  return liveView(load, ([customer, overview, { days }]) => [
+    pageHeader(customer.name, {
+      crumbs,
+      description: customer.display_name,
+      actions: linkButton(t`View agents`, href('agents', { customer: customer.name })),
+    }),
+    unreachableNote(overview.unreachable),
+    usageStats(overview, days),
+    groupsCard(customer, overview),
+    usageCard(days),
+    card(t`Details`, facts([[t`ID`, el('code', {}, customer.id)], ...metadataFacts(customer)])),
+  ], pageHeader(name, { crumbs }));
+}
+
+function usageStats({ online_agents: online, agents }, days) {
+  const total = (label, values, format) =>
+    stat(label, format(values.reduce((sum, value) => sum + value, 0)), sparkline(values));
+  return el('dl', { class: 'stats', 'data-key': 'stats' },
+    stat(t`Agents online`, `${online}/${agents}`),
+    total(t`Sessions in ${DAYS} days`, days.map((day) => day.sessions), String),
+    total(t`Data in ${DAYS} days`, days.map((day) => day.bytes_to_target + day.bytes_to_caller), formatBytes));
+}
+
+function groupsCard({ name }, { groups, total_size: total }) {
+  const all = total > groups.length && el('a', { href: href('groups', { customer: name }) }, t`View all ${total}`);
+  return card({ title: t`Groups`, actions: all },
+    groupTable(groups, t`This customer has no groups.`, { hasDetails: true }));
+}
+
+function usageCard(days) {
+  const active = days.filter((day) => day.sessions || day.bytes_to_target || day.bytes_to_caller);
+  const rows = active.map((day) => ({ ...day, id: day.start_time })).reverse();
+  return card(t`Daily usage`, table(t`Daily usage`, [
+    [t`Day (UTC)`, (day) => day.start_time.slice(0, 'YYYY-MM-DD'.length)],
+    [t`Sessions`, (day) => day.sessions, 'number'],
+    [t`Failed`, (day) => day.failed_sessions, 'number'],
+    [t`Sent`, (day) => formatBytes(day.bytes_to_target), 'number'],
+    [t`Received`, (day) => formatBytes(day.bytes_to_caller), 'number'],
+  ], rows, t`No traffic in the last ${DAYS} days. New traffic appears within a minute.`));
+}

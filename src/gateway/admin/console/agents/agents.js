@@ -1,0 +1,41 @@
+// The page that lists the agents of all groups, with their versions.
+
+import { el, relativeTime, stateBadge, table } from '../dom.js';
+import { filterBar } from '../ui/forms.js';
+import { card, emptyState, pageHeader } from '../ui/layout.js';
+import { pagedList } from '../ui/paged-list.js';
+import { href, query } from '../router.js';
+import { t } from '../i18n.js';
+
+/** @param {{search?: string, version?: string, customer?: string}} query */
+const filters = ({ search, version, customer }) => ({ search, version, customer });
+
+// Shows the page.
+export function show() {
+  const list = pagedList('agents', (values) => ({ ...filters(values), exclude_revoked: true }), agentTable);
+  const { customer } = query();
+  return [
+    pageHeader(customer ? t`Agents of ${customer}` : t`Agents`, {
+      crumbs: customer ? [[t`All agents`, '#/agents']] : [],
+      description: t`An agent runs at a site, and connects sessions to the services there.`,
+    }),
+    card('', filterBar([['search', t`Search`], ['version', t`Version`]], list.restart), list),
+  ];
+}
+
+function agentTable({ agents, total_size: total }) {
+  const isFiltered = Object.values(filters(query())).some(Boolean);
+  return [
+    table(t`Agents`, [
+      [t`Name`, (agent) =>
+        [el('a', { href: href('agents', agent.id) }, agent.name), el('div', { class: 'soft' }, agent.display_name)]],
+      [t`Group`, ({ group }) => el('a', { href: href('groups', group) }, group)],
+      [t`Status`, ({ status }) => stateBadge(status)],
+      [t`Version`, ({ version }) => version],
+      [t`Platform`, ({ platform }) => platform],
+      [t`Last seen`, ({ tunnels, last_seen_time: time }) => (tunnels ? t`Now` : time && relativeTime(time))],
+    ], agents, isFiltered ? t`No agents match these filters.` :
+      emptyState(t`No agents yet`, t`Open a group and select “Add agent” to get an install command.`)),
+    total > 0 && el('p', { class: 'soft' }, total === 1 ? t`1 agent` : t`${total} agents`),
+  ];
+}

@@ -1,0 +1,101 @@
+//! Lists resources. Their names come from the routing tables, because agents can declare resources
+//! that the store does not have. Only the groups of the page are read from the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_api::v1::{ListResourcesRequest, ListResourcesResponse};
+use warren_core::{
+    id::Name,
+    metadata::{Metadata, MetadataFilter},
+};
+use warren_store::Scope;
+
+use super::resource_to_proto;
+use crate::{
+    api::{ScopedApi, pagination::PageRequest, scoped_store::ListedGroup},
+    error::Problem,
+};
+
+pub(super) async fn list_resources(
+    api: &ScopedApi,
+    request: ListResourcesRequest,
+) -> Result<ListResourcesResponse, Problem> {
+    let page = PageRequest::parse("resources", request.page_size, &request.page_token)?;
+    let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
+    let mut owner = api.find_customer_scope(&request.customer).await?;
+    if request.group.is_empty() {
+        api.context.control.refresh_all().await?;
+    } else {
+        let group = api.find_group(&request.group).await?;
+        if !owner.contains_group(&group) {
+            return Ok(ListResourcesResponse::default());
+        }
+        api.read_config(&group).await?;
+        owner = Scope::from(&group);
+    }
+    let matching = find_resources(api, &owner, &filter).await?;
+    let page = page.take(matching, |(group, name)| {
+        format!("{}{name}", group.sort_key())
+    });
+
+    let ids: Vec<_> = page.entries.iter().map(|(group, _)| group.id).collect();
+    let groups: Vec<_> = api.store.groups_by_id(&ids).await?.into_values().collect();
+    let metadata = api.store.resource_metadata(&groups).await?;
+    let overviews = api.load_overviews(groups).await?.into_iter();
+    let overviews: BTreeMap<_, _> = overviews
+        .map(|overview| (overview.group.id, overview))
+        .collect();
+    let resources = page.entries.iter().filter_map(|(group, name)| {
+        let overview = overviews.get(&group.id)?;
+        let resource = overview.table.resources.get(name)?;
+        Some(resource_to_proto(
+            api,
+            overview,
+            name,
+            resource,
+            metadata.get(group.id, name),
+        ))
+    });
+    Ok(ListResourcesResponse {
+        resources: resources.collect(),
+        next_page_token: page.next_page_token,
+        total_size: page.total_size,
+    })
+}
+
+/// Returns the resources within `owner` that match `filter`, in no particular order.
+async fn find_resources(
+    api: &ScopedApi,
+    owner: &Scope,
+    filter: &MetadataFilter,
+) -> Result<Vec<(ListedGroup, Name)>, Problem> {
+    let unfiltered = MetadataFilter::default();
+    let mut by_metadata = BTreeSet::new();
+    if *filter != unfiltered {
+        let rows = api
+            .store
+            .resources_with_metadata()
+            .within(owner)
+            .matching(filter)
+            .all()
+            .await?;
+        by_metadata.extend(rows.into_iter().map(|(group, name, _)| (group, name)));
+    }
+    let mut found = Vec::new();
+    for group in api.store.list_groups(owner, &unfiltered).await? {
+        for name in api
+            .context
+            .registry
+            .routing_table(group.id)
+            .resources
+            .keys()
+        {
+            if filter.matches(name.as_str(), &Metadata::default())
+                || by_metadata.contains(&(group.id, name.clone()))
+            {
+                found.push((group.clone(), name.clone()));
+            }
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,38 @@
+//! Saves the customers' daily usage.
+
+use std::{error::Error, time::Duration};
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use warren_proxy::sessions::SessionLog;
+use warren_store::{Store, clock::now_s, repository::daily_usage::UnsavedUsage};
+
+/// A crash loses at most this much usage, while the store is available.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Saves what has been sampled, periodically and once more after `stop`. While the store is
+/// unavailable, it keeps one entry for each day and each group with traffic.
+pub(super) async fn save_usage(sessions: SessionLog, store: Store, stop: CancellationToken) {
+    let mut unsaved = UnsavedUsage::new();
+    let mut is_stopping = false;
+    while !is_stopping {
+        is_stopping = stop
+            .run_until_cancelled(sleep(SAVE_INTERVAL))
+            .await
+            .is_none();
+        if is_stopping {
+            sessions.sample_traffic(now_s(), |_| true);
+        }
+        for (key, usage) in sessions.take_usage() {
+            *unsaved.entry(key).or_default() += usage;
+        }
+        if let Err(error) = store.daily_usage().add(&mut unsaved).await {
+            warn!(
+                error = &error as &dyn Error,
+                retrying = !is_stopping,
+                "failed to save usage"
+            );
+        }
+    }
+}
