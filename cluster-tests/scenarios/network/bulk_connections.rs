@@ -84,6 +84,21 @@ fn transfer(echo: SocketAddr, length: usize, meanwhile: impl FnOnce()) {
     });
 }
 
+/// Repeats the transfers until there are at least `count` bulk connections, and returns how many.
+/// Transfers can finish on the tunnels while a lost packet delays the handshake of a connection.
+fn transfer_until_connected(
+    gateway: &mut Process,
+    echo: SocketAddr,
+    length: usize,
+    count: usize,
+) -> usize {
+    eventually("the transfers have bulk connections", TIMEOUT, || {
+        transfer(echo, length, || {});
+        Some(bulk_connections(gateway)).filter(|open| *open >= count)
+    })
+    .0
+}
+
 #[test]
 #[ignore = "needs root and network namespaces"]
 fn transfers_without_bbr_get_their_own_connections_and_survive_their_loss() {
@@ -108,8 +123,8 @@ fn both_ends_select_bbr_and_share_one_bulk_connection() {
         let (mut site, echo) = start_site(&wan, "{}");
         wait_for_fast_pings(&mut site.gateway);
         wait_for_fast_pings(&mut site.agents[0].process);
-        transfer(echo, 1 << 20, || {});
-        assert_eq!(bulk_connections(&mut site.gateway), 1);
+        let open = transfer_until_connected(&mut site.gateway, echo, 1 << 20, 1);
+        assert_eq!(open, 1);
         // Connections for enrollment keep the system default.
         eventually(
             "two tunnels and the bulk connection use BBR",
@@ -153,11 +168,8 @@ fn settings_apply_and_idle_connections_close() {
     run_isolated(|| {
         let wan = Wan::new("50/20/0.5".parse().unwrap(), Bbr::Available);
         let (mut site, echo) = start_site(&wan, "{bbr: false}");
-        transfer(echo, 2 << 20, || {});
-        assert!(
-            bulk_connections(&mut site.gateway) >= 2,
-            "with BBR, the transfers would share one"
-        );
+        // With BBR, the transfers would share one.
+        transfer_until_connected(&mut site.gateway, echo, 2 << 20, 2);
         let on_agent = wan.run_remotely(|| bbr_use(&mut site, "dport"));
         assert!(
             on_agent.len() >= 4 && !on_agent.contains(&true),
