@@ -26,7 +26,7 @@ use crate::{
 /// After a longer gap between two observations, the gateway or its store was stalled and may have
 /// lost tunnels.
 const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
-/// Maximum number of groups in one transaction, which blocks all other writers.
+/// Maximum number of groups in one transaction, which blocks other writers of events.
 const GROUPS_PER_TRANSACTION: usize = 16;
 
 /// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.

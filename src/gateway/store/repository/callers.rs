@@ -175,7 +175,7 @@ impl CallerRepository<'_> {
     }
 
     /// Deletes a batch of the callers without dedicated ports that expired before `before_s`, or
-    /// before `leases_before_s` if they are leases. Returns how many.
+    /// before `leases_before_s` if their names start with `lease-`. Returns how many.
     pub async fn delete_expired(self, before_s: u64, leases_before_s: u64) -> Result<u64> {
         let text = format!(
             "DELETE FROM callers WHERE expires_s < $2 AND id IN (SELECT id FROM callers WHERE expires_s < $2 \

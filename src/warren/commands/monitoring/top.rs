@@ -173,8 +173,8 @@ fn build_rows(
     keep_top_rows(rows.collect())
 }
 
-/// Keeps the unhealthy entries by severity, then those with the most open sessions, then those with the most
-/// new ones.
+/// Keeps the unhealthy entries by severity, then those with the most open sessions, then those with
+/// the most new ones.
 fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
     let rank = |entry: &TopRow| {
         let mut mildest_first = UNHEALTHY_STATES.iter().rev();
