@@ -18,7 +18,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sqlx::{
-    AssertSqlSafe, Either, PgPool, Pool, Postgres, Sqlite, SqlitePool,
+    AssertSqlSafe, Either, Sqlite, SqlitePool,
     migrate::MigrateError,
     pool::{PoolConnection, PoolOptions},
     sqlite::SqliteError,
@@ -30,7 +30,6 @@ use warren_identity::owner_only_file;
 use crate::{
     Result, Revocation, RevocationJournal, StoreError, StoreLocation,
     clock::now_s,
-    location::PostgresUrl,
     repository::usage::{self, QuotaCheck},
 };
 
@@ -106,7 +105,7 @@ pub(crate) struct Database {
 #[derive(Debug, Clone)]
 enum DatabasePool {
     Sqlite(SqlitePool, Wal),
-    Postgres(PgPool, Arc<PostgresUrl>),
+    Postgres(postgres::ConnectionPool),
 }
 
 /// What the [`StoreMonitor`](crate::StoreMonitor) has prepared for an outage.
@@ -117,7 +116,7 @@ struct OutageFallback {
 }
 
 /// A connection from either pool.
-type AnyPoolConnection = Either<PoolConnection<Sqlite>, PoolConnection<Postgres>>;
+type AnyPoolConnection = Either<PoolConnection<Sqlite>, postgres::PooledConnection>;
 
 /// A connection that returns to its pool only if it is idle.
 ///
@@ -162,8 +161,9 @@ impl Database {
                 DatabasePool::Sqlite(sqlite::pool(path), Wal::for_database(path))
             }
             StoreLocation::Postgres(url) => {
-                let pool = postgres::pool(url).map_err(|error| open_error(location, error))?;
-                DatabasePool::Postgres(pool, Arc::new(url.clone()))
+                let pool = postgres::ConnectionPool::new(url)
+                    .map_err(|error| open_error(location, error))?;
+                DatabasePool::Postgres(pool)
             }
         };
         Ok(Self {
@@ -308,10 +308,10 @@ impl Database {
     }
 
     /// Closes the connections that are not in use. Returns the number that remain open.
-    pub(crate) async fn close_idle_connections(&self) -> u32 {
+    pub(crate) async fn close_idle_connections(&self) -> usize {
         match &self.pool {
             DatabasePool::Sqlite(pool, _) => close_idle(pool).await,
-            DatabasePool::Postgres(pool, _) => close_idle(pool).await,
+            DatabasePool::Postgres(pool) => pool.close_idle().await,
         }
     }
 
@@ -330,9 +330,7 @@ impl Database {
             }
             let acquired = match &self.pool {
                 DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
-                DatabasePool::Postgres(pool, url) => {
-                    postgres::acquire(pool, url).await.map(Either::Right)
-                }
+                DatabasePool::Postgres(pool) => pool.acquire().await.map(Either::Right),
             };
             let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
             Ok(ConnectionGuard {
@@ -435,7 +433,7 @@ impl Database {
     pub(crate) async fn close(&self) {
         match &self.pool {
             DatabasePool::Sqlite(pool, _) => pool.close().await,
-            DatabasePool::Postgres(pool, _) => pool.close().await,
+            DatabasePool::Postgres(pool) => pool.close().await,
         }
     }
 }
@@ -615,8 +613,11 @@ impl ConnectionGuard {
         operation: &'static str,
         result: sqlx::Result<T>,
     ) -> Result<T> {
-        // The connection is reusable after any response from the database, even an error.
-        self.in_flight = !matches!(result, Ok(_) | Err(sqlx::Error::Database(_)));
+        self.in_flight = match &result {
+            Ok(_) => false,
+            Err(sqlx::Error::Database(error)) => postgres::ends_session(&**error),
+            Err(_) => true,
+        };
         result.map_err(|error| classify_error(operation, error))
     }
 }
@@ -626,7 +627,7 @@ impl Drop for ConnectionGuard {
         if self.in_flight || self.in_transaction {
             match self.connection.take() {
                 Some(Either::Left(conn)) => drop(conn.detach()),
-                Some(Either::Right(conn)) => drop(conn.detach()),
+                Some(Either::Right(conn)) => drop(postgres::PooledConnection::take(conn)),
                 None => {}
             }
         }
@@ -714,7 +715,7 @@ fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
     }
 }
 
-async fn close_idle<D: sqlx::Database>(pool: &Pool<D>) -> u32 {
+async fn close_idle(pool: &SqlitePool) -> usize {
     // A connection returns to the pool in a task of its own, shortly after its last statement.
     tokio::time::sleep(Duration::from_millis(20)).await;
     for _ in 0..pool.size() {
@@ -724,7 +725,7 @@ async fn close_idle<D: sqlx::Database>(pool: &Pool<D>) -> u32 {
         // The connection is gone whether or not it closes cleanly.
         drop(timeout(RESPONSE_TIMEOUT, connection.close()).await);
     }
-    pool.size()
+    pool.size() as usize
 }
 
 /// The options that all pools share. Slow acquires are logged at debug level, because sqlx does not

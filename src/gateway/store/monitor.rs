@@ -289,6 +289,10 @@ impl StoreProber {
         let database = self.store.database.without_fallback();
         if let Err(error) = self.probe_read(&database).await {
             self.store.set_down(&error);
+            if self.store.is_shared() {
+                // After a failover, each would cost a timeout.
+                database.close_idle_connections().await;
+            }
             return self.prepare_replica().await;
         }
         self.store.database.set_down(false);

@@ -31,7 +31,13 @@ impl Database {
     pub(crate) async fn migrate(&self) -> Result<(), MigrateError> {
         let migrated = match &self.pool {
             DatabasePool::Sqlite(pool, _) => SQLITE_MIGRATOR.run(pool).await,
-            DatabasePool::Postgres(pool, _) => POSTGRES_MIGRATOR.run(pool).await,
+            DatabasePool::Postgres(pool) => {
+                let mut connection = pool.acquire().await?;
+                // The future of `run` is not `Send` for a borrowed connection.
+                POSTGRES_MIGRATOR
+                    .run_direct(None, &mut *connection, false)
+                    .await
+            }
         };
         if migrated.is_err() {
             // The migrator keeps its lock after a failure, which would block other gateways.

@@ -2,27 +2,46 @@
 
 use std::{io, str::FromStr, time::Duration};
 
+use deadpool::managed::{self, Metrics, PoolError, QueueMode, RecycleError, RecycleResult};
+use parking_lot::Mutex;
 use sqlx::{
     Connection, Executor, PgConnection, PgPool, Postgres,
-    pool::PoolConnection,
-    postgres::{PgConnectOptions, PgSslMode},
+    postgres::{PgConnectOptions, PgDatabaseError, PgSeverity, PgSslMode},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
 use crate::location::{PostgresUrl, ResolvedPassword};
 
 /// The pool size. A request holds a connection for a few round trips.
-const MAX_CONNECTIONS: u32 = 16;
+const MAX_CONNECTIONS: usize = 16;
 /// A connection is pinged before use only if it has been idle for this long.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(200);
 /// The number of prepared statements per connection. It has room for all that a gateway uses.
 const STATEMENT_CACHE_CAPACITY: usize = 400;
 /// Timeout for the first connection, including DNS and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(1_800);
+
+/// The SQLSTATE codes `too_many_connections` and `cannot_connect_now`.
+const TRANSIENT_SQLSTATES: [&str; 2] = ["53300", "57P03"];
+
+/// A connection that returns to its pool when it is dropped.
+pub(super) type PooledConnection = managed::Object<Connector>;
+
+/// A pool that connects on first use. Clones share it.
+#[derive(Debug, Clone)]
+pub(super) struct ConnectionPool(managed::Pool<Connector>);
+
+/// Opens and checks the pool's connections.
+#[derive(Debug)]
+pub(super) struct Connector {
+    url: PostgresUrl,
+    options: Mutex<PgConnectOptions>,
+}
 
 /// Connects once without the pool, which would report any error as a timeout.
 pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
@@ -35,61 +54,119 @@ pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
     connected.map_err(timed_out)??.close().await
 }
 
-/// Creates the pool, which connects on first use.
-pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
-    let options = connect_options(url)?;
-    if matches!(
-        options.get_ssl_mode(),
-        PgSslMode::Require | PgSslMode::Prefer
-    ) && url.is_remote()
-    {
-        warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
+impl ConnectionPool {
+    pub(super) fn new(url: &PostgresUrl) -> sqlx::Result<Self> {
+        let options = connect_options(url)?;
+        let is_unverified = matches!(
+            options.get_ssl_mode(),
+            PgSslMode::Require | PgSslMode::Prefer
+        );
+        if is_unverified && url.is_remote() {
+            warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
+        }
+        let connector = Connector {
+            url: url.clone(),
+            options: Mutex::new(options),
+        };
+        managed::Pool::builder(connector)
+            .max_size(MAX_CONNECTIONS)
+            // The connection that was used last needs no ping, and the others can expire.
+            .queue_mode(QueueMode::Lifo)
+            .build()
+            .map(Self)
+            .map_err(|error| sqlx::Error::Configuration(error.into()))
     }
-    let pool = pool_options::<Postgres>()
-        .max_connections(MAX_CONNECTIONS)
-        .acquire_timeout(ACQUIRE_TIMEOUT)
-        .idle_timeout(IDLE_TIMEOUT)
-        .max_lifetime(MAX_CONNECTION_LIFETIME)
-        .test_before_acquire(false)
-        .before_acquire(|connection, idle| {
-            Box::pin(async move {
-                if idle.idle_for >= PING_AFTER_IDLE {
-                    connection.ping().await?;
-                }
-                Ok(true)
-            })
-        })
-        // A gateway that hangs in a transaction must not hold its locks forever.
-        .after_connect(|connection, _| {
-            Box::pin(async move {
-                let limit = STATEMENT_TIMEOUT.as_millis();
-                let limits = format!(
-                    "SET statement_timeout = {limit}; SET lock_timeout = {limit}; \
-                     SET idle_in_transaction_session_timeout = {}",
-                    2 * limit
-                );
-                connection
-                    .execute(sqlx::AssertSqlSafe(limits))
-                    .await
-                    .map(drop)
-            })
+
+    pub(super) async fn acquire(&self) -> sqlx::Result<PooledConnection> {
+        self.0.retain(|_, used| {
+            used.last_used() < IDLE_TIMEOUT && used.age() < MAX_CONNECTION_LIFETIME
         });
-    Ok(pool.connect_lazy_with(options))
+        match timeout(ACQUIRE_TIMEOUT, self.0.get()).await {
+            Ok(Ok(connection)) => Ok(connection),
+            Ok(Err(PoolError::Backend(error))) => Err(error),
+            Ok(Err(_)) => Err(sqlx::Error::PoolClosed),
+            Err(_) => Err(sqlx::Error::PoolTimedOut),
+        }
+    }
+
+    /// Closes the connections that are not in use. Returns the number that remain open.
+    pub(super) async fn close_idle(&self) -> usize {
+        for connection in self.0.retain(|_, _| false).removed {
+            // The connection is gone whether or not it closes cleanly.
+            drop(timeout(CONNECT_RETRY_DELAY, connection.close()).await);
+        }
+        self.0.status().size
+    }
+
+    pub(super) async fn close(&self) {
+        self.close_idle().await;
+        self.0.close();
+    }
 }
 
-/// Takes a connection from the pool. If the server rejects the login, rereads the password file,
-/// which may have changed since the pool was created, and tries once more.
-pub(super) async fn acquire(
-    pool: &PgPool,
-    url: &PostgresUrl,
-) -> sqlx::Result<PoolConnection<Postgres>> {
-    match pool.acquire().await {
-        Err(sqlx::Error::Database(_)) if url.has_password_file() => {
-            pool.set_connect_options(connect_options(url)?);
+impl Connector {
+    /// Waits for a server that is restarting or full. If it rejects the login, rereads the password
+    /// file, which may have changed, and tries once more.
+    async fn connect(&self) -> sqlx::Result<PgConnection> {
+        let mut may_reread = self.url.has_password_file();
+        loop {
+            let options = self.options.lock().clone();
+            match PgConnection::connect_with(&options).await {
+                Err(error) if is_transient(&error) => sleep(CONNECT_RETRY_DELAY).await,
+                Err(sqlx::Error::Database(_)) if may_reread => {
+                    may_reread = false;
+                    *self.options.lock() = connect_options(&self.url)?;
+                }
+                connected => return connected,
+            }
         }
-        acquired => return acquired,
     }
-    pool.acquire().await
+}
+
+impl managed::Manager for Connector {
+    type Type = PgConnection;
+    type Error = sqlx::Error;
+
+    async fn create(&self) -> sqlx::Result<PgConnection> {
+        let mut connection = Box::pin(self.connect()).await?;
+        // A gateway that hangs in a transaction must not hold its locks forever.
+        let limit = STATEMENT_TIMEOUT.as_millis();
+        let limits = format!(
+            "SET statement_timeout = {limit}; SET lock_timeout = {limit}; \
+             SET idle_in_transaction_session_timeout = {}",
+            2 * limit
+        );
+        connection.execute(sqlx::AssertSqlSafe(limits)).await?;
+        Ok(connection)
+    }
+
+    async fn recycle(
+        &self,
+        connection: &mut PgConnection,
+        used: &Metrics,
+    ) -> RecycleResult<sqlx::Error> {
+        if used.last_used() < PING_AFTER_IDLE {
+            return Ok(());
+        }
+        connection.ping().await.map_err(RecycleError::Backend)
+    }
+}
+
+fn is_transient(error: &sqlx::Error) -> bool {
+    match error {
+        sqlx::Error::Io(cause) => cause.kind() == io::ErrorKind::ConnectionRefused,
+        sqlx::Error::Database(cause) => cause
+            .code()
+            .is_some_and(|code| TRANSIENT_SQLSTATES.contains(&&*code)),
+        _ => false,
+    }
+}
+
+/// Returns whether the server closes the connection after this error (PostgreSQL manual, "Message
+/// Severity Levels").
+pub(super) fn ends_session(error: &dyn sqlx::error::DatabaseError) -> bool {
+    let severity = error.try_downcast_ref().map(PgDatabaseError::severity);
+    matches!(severity, Some(PgSeverity::Fatal | PgSeverity::Panic))
 }
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.

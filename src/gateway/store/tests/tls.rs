@@ -110,5 +110,9 @@ async fn connection_verifies_tls_and_hides_password() {
     fs::write(&file, "new sesame\n").unwrap();
     server.sql("ALTER ROLE warren PASSWORD 'new sesame'");
     server.sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 't'");
-    store.settings().get_or_insert("k", "two").await.unwrap();
+    // A connection that was in use a moment ago is not checked, so it may fail once.
+    if let Err(error) = store.settings().get_or_insert("k", "two").await {
+        assert!(matches!(error, StoreError::Unavailable { .. }), "{error}");
+        store.settings().get_or_insert("k", "two").await.unwrap();
+    }
 }
