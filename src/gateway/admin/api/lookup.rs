@@ -1,5 +1,7 @@
 //! Resolves the IDs and names in requests to records. Only the user's scope is searched.
 
+use std::collections::BTreeMap;
+
 use warren_core::id::{AgentId, CustomerId, GroupId, Name, TokenId};
 use warren_store::{
     AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord,
@@ -42,14 +44,44 @@ impl ScopedApi {
 
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
-        let group = self.find_group_record(text).await?;
+        let id = text.parse().ok();
+        let group = match self.find_groups_by_id(id.as_slice()).await?.pop_first() {
+            Some((_, group)) => group,
+            None => {
+                let group = self.find_group_by_name(text).await?;
+                self.refresh_group(&group, None).await?;
+                group
+            }
+        };
         self.audit.set_scope(Scope::from(&group));
-        if self.store.checked_for_group(&group)?.is_shared() {
-            // A peer gateway may just have committed a change. During a store outage, status is
-            // still worth showing.
-            drop(self.context.control.group(group.id).refresh().await);
-        }
         Ok(group)
+    }
+
+    /// Returns those of the groups that exist. Like [`Self::find_group`], it brings this gateway's
+    /// copies of their configs up to date.
+    pub(crate) async fn find_groups_by_id(
+        &self,
+        ids: &[GroupId],
+    ) -> Result<BTreeMap<GroupId, GroupRecord>, Problem> {
+        let mut groups = BTreeMap::new();
+        for (group, change) in self.store.groups().find_with_changes(ids).await? {
+            self.refresh_group(&group, Some(change)).await?;
+            groups.insert(group.id, group);
+        }
+        Ok(groups)
+    }
+
+    /// Reads what a peer gateway may just have committed, unless this one has the latest `change`.
+    async fn refresh_group(&self, group: &GroupRecord, change: Option<u64>) -> Result<(), Problem> {
+        if !self.store.checked_for_group(group)?.is_shared() {
+            return Ok(());
+        }
+        let handle = self.context.control.group(group.id);
+        if !change.is_some_and(|change| handle.has_loaded(change)) {
+            // During a store outage, status is still worth showing.
+            drop(handle.refresh().await);
+        }
+        Ok(())
     }
 
     /// Finds a group to delete. This is stricter than [`Self::find_group`]: a user with global
@@ -65,14 +97,9 @@ impl ScopedApi {
         self.find_group(&group.id.to_string()).await
     }
 
-    async fn find_group_record(&self, text: &str) -> Result<GroupRecord, Problem> {
+    async fn find_group_by_name(&self, text: &str) -> Result<GroupRecord, Problem> {
         if text.is_empty() {
             return Err(Problem::invalid_field("group", "required"));
-        }
-        if let Ok(id) = text.parse::<GroupId>()
-            && let Some(group) = self.store.group(id).await?
-        {
-            return Ok(group);
         }
         // A full name wins, so that no customer can make it ambiguous by naming a group.
         if let Some(group) = self

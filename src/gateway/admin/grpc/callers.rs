@@ -131,11 +131,9 @@ async fn create_caller(
         );
         return Err(Problem::invalid_field("name", message));
     }
-    let scope = match params.customer.as_str() {
-        "" => api.store.scope().clone(),
-        customer => Scope::Customer(api.find_customer(customer).await?.into()),
-    };
-    let allow = parse_grants(&api, &params.allow, &scope).await?;
+    let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
+    let scope = find_caller_scope(&api, &params.customer, &groups).await?;
+    let allow = parse_grants(&api, &params.allow, &scope, &mut groups).await?;
     api.check_quota(Quota::Callers, 1).await?;
     let token = bearer_secret::generate_secret();
     let created_s = now_s();
@@ -177,12 +175,10 @@ async fn create_caller(
         api.audit
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
-    let is_lease = caller.is_lease();
-    let response = build_token_response(&api, caller, &ports, token).await?;
-    if is_lease {
+    if caller.is_lease() {
         RequestAccount::mark_lease();
     }
-    Ok(response)
+    Ok(build_token_response(&api, &caller, &groups, &ports, token))
 }
 
 async fn update_caller(
@@ -197,7 +193,8 @@ async fn update_caller(
         .allow
         .iter()
         .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
-    caller.allow = parse_grants(&api, &params.allow, &caller.scope).await?;
+    let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
+    caller.allow = parse_grants(&api, &params.allow, &caller.scope, &mut groups).await?;
     // A token that predates the maximum lifetime must not gain access that lasts longer.
     let expires_s = cap_expiry(
         caller.expires_s,
@@ -211,7 +208,6 @@ async fn update_caller(
         api.audit
             .record_new_value(describe_expiry(caller.expires_s));
     }
-    let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     let ports = save_caller(&api, Some(&previous), &caller).await?;
     let caller = caller_to_proto(&api, &caller, &groups, &ports);
     caller
@@ -243,10 +239,11 @@ async fn rotate_caller(
     caller.created_s = now_s;
     caller.is_token_declared = false;
     caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     let ports = save_caller(&api, Some(&previous), &caller).await?;
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
-    build_token_response(&api, caller, &ports, token).await
+    Ok(build_token_response(&api, &caller, &groups, &ports, token))
 }
 
 async fn delete_caller(
@@ -354,12 +351,43 @@ fn caller_token_expiry(
     Ok(cap_expiry(expires_s, max, now_s))
 }
 
-/// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource
-/// does not exist.
+/// Reads the groups that `entries` name by ID, as the SDKs do, with one statement.
+async fn find_groups_granted_by_id(
+    api: &ScopedApi,
+    entries: &[String],
+) -> Result<BTreeMap<GroupId, GroupRecord>, Problem> {
+    let id = |entry: &String| entry.rsplit_once('/')?.0.parse().ok();
+    let ids: Vec<_> = entries.iter().take(MAX_GRANTS).filter_map(id).collect();
+    api.find_groups_by_id(&ids).await
+}
+
+/// Returns the scope of a new caller. The customer is looked up only if it owns none of `groups`.
+async fn find_caller_scope(
+    api: &ScopedApi,
+    customer: &str,
+    groups: &BTreeMap<GroupId, GroupRecord>,
+) -> Result<Scope, Problem> {
+    if customer.is_empty() {
+        return Ok(api.store.scope().clone());
+    }
+    let known = groups
+        .values()
+        .filter_map(|group| group.customer.clone())
+        .find(|owner| owner.id.to_string() == customer || owner.name.as_str() == customer)
+        .map(Scope::Customer);
+    match known.filter(|scope| api.store.scope().contains(scope)) {
+        Some(scope) => Ok(scope),
+        None => api.find_customer_scope(customer).await,
+    }
+}
+
+/// Parses a caller's `GROUP/RESOURCE` grants, and adds their groups to `groups`. Fails if a group is
+/// outside `scope` or a resource does not exist.
 async fn parse_grants(
     api: &ScopedApi,
     entries: &[String],
     scope: &Scope,
+    groups: &mut BTreeMap<GroupId, GroupRecord>,
 ) -> Result<Vec<ResourceGrant>, Problem> {
     if entries.is_empty() || entries.len() > MAX_GRANTS {
         let message = format!("must have between 1 and {MAX_GRANTS} entries");
@@ -378,7 +406,10 @@ async fn parse_grants(
             .rsplit_once('/')
             .filter(|(group, _)| !group.is_empty())
             .ok_or_else(invalid)?;
-        let group = find_granted_group(api, group, scope).await?;
+        let group = match group.parse().ok().and_then(|id| groups.get(&id)) {
+            Some(known) => known.clone(),
+            None => find_granted_group(api, group, scope).await?,
+        };
         // The lookup assigned the audit entry to the group, whose users must not see the other
         // grants.
         api.audit.set_scope(scope.clone());
@@ -405,6 +436,7 @@ async fn parse_grants(
             group: group.id,
             resource,
         });
+        groups.insert(group.id, group);
     }
     Ok(grants)
 }
@@ -428,19 +460,19 @@ async fn find_granted_group(
     api.find_group(text).await
 }
 
-async fn build_token_response(
+fn build_token_response(
     api: &ScopedApi,
-    caller: CallerRecord,
+    caller: &CallerRecord,
+    groups: &BTreeMap<GroupId, GroupRecord>,
     ports: &[DedicatedPort],
     token: String,
-) -> Result<CallerToken, Problem> {
-    let groups = granted_groups(api, slice::from_ref(&caller)).await?;
-    let endpoints = list_endpoints(api, &caller, groups.values().collect(), ports, &token);
-    Ok(CallerToken {
-        caller: Some(caller_to_proto(api, &caller, &groups, ports)),
+) -> CallerToken {
+    let endpoints = list_endpoints(api, caller, groups.values().collect(), ports, &token);
+    CallerToken {
+        caller: Some(caller_to_proto(api, caller, groups, ports)),
         token,
         endpoints,
-    })
+    }
 }
 
 fn caller_to_proto(

@@ -79,6 +79,8 @@ pub struct GroupHandle {
     stop: CancellationToken,
     started: Instant,
     has_existed: AtomicBool,
+    /// The [`StoredGroup::change`] that was last read, and the version of its config.
+    last_load: Mutex<Option<(u64, ConfigVersion)>>,
 }
 
 #[derive(Debug)]
@@ -109,6 +111,7 @@ impl GroupHandle {
             stop: CancellationToken::new(),
             started: Instant::now(),
             has_existed: AtomicBool::new(false),
+            last_load: Mutex::default(),
         });
         tokio::spawn(
             handle
@@ -140,6 +143,14 @@ impl GroupHandle {
             latest.remove();
         }
         loaded
+    }
+
+    /// Returns whether the group's row was last read at this [`StoredGroup::change`], and the
+    /// controller still has that config.
+    pub fn has_loaded(&self, change: u64) -> bool {
+        self.read(|controller| {
+            *self.last_load.lock() == Some((change, controller.config().version()))
+        })
     }
 
     /// Waits until `condition` holds, and returns `false` if `deadline` comes first.
@@ -380,6 +391,7 @@ impl GroupHandle {
             config,
             site,
             site_version,
+            change,
         }: StoredGroup,
     ) -> Result<Arc<SignedConfig>, StoreError> {
         let corrupt = |error: serde_json::Error| StoreError::Corrupt {
@@ -392,6 +404,7 @@ impl GroupHandle {
             serde_json::from_str(&site).map_err(corrupt)?
         };
         self.update(|controller, _| {
+            *self.last_load.lock() = Some((change, config.version()));
             controller.on_loaded(StoredState {
                 config: config.clone(),
                 site,

@@ -41,6 +41,8 @@ pub struct StoredGroup {
     pub site: String,
     /// Increases with each write of `site`.
     pub site_version: u64,
+    /// 0 at first, and different after every write, even across a restore.
+    pub change: u64,
 }
 
 /// The result of [`GroupStateRepository::commit`].
@@ -107,8 +109,7 @@ impl GroupStateRepository<'_> {
         )
     }
 
-    /// Returns a number for each of `groups` that exists. It is 0 at first, and different after
-    /// every write, even across a restore.
+    /// Returns the [`StoredGroup::change`] of each of `groups` that exists.
     pub async fn list_changes(self, groups: &Keys<GroupId>) -> Result<BTreeMap<GroupId, u64>> {
         let text = "SELECT g.id, coalesce(s.change_id, 0) AS change_id FROM groups g \
              LEFT JOIN group_states s ON s.group_id = g.id WHERE g.deleted_s IS NULL";
@@ -262,8 +263,8 @@ pub(super) async fn delete(tx: &mut Transaction, group: GroupId) -> Result<()> {
 
 /// Selects the row and the later entries in one statement, so that they are consistent.
 fn select_since(group: GroupId, revision: Revision) -> Statement {
-    let select = "SELECT head AS text, site, site_version FROM group_states WHERE group_id = $1 \
-                  UNION ALL SELECT entry, '', -1 FROM config_entries WHERE group_id = $1 AND revision > $2";
+    let select = "SELECT head AS text, site, site_version, change_id FROM group_states WHERE group_id = $1 \
+                  UNION ALL SELECT entry, '', -1, 0 FROM config_entries WHERE group_id = $1 AND revision > $2";
     sql(LOAD, select).bind(group).bind(revision)
 }
 
@@ -277,6 +278,7 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
             stored = StoredGroup {
                 site: row.text("site")?,
                 site_version,
+                change: row.number("change_id")?,
                 ..stored
             };
             head = text;

@@ -193,6 +193,13 @@ impl<'a, T> Selection<'a, T> {
         self.find("u.sort_key IN (?)", keys).await
     }
 
+    /// Like [`Self::find_by_labels`], but also reads the row with this ID.
+    pub async fn find_by_id_or_labels(mut self, id: &Name, labels: &[String]) -> Result<Vec<T>> {
+        let keys = distinct_strings(labels.iter().flat_map(|label| sort_keys_of(label)));
+        let condition = format!("(u.sort_key IN (?) OR u.id = {})", self.bind(id));
+        self.find(&condition, keys).await
+    }
+
     /// Reads the rows with these external IDs.
     pub async fn find_by_external_ids(self, ids: &[String]) -> Result<Vec<T>> {
         self.find(
@@ -324,6 +331,17 @@ impl Selection<'_, GroupRecord> {
     pub async fn labels(self) -> Result<Vec<(GroupId, String)>> {
         self.statement(&format!("u.id, {LABEL} AS label"), "")
             .fetch_all(self.db, |row| Ok((row.parse("id")?, row.text("label")?)))
+            .await
+    }
+
+    /// Reads the groups with these IDs, each with its
+    /// [`change`](super::group_states::StoredGroup::change).
+    pub async fn find_with_changes(self, ids: &[GroupId]) -> Result<Vec<(GroupRecord, u64)>> {
+        let change = "coalesce((SELECT change_id FROM group_states WHERE group_id = u.id), 0)";
+        let columns = format!("{}, {change} AS change_id", self.table.columns);
+        let read = |row: &DbRow| Ok(((self.read)(row)?, row.number("change_id")?));
+        self.statement(&columns, "AND u.id IN (?)")
+            .fetch_by_keys(self.db, distinct_strings(ids), read)
             .await
     }
 

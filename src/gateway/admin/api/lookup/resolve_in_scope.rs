@@ -31,13 +31,13 @@ pub(super) async fn find_by_scoped_name<T: ScopedRecord>(
 ) -> Result<T, Problem> {
     let mut labels = vec![text.to_owned()];
     labels.extend(user_scope.label().map(|scope| format!("{scope}/{text}")));
-    let mut found = records.clone().find_by_labels(&labels).await?;
     // Every ID is also a valid name.
-    let id = text
-        .parse::<Name>()
-        .ok()
-        .filter(|_| text.starts_with(T::ID_PREFIX));
-    found.extend(records.clone().find_by_ids(id).await?);
+    let mut found = match text.parse::<Name>() {
+        Ok(id) if text.starts_with(T::ID_PREFIX) => {
+            records.clone().find_by_id_or_labels(&id, &labels).await?
+        }
+        _ => records.clone().find_by_labels(&labels).await?,
+    };
     if found.len() > 1 {
         let names = found
             .iter()
