@@ -36,7 +36,7 @@ use cursor::Cursor;
 /// Interval between reads without a notification, which can be lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after each read, so that a stream of changes is read in batches.
-const BATCH_PAUSE: Duration = Duration::from_millis(20);
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of changes in a read or a subscription. More become a reset.
 const MAX_CHANGES: usize = 50_000;
 

@@ -2,15 +2,19 @@
 //! fetches the leases from a peer during a store outage.
 
 use std::{
-    collections::BTreeMap,
-    sync::{OnceLock, Weak},
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock, Weak},
     time::{Duration, Instant},
 };
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{BoxFuture, join_all},
+    stream::FuturesUnordered,
+};
 use tokio::{
     io::AsyncReadExt,
-    sync::{Notify, watch},
+    sync::{Notify, Semaphore, watch},
     time::timeout,
 };
 use warren_net::sampled;
@@ -19,12 +23,15 @@ use warren_tunnel::{IncomingSession, OpenRequest, TunnelHandle};
 use super::PeerGateways;
 use crate::metrics::{DedicatedPortEvent, count_dedicated_port_event};
 
-/// Name of the control session in which a peer gateway asks this one to read the dedicated ports.
+/// Name of the control session in which a peer gateway asks this one to read some dedicated
+/// ports. The request has their numbers, as two bytes each in network order.
 pub(crate) const PORT_SYNC: &str = "sync-ports";
 /// Name of the control session in which a peer gateway asks for the current leases. The response is
 /// one byte, followed by the port and token hash of each lease. It is empty if this gateway cannot
 /// read the store.
 pub(crate) const LEASE_LIST: &str = "list-leases";
+const MAX_CONCURRENT_UPDATES: usize = 4;
+const MAX_SYNC_BYTES: u64 = 2 * 65_536;
 const LEASE_BYTES: usize = 2 + 32;
 const MAX_LEASE_LIST_BYTES: u64 = 1 + 65_536 * LEASE_BYTES as u64;
 /// How long a request or connection waits for the ports to be read.
@@ -38,16 +45,32 @@ pub(crate) type LeaseHolders = BTreeMap<u16, [u8; 32]>;
 /// A gateway's copy of the table of dedicated ports.
 pub(crate) trait LeaseTable: Send + Sync {
     fn lease_holders(&self) -> LeaseHolders;
+
+    /// Reads `ports` from the store, and opens or closes them. Returns whether that has succeeded.
+    fn update_ports(self: Arc<Self>, ports: BTreeSet<u16>) -> BoxFuture<'static, bool>;
 }
 
 /// Connects the task that reads the ports from the store with those that wait for it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct PortSync {
     requested: Notify,
     /// When the last successful read began. Every change that was committed earlier has been
     /// applied.
     read_at: watch::Sender<Option<Instant>>,
     table: OnceLock<Weak<dyn LeaseTable>>,
+    /// Keeps the requests of peers from taking all connections to a slow store.
+    updates: Semaphore,
+}
+
+impl Default for PortSync {
+    fn default() -> Self {
+        Self {
+            requested: Notify::new(),
+            read_at: watch::Sender::default(),
+            table: OnceLock::new(),
+            updates: Semaphore::new(MAX_CONCURRENT_UPDATES),
+        }
+    }
 }
 
 impl PortSync {
@@ -97,11 +120,11 @@ impl PeerGateways {
         &self.inner.port_sync
     }
 
-    /// Waits until the peers have opened the ports that were saved before this call. A peer that
+    /// Waits until the peers have opened or closed `ports`, which have just been saved. A peer that
     /// does not respond in time opens them at its next poll of the store.
-    pub(crate) async fn sync_ports_at_peers(&self) {
+    pub(crate) async fn sync_ports_at_peers(&self, ports: &[u16]) {
         let requests = self.available().into_iter().map(|peer| async move {
-            if !matches!(timeout(PEER_TIMEOUT, request_sync(peer.tunnel)).await, Ok(Some(()))) {
+            if !matches!(timeout(PEER_TIMEOUT, request_sync(peer.tunnel, ports)).await, Ok(Some(()))) {
                 count_dedicated_port_event(DedicatedPortEvent::PeerUnconfirmed);
                 sampled!(warn, gateway = %peer.gateway, "peer gateway did not confirm a new dedicated port");
             }
@@ -111,8 +134,20 @@ impl PeerGateways {
 
     /// Answers a peer gateway's request with one byte once the ports are up to date.
     pub(crate) async fn serve_port_sync(self, incoming: IncomingSession) {
-        let session = incoming.accept();
-        if self.port_sync().read_for_peer().await {
+        let mut session = incoming.accept();
+        let sync = self.port_sync();
+        let update = async {
+            let mut request = Vec::new();
+            let mut reader = AsyncReadExt::take(&mut session, MAX_SYNC_BYTES);
+            reader.read_to_end(&mut request).await.ok()?;
+            let (ports, _) = request.as_chunks();
+            let ports = ports.iter().copied().map(u16::from_be_bytes).collect();
+            // During a store outage, a peer must not wait for this gateway with each request.
+            let table = sync.table.get().filter(|_| sync.is_fresh(READ_TIMEOUT))?;
+            let _permit = timeout(PEER_TIMEOUT, sync.updates.acquire()).await.ok()?;
+            Some(table.upgrade()?.update_ports(ports).await)
+        };
+        if timeout(READ_TIMEOUT, update).await == Ok(Some(true)) {
             // If this fails, the peer has stopped waiting.
             let _ = session.send_bytes(bytes::Bytes::from_static(&[1])).await;
         }
@@ -177,12 +212,15 @@ async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
     leases.collect()
 }
 
-async fn request_sync(tunnel: TunnelHandle) -> Option<()> {
+async fn request_sync(tunnel: TunnelHandle, ports: &[u16]) -> Option<()> {
     let request = OpenRequest {
         name: PORT_SYNC.to_owned(),
         ..OpenRequest::control()
     };
-    let mut session = tunnel.open(request).await.ok()?;
+    let ports = ports.iter().flat_map(|port| port.to_be_bytes()).collect();
+    // A rejection resets the session.
+    let (mut session, _response) = tunnel.open_early(request).await.ok()?;
+    session.send_bytes(ports).await.ok()?;
     session.finish();
     session.read_u8().await.ok().map(drop)
 }

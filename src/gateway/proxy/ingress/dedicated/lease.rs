@@ -96,7 +96,8 @@ impl Ingress {
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
             }
         })?;
-        inner.dispatcher.peers().sync_ports_at_peers().await;
+        let changed: Vec<_> = records.iter().map(|record| record.port.port).collect();
+        inner.dispatcher.peers().sync_ports_at_peers(&changed).await;
         let held = records
             .into_iter()
             .filter(|record| matches!(record.holder, PortHolder::Caller(_)));

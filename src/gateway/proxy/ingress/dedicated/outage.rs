@@ -18,7 +18,7 @@ use super::{LeasedPort, MAX_STALENESS};
 use crate::{
     ingress::IngressInner,
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
-    peering::port_sync::{LeaseHolders, LeaseTable},
+    peering::port_sync::LeaseHolders,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -85,17 +85,6 @@ impl IngressInner {
             }
             leased.interrupt();
         }
-    }
-}
-
-impl LeaseTable for IngressInner {
-    fn lease_holders(&self) -> LeaseHolders {
-        let state = self.dedicated.state.lock();
-        state
-            .leased
-            .iter()
-            .map(|(port, leased)| (*port, leased.lease.token_hash()))
-            .collect()
     }
 }
 

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use warren_net::sampled;
 use warren_store::{
@@ -16,6 +17,7 @@ use super::{DedicatedState, LeasedPort, MAX_STALENESS, report_store_error};
 use crate::{
     ingress::{Ingress, IngressInner, port_allocator::PortUse},
     metrics,
+    peering::port_sync::{LeaseHolders, LeaseTable},
 };
 
 /// Interval between checks for expired callers, and for ports that could not be bound.
@@ -174,6 +176,31 @@ impl IngressInner {
                 }
             }
         }
+    }
+}
+
+impl LeaseTable for IngressInner {
+    fn lease_holders(&self) -> LeaseHolders {
+        let state = self.dedicated.state.lock();
+        state
+            .leased
+            .iter()
+            .map(|(port, leased)| (*port, leased.lease.token_hash()))
+            .collect()
+    }
+
+    fn update_ports(self: Arc<Self>, ports: BTreeSet<u16>) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            let keys = Keys::Only(ports.clone());
+            let stored = self.store.dedicated_ports().list_changed(&keys).await;
+            let Ok(stored) = stored.inspect_err(report_store_error) else {
+                return false;
+            };
+            let mut state = self.dedicated.state.lock();
+            stored.records.iter().for_each(|record| state.apply(record));
+            self.bind_leased_ports(&mut state, ports);
+            true
+        })
     }
 }
 
