@@ -5,7 +5,7 @@
 //! and stops as soon as it is revoked, on any gateway.
 //!
 //! - A token that was valid before is read by itself.
-//! - All others are read in batches, one batch at a time. A batch starts at once, unless many
+//! - All others are read in batches, a few at a time. A batch starts at once, unless many
 //!   lookups have just failed.
 //!
 //! The number of statements that invalid and expired tokens cause is therefore small. Tokens have
@@ -22,7 +22,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{Instant, sleep},
 };
 use warren_core::{id::Name, limits::keyed_rate_limit::RateLimit};
@@ -33,6 +33,8 @@ use warren_store::{
 /// If more lookups than this fail per second, each batch waits for [`FLOOD_PAUSE`].
 const FAILURES_PER_SECOND: u32 = 20;
 const FLOOD_PAUSE: Duration = Duration::from_millis(100);
+/// With only one, a new token would usually wait for the batch before its own.
+const CONCURRENT_BATCHES: u32 = 4;
 /// Maximum number of tokens that are remembered as valid.
 const MAX_KNOWN_TOKENS: usize = 16_384;
 
@@ -55,8 +57,8 @@ pub struct TokenLookup(Arc<TokenLookupInner>);
 struct TokenLookupInner {
     store: Store,
     state: Mutex<TokenLookupState>,
-    /// Held while a batch is read.
-    reading: tokio::sync::Mutex<()>,
+    /// A batch holds one permit while it is read, or all of them during a flood.
+    reading: Semaphore,
 }
 
 #[derive(Debug)]
@@ -106,7 +108,7 @@ impl TokenLookup {
         Self(Arc::new(TokenLookupInner {
             store,
             state,
-            reading: tokio::sync::Mutex::default(),
+            reading: Semaphore::new(CONCURRENT_BATCHES as usize),
         }))
     }
 
@@ -206,8 +208,10 @@ impl TokenLookup {
         let inner = self.0.clone();
         let (done, result) = watch::channel(None);
         tokio::spawn(async move {
-            let _reading = inner.reading.lock().await;
+            // The semaphore is never closed.
+            let mut permits = vec![inner.reading.acquire().await];
             if std::mem::take(&mut inner.state.lock().is_flooded) {
+                permits.push(inner.reading.acquire_many(CONCURRENT_BATCHES - 1).await);
                 sleep(FLOOD_PAUSE).await;
             }
             let batch = inner.state.lock().next_batch.take().map(|(batch, _)| batch);
@@ -222,8 +226,11 @@ impl TokenLookupState {
     /// `owner` is `None` if the token is not valid.
     fn remember(&mut self, hash: TokenHash, owner: Option<&TokenOwner>) {
         if self.known.len() >= MAX_KNOWN_TOKENS {
-            // Most are leases that have ended.
-            self.known.clear();
+            // Most are leases that have ended. Users keep their place, unless they fill half of it.
+            self.known.retain(|_, kind| matches!(kind, OwnerKind::User));
+            if self.known.len() >= MAX_KNOWN_TOKENS / 2 {
+                self.known.clear();
+            }
         }
         match owner {
             Some(TokenOwner::Caller(_)) => self.known.insert(hash, OwnerKind::Caller),
@@ -402,6 +409,16 @@ mod tests {
             result.clone()
         };
         assert!(result.wait_for(Option::is_some).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn new_token_does_not_wait_for_an_earlier_batch() {
+        let dir = tempfile::tempdir().unwrap();
+        let lookup = without_budget(&dir).await;
+        let caller = create_caller(&lookup, 1, None).await;
+        let _earlier = lookup.0.reading.acquire().await;
+        let found = tokio::time::timeout(Duration::from_secs(30), lookup.find(&caller.token_hash));
+        assert!(found.await.unwrap().unwrap().is_some());
     }
 
     #[tokio::test]
