@@ -39,6 +39,8 @@ pub use remove_revoked::{RevokedMemberRemover, remove_member};
 /// Interval between comparisons of the controllers with the registry. They differ only if a request
 /// has raced with the deletion of its group.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of groups whose configs one statement reads at startup.
+const GROUPS_PER_READ: usize = 64;
 const CONTACTS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The control plane of one gateway. Cheap to clone.
@@ -140,12 +142,14 @@ impl Control {
             .group_states()
             .list_changes(&Keys::All)
             .await?;
-        for (&group, _) in seen.iter().filter(|(_, change)| **change != 0) {
-            match self.group(group).load_at_startup().await {
-                Err(error @ StoreError::Corrupt { .. }) => {
+        let written = seen.iter().filter(|(_, change)| **change != 0);
+        let written: Vec<_> = written.map(|(group, _)| *group).collect();
+        for batch in written.chunks(GROUPS_PER_READ) {
+            for (group, stored) in self.services.store.group_states().load_many(batch).await? {
+                let handle = self.group(group);
+                if let Err(error) = stored.and_then(|stored| handle.on_loaded(stored)) {
                     error!(%group, error = &error as &dyn Error, "failed to read the group's config");
                 }
-                result => result?,
             }
         }
         Ok(())

@@ -194,16 +194,6 @@ impl GroupHandle {
         })
     }
 
-    pub(super) async fn load_at_startup(&self) -> Result<(), StoreError> {
-        self.on_loaded(
-            self.store()
-                .group_states()
-                .load_allowing_cache(self.id)
-                .await?,
-        )
-        .map(drop)
-    }
-
     /// Gives the controller an input, and applies what it decides.
     pub(super) fn update<T>(&self, input: impl FnOnce(&mut GroupController, Now) -> T) -> T {
         let mut state = self.state.lock();
@@ -385,7 +375,7 @@ impl GroupHandle {
         self.update(|controller, now| controller.finish_store_task(result.is_ok(), now));
     }
 
-    fn on_loaded(
+    pub(super) fn on_loaded(
         &self,
         StoredGroup {
             config,

@@ -127,10 +127,22 @@ impl Statement {
         keys: impl IntoIterator<Item: Into<SqlValue>>,
         read: impl Fn(&DbRow) -> Result<T>,
     ) -> Result<Vec<T>> {
+        self.fetch_rows_by_keys(db, keys)
+            .await?
+            .iter()
+            .map(read)
+            .collect()
+    }
+
+    pub(crate) async fn fetch_rows_by_keys(
+        self,
+        db: &Database,
+        keys: impl IntoIterator<Item: Into<SqlValue>>,
+    ) -> Result<Vec<DbRow>> {
         let keys: Vec<SqlValue> = keys.into_iter().map(Into::into).collect();
         let mut found = Vec::new();
         for chunk in keys.chunks(MAX_KEYS_PER_STATEMENT) {
-            found.extend(self.with_keys(chunk).fetch_all(db, &read).await?);
+            found.extend(self.with_keys(chunk).fetch_rows(db).await?);
         }
         Ok(found)
     }

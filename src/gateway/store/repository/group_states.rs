@@ -96,17 +96,31 @@ impl GroupStateRepository<'_> {
         }
     }
 
-    /// Like [`Self::load`], but within [`with_cached_reads`](crate::with_cached_reads), the local
-    /// copy may answer.
+    /// Reads several groups with one statement. Within
+    /// [`with_cached_reads`](crate::with_cached_reads), the local copy may answer. Omits the groups
+    /// that have never been written, and has an error for each that is corrupt.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::load`].
-    pub async fn load_allowing_cache(self, group: GroupId) -> Result<StoredGroup> {
-        read_group(
-            &select_since(group, 0).fetch_rows(self.db).await?,
-            &Arc::default(),
-        )
+    /// Fails if the database operation fails.
+    pub async fn load_many(
+        self,
+        groups: &[GroupId],
+    ) -> Result<Vec<(GroupId, Result<StoredGroup>)>> {
+        let select = "SELECT group_id, head AS text, site, site_version, change_id FROM group_states WHERE group_id IN (?) \
+             UNION ALL SELECT group_id, entry, '', -1, 0 FROM config_entries WHERE group_id IN (?)";
+        let mut by_group = BTreeMap::<GroupId, Vec<DbRow>>::new();
+        for row in sql(LOAD, select)
+            .fetch_rows_by_keys(self.db, groups.to_vec())
+            .await?
+        {
+            by_group
+                .entry(row.parse("group_id")?)
+                .or_default()
+                .push(row);
+        }
+        let read = |(group, rows): (_, Vec<_>)| (group, read_group(&rows, &Arc::default()));
+        Ok(by_group.into_iter().map(read).collect())
     }
 
     /// Returns the [`StoredGroup::change`] of each of `groups` that exists.
