@@ -230,7 +230,7 @@ fn gateways_apply_their_file_and_follow_its_changes() {
                 "-X",
                 &postgres.url("warren"),
                 "-c",
-                "SELECT connected_agents FROM gateways",
+                "SELECT agent FROM connected_agents",
             ];
             let output = Command::new(postgres.tool_path("psql"))
                 .args(query)

@@ -434,6 +434,7 @@ const EPHEMERAL_TABLES: &[&str] = &[
     "lease_audit",
     "changes",
     "gateways",
+    "connected_agents",
     "gateway_contacts",
     "leases",
     "gateway_observations",

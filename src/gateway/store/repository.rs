@@ -10,6 +10,7 @@ pub mod agents;
 pub mod alert_observations;
 pub mod audit_log;
 pub mod callers;
+pub mod connected_agents;
 pub mod customers;
 pub mod daily_usage;
 mod enrollment;

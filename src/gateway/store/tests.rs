@@ -37,7 +37,7 @@ use group_states::{
     commit, contacts_are_listed_for_each_live_peer,
     forgotten_deletion_releases_its_row_and_address,
     listen_address_has_one_resource_and_history_is_bounded, one_of_concurrent_commits_wins,
-    one_of_concurrent_site_records_wins,
+    one_of_concurrent_site_records_wins, only_changes_of_connected_agents_are_written,
 };
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
@@ -173,6 +173,7 @@ on_each_store![
     gateways_are_listed_until_deregistered,
     one_of_concurrent_site_records_wins,
     contacts_are_listed_for_each_live_peer,
+    only_changes_of_connected_agents_are_written,
     notifier_lease_is_exclusive,
     events_reach_only_their_customers_webhooks,
     event_is_recorded_once_and_only_by_the_lease_holder,

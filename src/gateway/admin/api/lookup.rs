@@ -169,7 +169,7 @@ impl ScopedApi {
             || store.is_shared()
                 && store
                     .agents()
-                    .connected_to_any_gateway()
+                    .filter_connected(vec![agent.id])
                     .await?
                     .contains(&agent.id);
         let state = match agent.history.last_seen_s {

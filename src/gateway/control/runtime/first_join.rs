@@ -85,9 +85,9 @@ impl GroupHandle {
             || self
                 .store()
                 .agents()
-                .connected_to_any_gateway()
+                .filter_connected(members.into_iter().collect())
                 .await?
-                .is_disjoint(&members))
+                .is_empty())
     }
 }
 

@@ -163,6 +163,17 @@ impl Registry {
             .is_some_and(|entry| entry.state.lock().has_member_at_peer())
     }
 
+    /// Returns whether a peer gateway has recently reported the agent.
+    pub(crate) fn is_agent_at_peer(&self, group: GroupId, agent: AgentId) -> bool {
+        self.get_group(group).is_some_and(|entry| {
+            entry
+                .state
+                .lock()
+                .remote_agent(agent, Instant::now())
+                .is_some()
+        })
+    }
+
     /// Replaces what the peer gateways report about a group: the `agents` of those to which this
     /// gateway can forward sessions, and the sum of all their `usage`. Call it again after a local
     /// agent has disconnected, because the load balancer then forgets that agent.

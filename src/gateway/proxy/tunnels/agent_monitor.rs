@@ -23,6 +23,7 @@ use warren_core::{
 use warren_store::{
     AgentRecord, Keys, Result, Store, Subscription, Table,
     clock::{format_timestamp, now_s},
+    repository::connected_agents::AgentProcesses,
 };
 use warren_tunnel::CloseReason;
 
@@ -73,9 +74,10 @@ pub struct AgentMonitor {
     /// The groups with an agent that is ephemeral, was restored or lacks its peer address.
     watched: BTreeSet<GroupId>,
     changes: Subscription,
-    /// The agents that were connected to this gateway when that was last saved, with their boot
-    /// IDs.
-    published: BTreeMap<AgentId, u64>,
+    /// The agents that were connected to this gateway when that was last saved.
+    published: AgentProcesses,
+    /// Whether the store may have something other than `published`.
+    is_published_uncertain: bool,
     /// The agents whose last-seen time has yet to be saved.
     seen: BTreeSet<AgentId>,
     /// The agents of the groups that have ephemeral agents.
@@ -127,7 +129,9 @@ impl AgentMonitor {
     ) -> Self {
         Self {
             tracker: IdentityTracker::new(registry.clone(), store.clone()),
-            changes: store.changes().subscribe(&[Table::Groups, Table::Agents]),
+            changes: store
+                .changes()
+                .subscribe(&[Table::Groups, Table::Agents, Table::Gateways]),
             registry,
             store,
             gateway,
@@ -135,6 +139,7 @@ impl AgentMonitor {
             groups: BTreeMap::new(),
             watched: BTreeSet::new(),
             published: BTreeMap::new(),
+            is_published_uncertain: true,
             seen: BTreeSet::new(),
             presence: BTreeMap::new(),
             reviewed_at: None,
@@ -188,6 +193,8 @@ impl AgentMonitor {
             .union(changes.keys(Table::Groups))
             .union(changes.keys(Table::Agents));
         self.reload(&groups).await?;
+        // A gateway that registers deletes the rows of those that the store does not have.
+        self.is_published_uncertain |= changes.affects(Table::Gateways);
         changes.finish();
         let is_due = take_if_due(&mut self.reviewed_at, REVIEW_INTERVAL);
         let affected = local
@@ -327,16 +334,22 @@ impl AgentMonitor {
     }
 
     /// Saves when agents were last seen, and tells the other gateways which ones are connected
-    /// here.
-    async fn publish_presence(&mut self, local: &LocalAgents, republish: bool) -> Result<()> {
-        let connected: BTreeMap<AgentId, u64> = local
+    /// here. With `verify`, it also repairs what the store has lost or kept by mistake.
+    async fn publish_presence(&mut self, local: &LocalAgents, verify: bool) -> Result<()> {
+        let connected: AgentProcesses = local
             .iter()
             .map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID))
             .collect();
-        if self.store.is_shared() && (republish || connected != self.published) {
-            self.store
-                .agents()
-                .publish_connected(self.gateway, &connected)
+        if self.store.is_shared() {
+            let agents = self.store.agents();
+            // A write that fails may have been committed all the same.
+            let is_uncertain = std::mem::replace(&mut self.is_published_uncertain, true);
+            let published = match verify || is_uncertain {
+                true => &agents.list_connected(self.gateway).await?,
+                false => &self.published,
+            };
+            agents
+                .publish_connected(self.gateway, published, &connected)
                 .await?;
         }
         let [current, previous] = [&connected, &self.published]
@@ -364,6 +377,7 @@ impl AgentMonitor {
         self.store.agents().mark_seen(&seen, now_s()).await?;
         self.seen.clear();
         self.published = connected;
+        self.is_published_uncertain = false;
         Ok(())
     }
 
@@ -441,16 +455,26 @@ impl AgentMonitor {
         for group in groups {
             agents.extend(group.values().filter(|agent| agent.is_admitted()));
         }
-        let remote = match self.store.is_shared()
-            && agents.iter().any(|agent| !local.contains_key(&agent.id))
-        {
-            true => self.store.agents().connected_to_any_gateway().await?,
-            false => BTreeSet::new(),
+        let is_known_online = |agent: &AgentRecord| {
+            local.contains_key(&agent.id) || self.registry.is_agent_at_peer(agent.group, agent.id)
         };
+        let mut online: BTreeSet<_> = agents
+            .iter()
+            .filter(|agent| is_known_online(agent))
+            .map(|agent| agent.id)
+            .collect();
+        if self.store.is_shared() {
+            // Peers report only the agents that serve sessions.
+            let others = agents
+                .iter()
+                .map(|agent| agent.id)
+                .filter(|id| !online.contains(id))
+                .collect();
+            online.extend(self.store.agents().filter_connected(others).await?);
+        }
         let since = Instant::now();
         let presence = agents.iter().map(|agent| {
-            let is_online = local.contains_key(&agent.id)
-                || remote.contains(&agent.id)
+            let is_online = online.contains(&agent.id)
                 || self
                     .registry
                     .drills()

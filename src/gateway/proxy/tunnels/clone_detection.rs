@@ -226,7 +226,8 @@ impl IdentityTracker {
         {
             return false;
         }
-        let connected = timeout(STORE_WAIT, self.store.agents().connected_processes()).await;
+        let read = self.store.agents().connected_processes(vec![agent.id]);
+        let connected = timeout(STORE_WAIT, read).await;
         matches!(connected, Ok(Ok(processes)) if processes.contains(&(agent.id, holder)))
     }
 

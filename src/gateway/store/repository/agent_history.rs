@@ -1,15 +1,13 @@
 //! What happens to an agent after enrollment: restarts, clones, late renewals, and going offline.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use warren_core::id::{AgentId, GatewayId};
+use warren_core::id::AgentId;
 
 use super::{
     agents::{AgentRepository, mark_revoked, record_revocation},
     revocations,
 };
 use crate::{
-    AgentRecord, Credential, ForgottenAgent, GatewayRecord, Result,
+    AgentRecord, Credential, ForgottenAgent, Result,
     db::{Owner, WriteLock, sql},
 };
 
@@ -190,54 +188,5 @@ impl AgentRepository<'_> {
                 .await?;
         }
         Ok(())
-    }
-
-    /// Tells the other gateways which agents have a tunnel to `gateway`, and the boot ID of each.
-    pub async fn publish_connected(
-        self,
-        gateway: GatewayId,
-        agents: &BTreeMap<AgentId, u64>,
-    ) -> Result<()> {
-        let ids: Vec<_> = agents
-            .iter()
-            .map(|(agent, boot_id)| format!("{agent}@{boot_id}"))
-            .collect();
-        sql(
-            "publish the connected agents",
-            "UPDATE gateways SET connected_agents = $2 WHERE id = $1",
-        )
-        .bind(gateway)
-        .bind(ids.join(" "))
-        .execute(self.db)
-        .await
-        .map(drop)
-    }
-
-    /// Returns the agents that have a tunnel to any running gateway of a shared store, as of a
-    /// second ago.
-    pub async fn connected_to_any_gateway(self) -> Result<BTreeSet<AgentId>> {
-        Ok(self
-            .connected_processes()
-            .await?
-            .into_iter()
-            .map(|(agent, _)| agent)
-            .collect())
-    }
-
-    /// Like [`Self::connected_to_any_gateway`], but with the boot ID of each process.
-    pub async fn connected_processes(self) -> Result<BTreeSet<(AgentId, u64)>> {
-        let now = self.db.unix_time_sql();
-        let text = format!("SELECT connected_agents FROM gateways WHERE last_seen_s >= {now} - $1");
-        let lists: Vec<String> = sql("list the connected agents", text)
-            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
-            .fetch_all(self.db, |row| row.text("connected_agents"))
-            .await?;
-        let entries = lists
-            .iter()
-            .flat_map(|list| list.split(' '))
-            .filter_map(|entry| entry.split_once('@'));
-        Ok(entries
-            .filter_map(|(agent, boot_id)| agent.parse().ok().zip(boot_id.parse().ok()))
-            .collect())
     }
 }

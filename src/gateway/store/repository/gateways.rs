@@ -4,14 +4,12 @@ use warren_core::id::GatewayId;
 
 use crate::{
     GatewayRecord, Result,
-    db::{Database, DbRow, WriteLock, sql},
+    db::{Database, DbRow, Transaction, WriteLock, sql},
 };
 
 const RETENTION_S: u64 = 86_400;
 /// Contacts that are older than this many seconds no longer count.
 const MAX_CONTACTS_AGE_S: u64 = 3;
-const DELETE_ORPHANED_OBSERVATIONS: &str =
-    "DELETE FROM gateway_observations WHERE gateway NOT IN (SELECT id FROM gateways)";
 
 /// Repository returned by [`Store::gateways`](crate::Store::gateways).
 #[derive(Debug, Clone, Copy)]
@@ -58,9 +56,7 @@ impl GatewayRepository<'_> {
             .bind(gateway.version.as_str())
             .execute(&mut tx)
             .await?;
-        sql(op, DELETE_ORPHANED_OBSERVATIONS)
-            .execute(&mut tx)
-            .await?;
+        delete_orphaned_rows(&mut tx).await?;
         tx.commit().await
     }
 
@@ -73,9 +69,7 @@ impl GatewayRepository<'_> {
             .execute(&mut tx)
             .await?;
         if deleted > 0 {
-            sql(op, DELETE_ORPHANED_OBSERVATIONS)
-                .execute(&mut tx)
-                .await?;
+            delete_orphaned_rows(&mut tx).await?;
         }
         tx.commit().await
     }
@@ -125,6 +119,17 @@ impl GatewayRepository<'_> {
             .fetch_all(self.db, gateway_from_row)
             .await
     }
+}
+
+/// Deletes what gateways that are no longer registered have published.
+async fn delete_orphaned_rows(tx: &mut Transaction) -> Result<()> {
+    for table in ["gateway_observations", "connected_agents"] {
+        let delete = format!("DELETE FROM {table} WHERE gateway NOT IN (SELECT id FROM gateways)");
+        sql("forget stopped gateways", delete)
+            .execute(&mut *tx)
+            .await?;
+    }
+    Ok(())
 }
 
 fn gateway_from_row(row: &DbRow) -> Result<GatewayRecord> {

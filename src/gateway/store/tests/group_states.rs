@@ -7,7 +7,7 @@ use warren_core::{
 };
 
 use super::*;
-use crate::repository::group_states::CommitOutcome;
+use crate::repository::{connected_agents::AgentProcesses, group_states::CommitOutcome};
 
 /// Tries to commit the revision after `base` in which `resource` has the address `listen`.
 pub(super) async fn commit(
@@ -172,18 +172,7 @@ pub(super) async fn one_of_concurrent_site_records_wins(fixture: TestStore) {
 
 pub(super) async fn contacts_are_listed_for_each_live_peer(fixture: TestStore) {
     let gateways = fixture.store.gateways();
-    let [me, peer] = [1, 2].map(GatewayId::from_random);
-    for id in [me, peer] {
-        let url = format!("https://{id}");
-        let record = GatewayRecord {
-            id,
-            url,
-            address: String::new(),
-            version: String::new(),
-            heartbeat_age_s: 0,
-        };
-        gateways.heartbeat(&record).await.unwrap();
-    }
+    let [me, peer] = register_two_gateways(&fixture.store).await;
     gateways.publish_contacts(me, vec![1]).await.unwrap();
     assert_eq!(
         gateways.peer_contacts(me).await.unwrap(),
@@ -196,4 +185,62 @@ pub(super) async fn contacts_are_listed_for_each_live_peer(fixture: TestStore) {
     gateways.deregister(peer).await.unwrap();
     gateways.publish_contacts(peer, vec![4]).await.unwrap();
     assert!(gateways.peer_contacts(me).await.unwrap().is_empty());
+}
+
+pub(super) async fn only_changes_of_connected_agents_are_written(fixture: TestStore) {
+    let store = &fixture.store;
+    let agents = store.agents();
+    let [me, peer] = register_two_gateways(store).await;
+    let ids = |numbers: &[u64]| {
+        numbers
+            .iter()
+            .map(|number| AgentId::from_random(*number))
+            .collect::<Vec<_>>()
+    };
+    let before: AgentProcesses = (1..=300)
+        .map(|number| (AgentId::from_random(number), 7))
+        .collect();
+    agents
+        .publish_connected(me, &[].into(), &before)
+        .await
+        .unwrap();
+    let at_peer = ids(&[1, 301]).into_iter().map(|id| (id, 7)).collect();
+    agents
+        .publish_connected(peer, &[].into(), &at_peer)
+        .await
+        .unwrap();
+
+    let mut after = before.clone();
+    after.retain(|id, _| !ids(&[1, 2]).contains(id));
+    after.insert(AgentId::from_random(3), 8);
+    let rows_before = store.work().rows;
+    agents.publish_connected(me, &before, &after).await.unwrap();
+    assert!(store.work().rows - rows_before <= 3);
+    assert_eq!(agents.list_connected(me).await.unwrap(), after);
+    assert_eq!(
+        agents.connected_processes(ids(&[3])).await.unwrap(),
+        [(AgentId::from_random(3), 8)]
+    );
+
+    let connected =
+        async || Vec::from_iter(agents.filter_connected(ids(&[1, 2, 3, 301])).await.unwrap());
+    assert_eq!(connected().await, ids(&[1, 3, 301]));
+    store.gateways().deregister(peer).await.unwrap();
+    assert_eq!(connected().await, ids(&[3]));
+    assert!(agents.list_connected(peer).await.unwrap().is_empty());
+}
+
+async fn register_two_gateways(store: &Store) -> [GatewayId; 2] {
+    let ids = [1, 2].map(GatewayId::from_random);
+    for id in ids {
+        let record = GatewayRecord {
+            id,
+            url: format!("https://{id}"),
+            address: String::new(),
+            version: String::new(),
+            heartbeat_age_s: 0,
+        };
+        store.gateways().heartbeat(&record).await.unwrap();
+    }
+    ids
 }

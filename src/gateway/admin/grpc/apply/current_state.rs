@@ -170,15 +170,16 @@ async fn load_setups(
     records: Vec<GroupRecord>,
 ) -> Result<Vec<GroupSetup>, Problem> {
     let store = api.store.checked_for_scope(api.store.scope())?;
-    let mut connected = BTreeSet::new();
-    if store.is_shared() {
-        connected = store.agents().connected_to_any_gateway().await?;
-    }
     let ids: Vec<_> = records.iter().map(|group| group.id).collect();
     let rules = BTreeMap::from_iter(api.store.groups().service_accounts_of(&ids).await?);
     let mut agents = BTreeMap::<_, Vec<_>>::new();
     for agent in api.store.agents().unrevoked().find_by_groups(&ids).await? {
         agents.entry(agent.group).or_default().push(agent.id);
+    }
+    let mut connected = BTreeSet::new();
+    if store.is_shared() {
+        let all = agents.values().flatten().copied().collect();
+        connected = store.agents().filter_connected(all).await?;
     }
     api.context.control.refresh_all().await?;
     let mut groups = Vec::new();

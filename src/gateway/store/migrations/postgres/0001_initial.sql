@@ -372,8 +372,6 @@ CREATE TABLE gateways (
     url TEXT NOT NULL,
     address TEXT NOT NULL,
     version TEXT NOT NULL,
-    -- The agents that have a tunnel to it, as AGENT@BOOT_ID, separated by spaces.
-    connected_agents TEXT NOT NULL DEFAULT '',
     last_seen_s BIGINT NOT NULL
 );
 
@@ -456,6 +454,15 @@ CREATE TABLE leases (
     gateway TEXT NOT NULL,
     expires_s BIGINT NOT NULL
 );
+
+-- The agent processes that have a tunnel to each gateway. A row counts only while its gateway is running.
+CREATE TABLE connected_agents (
+    gateway TEXT NOT NULL,
+    agent TEXT NOT NULL,
+    boot_id BIGINT NOT NULL,
+    PRIMARY KEY (gateway, agent)
+);
+CREATE INDEX connected_agents_by_agent ON connected_agents (agent);
 
 -- The agents that each gateway can reach, for groups without quorum. `updated_s` uses the database's clock.
 CREATE TABLE gateway_contacts (
