@@ -259,7 +259,11 @@ impl PeerRelay {
     ) -> Result<(StreamPermit, SessionStream), RelayRejection> {
         let permit = self.acquire_permit(&request)?;
         let mut rejection = RelayRejection::PeerNotConnected;
-        for gateway in self.gateways.reachable() {
+        let gateways = self.gateways.reachable();
+        for gateway in self
+            .registry
+            .rank_peers(gateways, request.group, Some(request.peer))
+        {
             let open = OpenRequest {
                 deadline: OPEN_TIMEOUT,
                 ..peer_relay::stream(request.to_string())

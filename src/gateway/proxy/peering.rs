@@ -8,8 +8,9 @@
 //! tunnel in each direction. As with agents, sessions resume on the next tunnel if one breaks.
 //!
 //! A gateway usually chooses the agent itself, from what its peers have reported, and asks for that
-//! agent. If it knows of none, it tries its peers, starting with the one that accepted the group's
-//! last session. A peer without a suitable agent declines immediately.
+//! agent. Everything that is forwarded goes first to a peer that has reported the group. The other
+//! peers are tried only after those, because an agent may have moved since the last report. A peer
+//! without a suitable agent declines immediately.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,8 +58,6 @@ pub(crate) use forwarded_name::ForwardedName;
 /// means yes.
 pub(crate) const TAKE_OVER: &str = "take-over";
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of groups with a preferred peer. The map is cleared when it is full.
-const MAX_PREFERRED_PEERS: usize = 100_000;
 
 /// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
 #[derive(Debug, Clone, Default)]
@@ -75,7 +74,6 @@ struct PeerGatewaysInner {
     /// This gateway's own old processes, by generation.
     predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
     next_sequence: AtomicU64,
-    preferred: RwLock<BTreeMap<GroupId, GatewayId>>,
     throttle: ForwardThrottle,
     /// Incremented whenever a tunnel to a peer comes up.
     connected: watch::Sender<u64>,
@@ -146,14 +144,6 @@ impl Default for PeerLimits {
 }
 
 impl PeerGateways {
-    /// Returns the peers to try for a group, starting with the one that accepted its last session.
-    pub fn candidates_for(&self, group: GroupId) -> Vec<PeerGateway> {
-        let mut choices = self.available();
-        let preferred_peer = self.inner.preferred.read().get(&group).copied();
-        choices.sort_by_key(|choice| Some(choice.gateway) != preferred_peer);
-        choices
-    }
-
     /// Returns the peers that accept new sessions.
     pub fn available(&self) -> Vec<PeerGateway> {
         self.live_peers_matching(|status| status.peer_drain.is_none())
@@ -190,19 +180,6 @@ impl PeerGateways {
     /// Returns a receiver that is notified whenever a peer connects.
     pub(crate) fn watch_connections(&self) -> watch::Receiver<u64> {
         self.inner.connected.subscribe()
-    }
-
-    /// Records that `gateway` accepted a session for the group, so that it is tried first next
-    /// time.
-    pub fn set_preferred_peer(&self, group: GroupId, gateway: GatewayId) {
-        if self.inner.preferred.read().get(&group) == Some(&gateway) {
-            return;
-        }
-        let mut preferred = self.inner.preferred.write();
-        if preferred.len() >= MAX_PREFERRED_PEERS {
-            preferred.clear();
-        }
-        preferred.insert(group, gateway);
     }
 
     /// Returns whether the store listed any peer when it could last tell.

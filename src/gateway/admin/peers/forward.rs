@@ -157,12 +157,11 @@ pub(crate) async fn forward_middleware(
     }
     for PeerGateway {
         gateway, tunnel, ..
-    } in peers.candidates_for(group)
+    } in registry.rank_peers(peers.available(), group, agent)
     {
         match send_to_peer(&tunnel, &head, body.clone()).await {
             Ok(response) if reason_code(&response) == Some(NO_AGENT_AVAILABLE) => {}
             Ok(response) => {
-                peers.set_preferred_peer(group, gateway);
                 debug!(%group, %gateway, method = spec.method, "request forwarded to peer gateway");
                 return response;
             }

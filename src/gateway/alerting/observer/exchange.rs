@@ -252,7 +252,7 @@ impl<'a> Exchange<'a> {
     }
 
     fn apply_group(&self, group: GroupId) {
-        let mut agents = BTreeMap::new();
+        let mut agents = BTreeMap::<AgentId, RemoteAgent>::new();
         let mut usage = BTreeMap::<AgentId, AgentUsage>::new();
         for (gateway, peer) in self.observer.peers.read().iter() {
             let Some(report) = peer.groups.get(&group) else {
@@ -263,11 +263,19 @@ impl<'a> Exchange<'a> {
             }
             if self.available.contains(gateway) {
                 for (id, agent) in &report.agents {
-                    let agent = RemoteAgent {
-                        gateway: Some(*gateway),
-                        ..agent.clone()
-                    };
-                    agents.insert(*id, agent);
+                    // Of two peers that have the agent, each gets half of such agents.
+                    let rank = |gateway: GatewayId| gateway.number() ^ id.number();
+                    let chosen = agents.get(id).and_then(|known| known.gateway);
+                    if chosen.map(rank) < Some(rank(*gateway)) {
+                        let gateway = Some(*gateway);
+                        agents.insert(
+                            *id,
+                            RemoteAgent {
+                                gateway,
+                                ..agent.clone()
+                            },
+                        );
+                    }
                 }
             }
         }

@@ -39,8 +39,6 @@ pub(super) struct SessionForwarder<'a> {
     preface: &'a Bytes,
     /// The only agent that the peer may use.
     only_agent: Option<AgentId>,
-    /// The peer to try first.
-    first_peer: Option<GatewayId>,
 }
 
 /// The result of trying the peer gateways.
@@ -78,7 +76,6 @@ impl DispatcherInner {
             until,
             preface: options.preface,
             only_agent: None,
-            first_peer: None,
         }
     }
 }
@@ -93,9 +90,8 @@ impl SessionForwarder<'_> {
         let mut last = None;
         let peers = &self.dispatcher.peers;
         let group = self.access.request.key.group;
-        let mut candidates = peers.candidates_for(group);
-        candidates.sort_by_key(|peer| Some(peer.gateway) != self.first_peer);
-        for peer in candidates {
+        let registry = &self.dispatcher.registry;
+        for peer in registry.rank_peers(peers.available(), group, self.only_agent) {
             let gateway = peer.gateway;
             let left = self.until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -121,12 +117,11 @@ impl SessionForwarder<'_> {
             self.recorder.record_forward_attempt(&attempt);
             let failed = match opened {
                 Ok((session, permit)) => {
-                    peers.set_preferred_peer(group, gateway);
                     if peers
                         .throttle()
                         .lift(group, &self.access.request.key.resource)
                     {
-                        self.dispatcher.registry.notify_group_changed(group);
+                        registry.notify_group_changed(group);
                     }
                     metrics::count_forwarded_session(OpenResult::Ok.as_str());
                     for bytes in early.chunks() {
@@ -161,12 +156,10 @@ impl SessionForwarder<'_> {
     pub(super) async fn try_agent_at_peers(
         &self,
         agent: AgentId,
-        reported_by: Option<GatewayId>,
         early: &EarlyData,
     ) -> Result<Option<ForwardedSession>, AttemptError> {
         let pinned = Self {
             only_agent: Some(agent),
-            first_peer: reported_by,
             ..*self
         };
         match pinned.try_peers(early).await {

@@ -264,7 +264,7 @@ impl SessionOpener<'_> {
         let Some(tunnel) = &chosen.lease.tunnel else {
             let forwarded = self
                 .forwarder
-                .try_agent_at_peers(agent, chosen.peer, &self.early)
+                .try_agent_at_peers(agent, &self.early)
                 .await
                 .transpose();
             let Some(forwarded) = forwarded else {

@@ -24,6 +24,7 @@ use super::{
     AgentUsage, GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable,
     group::GroupEntryState,
 };
+use crate::peering::PeerGateway;
 
 /// How long the peers' reports count. They are read every second while the store is available.
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
@@ -172,6 +173,28 @@ impl Registry {
                 .remote_agent(agent, Instant::now())
                 .is_some()
         })
+    }
+
+    /// Puts `peers` in the order in which to try them for a group: the one that has reported `agent`,
+    /// those that have reported its other agents, and the rest. Old reports count too, since they
+    /// are the best guess during a store outage.
+    pub fn rank_peers(
+        &self,
+        mut peers: Vec<PeerGateway>,
+        group: GroupId,
+        agent: Option<AgentId>,
+    ) -> Vec<PeerGateway> {
+        let Some(entry) = self.get_group(group) else {
+            return peers;
+        };
+        let reported = &entry.state.lock().remote_agents;
+        let of_agent = agent.and_then(|id| reported.get(&id)?.gateway);
+        peers.sort_by_key(|peer| {
+            let gateway = Some(peer.gateway);
+            let has_group = reported.values().any(|agent| agent.gateway == gateway);
+            (gateway != of_agent, !has_group)
+        });
+        peers
     }
 
     /// Replaces what the peer gateways report about a group: the `agents` of those to which this

@@ -13,7 +13,7 @@ use warren_core::{
     },
     config::Policy,
     group::state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
-    id::{AgentId, GatewayId, Name},
+    id::{AgentId, Name},
 };
 use warren_tunnel::{Liveness, shaper::ShaperPair};
 
@@ -87,8 +87,6 @@ pub(crate) struct ChosenAgent {
     pub(crate) session: RoutedSession,
     pub(crate) expectation: ResponseExpectation,
     pub(crate) lease: AgentLease,
-    /// The peer gateway that has reported the agent, if it has no tunnel to this one.
-    pub(crate) peer: Option<GatewayId>,
     /// The agent's name.
     pub(crate) name: String,
     /// See [`SessionRecord::targets`](crate::sessions::SessionRecord::targets).
@@ -297,9 +295,6 @@ impl GroupEntryState {
             plan,
             expectation: self.balancer.expectation(resource),
             lease: AgentLease::new(tunnel, counted),
-            peer: self
-                .remote_agent(agent, now)
-                .and_then(|remote| remote.gateway),
             name: view
                 .members
                 .get(&agent)

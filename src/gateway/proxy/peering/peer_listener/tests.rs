@@ -24,6 +24,7 @@ use warren_store::{GatewayRecord, Store};
 use warren_tunnel::{Budget, Config, Hello, IncomingSession, OpenResult, TunnelHandle};
 
 use super::PeerListener;
+use crate::registry::RemoteAgent;
 use crate::{
     access::loopback_access,
     dispatch::{DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
@@ -393,7 +394,6 @@ async fn target_refusal_at_peer_is_final() {
     let third = TestGateway::new(3).await;
     local.connect_to(&second).await;
     local.connect_to(&third).await;
-    local.peers.set_preferred_peer(test_group_id(), second.id);
     let _members = (
         second.connect_agent(reject_as_refused).await,
         third.connect_agent(echo_handler).await,
@@ -408,26 +408,40 @@ async fn target_refusal_at_peer_is_final() {
 }
 
 #[tokio::test]
-async fn last_accepting_peer_is_tried_first_unless_closed() {
+async fn peer_that_has_reported_the_group_is_tried_first_unless_closed() {
     let local = TestGateway::new(1).await;
     let second = TestGateway::new(2).await;
     let third = TestGateway::new(3).await;
     local.connect_to(&second).await;
     let link = local.connect_to(&third).await;
-    let order = || {
-        local
-            .peers
-            .candidates_for(test_group_id())
-            .iter()
-            .map(|choice| choice.gateway)
-            .collect::<Vec<_>>()
+    let order = |agent: Option<u64>| {
+        let ranked = local.registry.rank_peers(
+            local.peers.available(),
+            test_group_id(),
+            agent.map(test_agent_id),
+        );
+        ranked.iter().map(|peer| peer.gateway).collect::<Vec<_>>()
     };
-    assert_eq!(order(), [second.id, third.id]);
-    local.peers.set_preferred_peer(test_group_id(), third.id);
-    assert_eq!(order(), [third.id, second.id]);
+    let report = |gateways: &[GatewayId]| {
+        let at = |gateway: &GatewayId| RemoteAgent {
+            gateway: Some(*gateway),
+            ..RemoteAgent::default()
+        };
+        let agents = (1..).map(test_agent_id).zip(gateways.iter().map(at));
+        local
+            .registry
+            .set_peer_reports(test_group_id(), agents.collect(), [].into());
+    };
+    local.registry.get_or_create_group(test_group_id());
+    assert_eq!(order(None), [second.id, third.id]);
+    report(&[third.id]);
+    assert_eq!(order(None), [third.id, second.id]);
+    report(&[third.id, second.id]);
+    assert_eq!(order(Some(1)), [third.id, second.id]);
+    assert_eq!(order(Some(2)), [second.id, third.id]);
     link.close(warren_tunnel::CloseReason::Shutdown, "gateway stops");
     link.closed().await;
-    assert_eq!(order(), [second.id]);
+    assert_eq!(order(Some(1)), [second.id]);
 }
 
 #[tokio::test]
