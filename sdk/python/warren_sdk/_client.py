@@ -115,7 +115,8 @@ class Warren(Api):
             resource: `GROUP_ID/RESOURCE`. `CUSTOMER/GROUP/RESOURCE` also works, but names can be reused.
             customer: If set, the lease fails unless the resource belongs to this customer.
             ttl: Seconds after which the lease expires, even if this process dies or the block is still running.
-            name: A unique caller name, such as your execution's ID. Defaults to a random one.
+            name: A unique caller name, such as your execution's ID. It gets the prefix `lease-`. Defaults to a
+                random one.
             allowed_networks: The CIDR ranges that can connect to the dedicated port.
             local_port: Listen on 127.0.0.1 and forward through the gateway's HTTPS port, instead of opening a
                 dedicated port on the gateway.
@@ -128,7 +129,7 @@ class Warren(Api):
         if customer == "":
             raise ValueError("`customer` must not be empty")
         created = self.callers.create(
-            name=name or f"lease-{uuid.uuid4().hex}",
+            name=f"lease-{(name or uuid.uuid4().hex).removeprefix('lease-')}",
             allow=[resource],
             customer=customer,
             ttl=f"{round(ttl)}s",

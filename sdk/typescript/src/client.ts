@@ -19,7 +19,7 @@ export interface LeaseOptions {
   customer?: string;
   /** When the lease expires, even if this process dies or still uses it. Defaults to 300. */
   ttlSeconds?: number;
-  /** A unique caller name, such as your execution's ID. Defaults to a random one. */
+  /** A unique caller name, such as your execution's ID. It gets the prefix `lease-`. Defaults to a random one. */
   name?: string;
   /** The CIDR ranges that can connect to the dedicated port. */
   allowedNetworks?: string[];
@@ -113,13 +113,13 @@ export class Warren extends Api {
    * Declare the result with `await using`, or call `withLease` instead, so that it is always released.
    */
   async lease(resource: string, options: LeaseOptions = {}): Promise<Lease> {
-    const { customer, ttlSeconds = 300, name = `lease-${randomUUID()}`, allowedNetworks, localPort = false } = options;
+    const { customer, ttlSeconds = 300, name = randomUUID(), allowedNetworks, localPort = false } = options;
     // To the API, 0 means that the caller never expires.
     if (!(ttlSeconds >= 1)) throw new TypeError('`ttlSeconds` must be at least 1');
     if (resource.endsWith('*')) throw new TypeError('a lease is for exactly one resource');
     if (customer === '') throw new TypeError('`customer` must not be empty');
     const { caller, token, endpoints } = await this.callers.create({
-      name,
+      name: name.startsWith('lease-') ? name : `lease-${name}`,
       allow: [resource],
       customer,
       ttl: `${Math.round(ttlSeconds)}s`,

@@ -19,7 +19,6 @@ mod user;
 mod webhook;
 
 pub use audit_entry::{AuditFilter, AuditRecord};
-pub(crate) use caller::LEASE_PREFIX;
 pub use caller::{CallerRecord, ResourceGrant};
 pub use dedicated_port::{
     DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome,

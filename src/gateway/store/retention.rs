@@ -10,7 +10,7 @@ use crate::{Result, Store, clock::now_s};
 /// Number of rows deleted per statement, which keeps other writers waiting only for milliseconds.
 pub(crate) const DELETE_BATCH_SIZE: u64 = 1_000;
 const INTERVAL: Duration = Duration::from_secs(60);
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// How long an expired caller is kept, so that its client learns why its token fails. In seconds.
 const CALLER_RETENTION_S: u64 = 86_400;
 const LEASE_RETENTION_S: u64 = 60;
@@ -52,14 +52,16 @@ impl Store {
                 self.idempotency_keys()
                     .delete_expired(now_s * 1_000)
                     .await?,
-                self.audit_log()
-                    .delete_old_leases(audit_before_ms, MAX_LEASE_AUDIT_ENTRIES)
-                    .await?,
+                self.audit_log().delete_old_leases(audit_before_ms).await?,
             ];
             if !deleted.contains(&DELETE_BATCH_SIZE) {
-                return Ok(());
+                break;
             }
             sleep(BATCH_PAUSE).await;
         }
+        self.audit_log()
+            .evict_leases(MAX_LEASE_AUDIT_ENTRIES)
+            .await
+            .map(drop)
     }
 }

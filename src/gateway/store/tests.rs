@@ -181,6 +181,8 @@ on_each_store![
     deliveries_are_ordered_per_group_and_pruned,
     idempotency_key_is_claimed_once_per_day,
     leases_leave_nothing_behind_and_displace_nothing,
+    busy_tenant_evicts_only_its_own_lease_entries,
+    long_lived_caller_with_the_name_of_a_lease_is_kept_like_others,
     cached_lists_reflect_changes_by_other_process,
     observations_are_deleted_with_their_gateway,
 ];
@@ -1778,7 +1780,7 @@ async fn leases_leave_nothing_behind_and_displace_nothing(fixture: TestStore) {
             .contains(&Credential::Token([2; 32]))
     );
 
-    assert_eq!(store.audit_log().delete_old_leases(0, 3).await.unwrap(), 1);
+    assert_eq!(store.audit_log().evict_leases(3).await.unwrap(), 1);
     for (action, count) in [(None, 1), (Some("leases".to_owned()), 3)] {
         let filter = AuditFilter {
             action,
@@ -1786,4 +1788,47 @@ async fn leases_leave_nothing_behind_and_displace_nothing(fixture: TestStore) {
         };
         assert_eq!(store.audit_log().query(&filter).await.unwrap().len(), count);
     }
+}
+
+async fn busy_tenant_evicts_only_its_own_lease_entries(fixture: TestStore) {
+    let log = fixture.store.audit_log();
+    let customers = [1, 2, 3].map(|number| Some(CustomerId::from_random(number)));
+    let mut at_ms = 0;
+    for (customer, count) in customers.into_iter().zip([2, 6, 20]) {
+        for _ in 0..count {
+            at_ms += 1;
+            let action = "leases.create".to_owned();
+            log.append(&AuditRecord {
+                action,
+                customer,
+                ..audit_entry(at_ms)
+            })
+            .await
+            .unwrap();
+        }
+    }
+    assert_eq!(log.evict_leases(28).await.unwrap(), 0);
+    assert_eq!(log.evict_leases(8).await.unwrap(), 20);
+    let filter = AuditFilter {
+        action: Some("leases".to_owned()),
+        ..AuditFilter::newest(99)
+    };
+    let kept = log.query(&filter).await.unwrap();
+    let kept: Vec<_> = kept.iter().map(|entry| entry.at_ms).collect();
+    assert_eq!(kept, [28, 27, 26, 8, 7, 6, 2, 1]);
+}
+
+async fn long_lived_caller_with_the_name_of_a_lease_is_kept_like_others(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let caller = CallerRecord {
+        name: name("lease-accounting"),
+        created_s: 1,
+        expires_s: Some(NOW),
+        dedicated_port: None,
+        ..dedicated_ports::caller(1, &site, &["db"])
+    };
+    store.callers().create(&caller).await.unwrap();
+    store.delete_expired_traffic(NOW + 3_600).await.unwrap();
+    assert_eq!(store.callers().list().await.unwrap().len(), 1);
 }

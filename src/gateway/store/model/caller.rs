@@ -10,7 +10,7 @@ use warren_core::{
 use super::{Creator, Scope};
 
 /// The start of a lease's name.
-pub(crate) const LEASE_PREFIX: &str = "lease-";
+const LEASE_PREFIX: &str = "lease-";
 const MAX_LEASE_LIFETIME_S: u64 = 86_400;
 
 /// A client that has its own token and may use the resources it was granted.
@@ -66,6 +66,13 @@ impl CallerRecord {
         self.name.as_str().starts_with(LEASE_PREFIX)
             && !self.is_token_declared
             && lifetime_s.is_some_and(|lifetime_s| lifetime_s <= MAX_LEASE_LIFETIME_S)
+    }
+
+    /// Returns [`Self::is_lease`] as an SQL condition on the table `callers`.
+    pub(crate) fn is_lease_sql() -> String {
+        format!(
+            "name LIKE '{LEASE_PREFIX}%' AND token_declared = 0 AND expires_s - created_s <= {MAX_LEASE_LIFETIME_S}"
+        )
     }
 
     pub fn is_expired(&self, now_s: u64) -> bool {

@@ -1,13 +1,16 @@
 //! The audit log. The entries of leases are in a table of their own, which only a query for their
 //! actions reads.
 
+use tokio::time::sleep;
+
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
     db::{Database, DbRow, SqlExecutor, SqlValue, Transaction, WriteLock, sql},
-    retention::DELETE_BATCH_SIZE,
+    retention::{BATCH_PAUSE, DELETE_BATCH_SIZE},
 };
 
 const APPEND: &str = "write an audit log entry";
+const LEASE_TABLE: &str = "lease_audit";
 /// The size of the changes in one row, in bytes. It bounds the size of a page of entries.
 const MAX_CHANGES_BYTES: usize = 4_096;
 const SELECT: &str = "SELECT audit.*, \
@@ -125,18 +128,55 @@ impl AuditLogRepository<'_> {
         .await
     }
 
-    /// Deletes a batch of the entries of leases that are older than `before_ms`, or not among the
-    /// last `max_entries`. Returns the number deleted.
-    pub async fn delete_old_leases(self, before_ms: u64, max_entries: u64) -> Result<u64> {
+    /// Deletes a batch of the entries of leases that are older than `before_ms`. Returns the number
+    /// deleted.
+    pub async fn delete_old_leases(self, before_ms: u64) -> Result<u64> {
         let text = "DELETE FROM lease_audit WHERE number IN (SELECT number FROM \
-             (SELECT number, at_ms FROM lease_audit ORDER BY number LIMIT $3) AS oldest \
-             WHERE at_ms < $1 OR number <= (SELECT max(number) FROM lease_audit) - $2)";
+             (SELECT number, at_ms FROM lease_audit ORDER BY number LIMIT $2) AS oldest WHERE at_ms < $1)";
         let delete = sql("delete old audit log entries of leases", text).bind(before_ms);
-        delete
-            .bind(max_entries)
-            .bind(DELETE_BATCH_SIZE)
-            .execute(self.db)
-            .await
+        delete.bind(DELETE_BATCH_SIZE).execute(self.db).await
+    }
+
+    /// If leases have more than `max_entries`, deletes the oldest of the tenants that have the most.
+    /// A tenant with no more than an equal share keeps all of its own. Returns the number deleted.
+    pub async fn evict_leases(self, max_entries: u64) -> Result<u64> {
+        let op = "evict audit log entries of leases";
+        let span = "SELECT (SELECT max(number) FROM lease_audit) - (SELECT min(number) FROM lease_audit) AS span";
+        let span = sql(op, span).fetch_optional(self.db, |row| row.number_optional::<u64>("span"));
+        if span.await?.flatten() < Some(max_entries) {
+            return Ok(0);
+        }
+        // If the count timed out, the table would only grow.
+        let mut tx = self.db.begin_export(op).await?;
+        let count = "SELECT source, count(*) AS entries FROM lease_audit GROUP BY source";
+        let read = |row: &DbRow| Ok((row.text("source")?, row.number("entries")?));
+        let counts: Vec<(String, u64)> = sql(op, count).fetch_all(&mut tx, read).await?;
+        tx.rollback().await?;
+        let share = fair_share(
+            counts.iter().map(|(_, count)| *count).collect(),
+            max_entries,
+        );
+        let mut evicted = 0;
+        for (source, _) in counts.iter().filter(|(_, count)| *count > share) {
+            // Gateways that evict at the same time find the same entries.
+            let newest = "SELECT number FROM lease_audit WHERE source = $1 ORDER BY number DESC LIMIT 1 OFFSET $2";
+            let newest = sql(op, newest).bind(source.as_str()).bind(share);
+            let newest = newest
+                .fetch_optional(self.db, |row| row.number::<u64>("number"))
+                .await?;
+            let text = "DELETE FROM lease_audit WHERE number IN \
+                 (SELECT number FROM lease_audit WHERE source = $1 AND number <= $2 ORDER BY number LIMIT $3)";
+            loop {
+                let delete = sql(op, text).bind(source.as_str()).bind(newest);
+                let deleted = delete.bind(DELETE_BATCH_SIZE).execute(self.db).await?;
+                evicted += deleted;
+                if deleted < DELETE_BATCH_SIZE {
+                    break;
+                }
+                sleep(BATCH_PAUSE).await;
+            }
+        }
+        Ok(evicted)
     }
 
     /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the
@@ -167,10 +207,25 @@ impl AuditLogRepository<'_> {
     }
 }
 
+/// Returns the highest limit for each of `counts` that keeps their sum within `total` (max-min
+/// fairness).
+fn fair_share(mut counts: Vec<u64>, total: u64) -> u64 {
+    counts.sort_unstable();
+    let mut left = total;
+    for (index, count) in counts.iter().enumerate() {
+        let share = left / (counts.len() - index) as u64;
+        if *count > share {
+            return share;
+        }
+        left -= count;
+    }
+    total
+}
+
 /// Returns the table that has the entries with this action, or with actions that start with it.
 fn table_for(action: &str) -> &'static str {
     match action.split('.').next() {
-        Some("leases") => "lease_audit",
+        Some("leases") => LEASE_TABLE,
         _ => "audit",
     }
 }
@@ -225,6 +280,17 @@ async fn insert_row(
     changes: &str,
 ) -> Result<u64> {
     let table = table_for(&entry.action);
+    let (customer, group) = (
+        entry.customer.map(|id| id.to_string()),
+        entry.group.map(|id| id.to_string()),
+    );
+    let source = match table {
+        LEASE_TABLE => customer
+            .clone()
+            .or_else(|| group.clone())
+            .unwrap_or_default(),
+        _ => entry.source.clone(),
+    };
     let number = sql(
         APPEND,
         format!("INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
@@ -238,10 +304,7 @@ async fn insert_row(
     .bind(subject)
     .bind(entry.outcome.as_str())
     .bind(changes)
-    .bind(entry.customer.map(|customer| customer.to_string()))
-    .bind(entry.group.map(|group| group.to_string()))
-    .bind(entry.source.as_str())
-    .fetch_optional(executor, |row| row.number::<u64>("number"))
+    .bind(customer).bind(group).bind(source).fetch_optional(executor, |row| row.number::<u64>("number"))
     .await?;
     Ok(number.unwrap_or_default())
 }

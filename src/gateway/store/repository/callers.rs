@@ -6,8 +6,7 @@ use warren_core::id::{CallerId, Name};
 
 use super::{revocations, users};
 use crate::{
-    CallerRecord, Credential, LEASE_PREFIX, PortRecord, ResourceGrant, Result, Revocation,
-    StoreError,
+    CallerRecord, Credential, PortRecord, ResourceGrant, Result, Revocation, StoreError,
     clock::now_ms,
     db::{
         Database, DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found,
@@ -175,11 +174,12 @@ impl CallerRepository<'_> {
     }
 
     /// Deletes a batch of the callers without dedicated ports that expired before `before_s`, or
-    /// before `leases_before_s` if their names start with `lease-`. Returns how many.
+    /// before `leases_before_s` if they are leases. Returns how many.
     pub async fn delete_expired(self, before_s: u64, leases_before_s: u64) -> Result<u64> {
         let text = format!(
             "DELETE FROM callers WHERE expires_s < $2 AND id IN (SELECT id FROM callers WHERE expires_s < $2 \
-             AND dedicated_port IS NULL AND (expires_s < $1 OR name LIKE '{LEASE_PREFIX}%') LIMIT {DELETE_BATCH_SIZE})"
+             AND dedicated_port IS NULL AND (expires_s < $1 OR {}) LIMIT {DELETE_BATCH_SIZE})",
+            CallerRecord::is_lease_sql()
         );
         sql("delete expired callers", text)
             .bind(before_s)

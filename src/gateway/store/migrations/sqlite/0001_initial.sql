@@ -337,6 +337,7 @@ CREATE INDEX audit_by_customer ON audit (customer, number) WHERE customer IS NOT
 CREATE INDEX audit_by_group ON audit (group_id, number) WHERE group_id IS NOT NULL;
 
 -- Like `audit`, for leases. There can be hundreds a second, so they have their own retention.
+-- `source` is the tenant, or empty for global scope.
 CREATE TABLE lease_audit (
     number INTEGER PRIMARY KEY AUTOINCREMENT,
     at_ms INTEGER NOT NULL,
@@ -351,7 +352,7 @@ CREATE TABLE lease_audit (
     group_id TEXT,
     source TEXT NOT NULL DEFAULT ''
 ) STRICT;
-CREATE INDEX lease_audit_by_time ON lease_audit (at_ms);
+CREATE INDEX lease_audit_by_source ON lease_audit (source, number);
 CREATE INDEX lease_audit_by_customer ON lease_audit (customer, number) WHERE customer IS NOT NULL;
 CREATE INDEX lease_audit_by_group ON lease_audit (group_id, number) WHERE group_id IS NOT NULL;
 
