@@ -190,8 +190,11 @@ impl Control {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // The store's monitor reports an outage, and the changes come again.
-                () = changes.changed() => drop(self.apply_changes().await),
+                () = changes.changed() => match self.apply_changes().await {
+                    // The store's monitor reports an outage, and the changes come again.
+                    Ok(()) | Err(StoreError::Unavailable { .. }) => {}
+                    Err(error) => sampled!(warn, error = &error as &dyn Error, "failed to read changed groups, retrying"),
+                },
                 _ = ticks.tick() => self.follow_registry(),
             }
         }

@@ -264,6 +264,12 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of SQL statements sent to the store.",
     ),
     metric(
+        warren_store::STORE_ERRORS_TOTAL,
+        Counter,
+        &["reason"],
+        "Number of store operations that failed, including background work, by reason (unavailable or rejected). A name that is already in use counts as rejected.",
+    ),
+    metric(
         warren_store::STORE_ROWS_TOTAL,
         Counter,
         &[],

@@ -22,7 +22,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::{
     Result,
@@ -214,7 +214,10 @@ impl ChangeFeed {
                 .and_then(|(earlier, current)| earlier.prunable_at(&current));
             let delete = sql("delete old changes", "DELETE FROM changes WHERE xid < $1");
             if let Err(error) = delete.bind(end).execute(&self.0.db).await {
-                debug!(error = &error as &dyn Error, "failed to delete old changes");
+                warn!(
+                    error = &error as &dyn Error,
+                    "failed to delete old changes, retrying"
+                );
             }
         }
     }

@@ -646,9 +646,9 @@ async fn with_timeout<T>(
 }
 
 /// Converts the error of a failed `operation`, distinguishing an unavailable database from a
-/// rejection.
+/// rejection, and counts it.
 pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> StoreError {
-    match reword_tls_error(source) {
+    let error = match reword_tls_error(source) {
         sqlx::Error::PoolTimedOut => {
             let message = format!("connection timed out after {}s", ACQUIRE_TIMEOUT.as_secs());
             StoreError::Unavailable {
@@ -661,7 +661,13 @@ pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> St
             source: source.into(),
         },
         source => StoreError::Database { operation, source },
-    }
+    };
+    let reason = match error {
+        StoreError::Unavailable { .. } => "unavailable",
+        _ => "rejected",
+    };
+    metrics::counter!(work_counter::STORE_ERRORS_TOTAL, "reason" => reason).increment(1);
+    error
 }
 
 /// Replaces an error from rustls with what is wrong with the certificate and which setting helps.

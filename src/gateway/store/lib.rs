@@ -35,7 +35,9 @@ pub mod testing;
 pub use cache_file::StoreCacheConfig;
 pub use change_feed::{ChangeFeed, Changes, Keys, Subscription, Table};
 pub use db::with_cached_reads;
-pub use db::work_counter::{STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork};
+pub use db::work_counter::{
+    STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork,
+};
 use db::{ChangeListener, Database, ListenerTimeouts};
 pub use error::{Result, StoreError};
 pub use import_export::{ExportFormatError, RowCounts, StoreExport};

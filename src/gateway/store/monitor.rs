@@ -234,6 +234,10 @@ impl StoreMonitor {
                 // There is usually no such file.
                 drop(fs::remove_file(&cache.path));
             }
+            // Prometheus cannot compute a rate from a counter's first sample.
+            for reason in ["unavailable", "rejected"] {
+                metrics::counter!(crate::STORE_ERRORS_TOTAL, "reason" => reason).increment(0);
+            }
             let is_down = store.database.is_down();
             let changes = store.changes().subscribe(COPIED_TABLES);
             let mut prober = StoreProber {

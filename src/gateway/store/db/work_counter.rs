@@ -11,6 +11,8 @@ use metrics::counter;
 pub const STORE_STATEMENTS_TOTAL: &str = "warren_gateway_store_statements_total";
 /// Name of the metric that counts the rows that statements returned or changed.
 pub const STORE_ROWS_TOTAL: &str = "warren_gateway_store_rows_total";
+/// Name of the metric that counts the statements that failed.
+pub const STORE_ERRORS_TOTAL: &str = "warren_gateway_store_errors_total";
 
 /// The work that one [`Store`](crate::Store) has sent to its database since it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
