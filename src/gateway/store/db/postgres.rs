@@ -202,5 +202,7 @@ fn connect_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
     if url.defaults_to_verified_tls() {
         options = options.ssl_mode(PgSslMode::VerifyFull);
     }
+    // PgBouncer refuses this startup parameter by default, and the store has no floating-point values.
+    options = options.extra_float_digits(None);
     Ok(options.statement_cache_capacity(STATEMENT_CACHE_CAPACITY))
 }
