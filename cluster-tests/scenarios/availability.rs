@@ -11,5 +11,6 @@ mod gateway_restart;
 mod linearizability;
 pub(crate) mod multi_gateway;
 mod multi_gateway_chaos;
+mod shared_store;
 mod slow_disks;
 pub(crate) mod two_agents;

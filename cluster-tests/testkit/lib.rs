@@ -13,6 +13,8 @@
 mod binary;
 pub mod caller;
 #[cfg(feature = "cluster")]
+mod deployment;
+#[cfg(feature = "cluster")]
 mod extra_gateway;
 pub mod faults;
 #[cfg(feature = "cluster")]
@@ -36,6 +38,8 @@ pub mod tunnel;
 pub mod wait;
 
 pub use binary::{cargo, warren, warren_binary, warren_in};
+#[cfg(feature = "cluster")]
+pub use deployment::Deployment;
 #[cfg(feature = "cluster")]
 pub use extra_gateway::ExtraGateway;
 pub use faults::clock::FakeClock;

@@ -151,6 +151,34 @@ fn exported_metrics_match_documentation() {
 }
 
 #[test]
+fn series_do_not_grow_with_groups_if_their_labels_are_dropped() {
+    let mut site = Site::builder()
+        .gateway_config("metrics_group_labels: false")
+        .start();
+    site.add_agent("agent", &[]);
+    site.wait_for_members(1);
+    caller::open_echo(site.create_resource("echo", target::echo())).unwrap();
+    for name in ["second", "third"] {
+        site.run_json(&["groups", "create", name]);
+    }
+    let gateway = site.gateway.address("metrics");
+    let (text, _) = eventually("the sums are updated", Duration::from_secs(30), || {
+        let text = http::metrics(gateway);
+        let sum = |name| http::sum_samples(&text, name, "");
+        let sums = [
+            "warren_gateway_tunnels",
+            "warren_gateway_sessions_total",
+            "warren_gateway_group_state",
+        ]
+        .map(sum);
+        (sums == [2.0, 1.0, 3.0]).then_some(text)
+    });
+    for name in ["site", "second", "third"] {
+        assert!(!text.contains(&format!("=\"{name}\"")), "{text}");
+    }
+}
+
+#[test]
 fn agent_is_ready_only_while_it_can_serve() {
     let mut site = Site::builder().start();
     let metrics = ports::reserve();
