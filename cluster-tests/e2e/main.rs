@@ -35,11 +35,13 @@ mod config_latency;
 mod connect_vs_port;
 mod faults;
 mod fleet;
+mod gateway_scaling;
 mod grafana;
 mod gray_failures;
 mod herd;
 mod idle;
 mod lease_closing;
+mod lease_soak;
 mod leases;
 mod logins;
 mod nginx;
@@ -96,8 +98,12 @@ enum E2eCommand {
     Fleet(fleet::FleetArgs),
     #[command(name = fleet::holder::COMMAND, hide = true)]
     FleetHolder,
+    /// Measure the CPU time and memory of one gateway and of several, with thousands of agents
+    GatewayScaling(gateway_scaling::ScalingArgs),
     /// Compare Warren with HAProxy while one of three agents is faulty
     GrayFailures(gray_failures::GrayFailureArgs),
+    /// Create and release a million leases, and watch memory and the size of the store
+    LeaseSoak(lease_soak::SoakArgs),
     /// Restart the gateway, so that many agents reconnect at once
     ThunderingHerd(thundering_herd::StormArgs),
 }
@@ -111,6 +117,8 @@ fn main() -> ExitCode {
         Some(E2eCommand::Faults(args)) => faults::run_command(&args),
         Some(E2eCommand::Fleet(args)) => fleet::run_command(&args),
         Some(E2eCommand::FleetHolder) => fleet::holder::run_child(),
+        Some(E2eCommand::GatewayScaling(args)) => gateway_scaling::run_command(&args),
+        Some(E2eCommand::LeaseSoak(args)) => lease_soak::run_command(&args),
         Some(E2eCommand::GrayFailures(args)) => gray_failures::run_command(&args),
         Some(E2eCommand::ThunderingHerd(args)) => thundering_herd::run_command(&args),
         None => {

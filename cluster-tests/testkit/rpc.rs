@@ -69,7 +69,8 @@ impl RpcClient {
         )
     }
 
-    fn new(
+    /// Connects to a server whose certificate is for `name`. `tls` must offer `h2`.
+    pub fn new(
         address: SocketAddr,
         name: &str,
         tls: ClientConfig,
