@@ -130,10 +130,14 @@ impl managed::Manager for Connector {
     async fn create(&self) -> sqlx::Result<PgConnection> {
         let mut connection = Box::pin(self.connect()).await?;
         // A gateway that hangs in a transaction must not hold its locks forever.
+        //
+        // A prepared statement keeps its plan until the table is analyzed again. A sequential scan
+        // that was chosen for a small table would then slow down a burst of sign-ups or leases. The
+        // penalty for the scans that remain would turn on JIT compilation.
         let limit = STATEMENT_TIMEOUT.as_millis();
         let limits = format!(
             "SET statement_timeout = {limit}; SET lock_timeout = {limit}; \
-             SET idle_in_transaction_session_timeout = {}",
+             SET idle_in_transaction_session_timeout = {}; SET enable_seqscan = off; SET jit = off",
             2 * limit
         );
         connection.execute(sqlx::AssertSqlSafe(limits)).await?;
