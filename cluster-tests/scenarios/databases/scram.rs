@@ -25,6 +25,21 @@ fn caller_authenticates_with_scram() {
     let named = format!("{main_port} host=shop--site.db.example.com hostaddr=127.0.0.1");
     assert_eq!(query(&fixture.token, &named).unwrap(), "app|psql (etl)");
 
+    let lease = [
+        "callers",
+        "create",
+        "lease-1",
+        "--allow",
+        "site/shop",
+        "--expires",
+        "10m",
+    ];
+    let lease = fixture.site.run_json(&lease);
+    assert_eq!(
+        query(lease["token"].as_str().unwrap(), "user=scram.lease-1").unwrap(),
+        "app|psql (lease-1)"
+    );
+
     let error = query(&fixture.token, "channel_binding=require").unwrap_err();
     assert!(
         error.contains("channel binding required"),
