@@ -43,6 +43,7 @@ mod drill;
 mod group;
 mod health;
 mod health_registry;
+mod heartbeat;
 mod inbound_pacing;
 mod locks;
 mod quotas;
@@ -375,10 +376,10 @@ impl Registry {
 
     /// Records the snapshot that the tunnel's agent has reported, and updates the group's view.
     pub fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) {
-        if let Some(group) = self.get_group(tunnel.group) {
-            group.apply_snapshot(tunnel, snapshot);
+        let group = self.get_group(tunnel.group);
+        if group.is_some_and(|group| group.apply_snapshot(tunnel, snapshot)) {
+            self.notify_changed();
         }
-        self.notify_changed();
     }
 
     /// Notifies watchers of a change in the group, such as a tunnel becoming unresponsive or

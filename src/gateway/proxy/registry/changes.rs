@@ -205,6 +205,33 @@ mod tests {
         fixture.assert_evaluated_once();
     }
 
+    #[tokio::test]
+    async fn heartbeats_are_stored_but_cause_one_evaluation_a_minute() {
+        let mut fixture = Fixture::new();
+        let registry = fixture.registry.clone();
+        let agent = connect_agent(&registry, 1, echo_handler).await;
+        let mut snapshot = group_at(1, &[1], &["db"]).snapshot;
+        group_at(1, &[1], &["db"]).report(&registry, &agent.tunnel);
+        fixture.assert_evaluated_once();
+        let mut evaluations = 0;
+        for uptime_s in (5..=120).step_by(5) {
+            snapshot.self_report.uptime_s = uptime_s;
+            snapshot.self_report.resident_bytes += 1;
+            registry.apply_snapshot(&agent.tunnel, snapshot.clone());
+            evaluations += fixture.count_evaluations(0);
+            let group = registry.group(test_group_id()).unwrap();
+            assert_eq!(
+                group.members[&test_agent_id(1)].snapshot.as_deref(),
+                Some(&snapshot)
+            );
+        }
+        assert_eq!(evaluations, 2);
+
+        snapshot.self_report.sessions += 1;
+        registry.apply_snapshot(&agent.tunnel, snapshot);
+        fixture.assert_evaluated_once();
+    }
+
     #[test]
     fn group_is_evaluated_when_a_certificate_becomes_overdue_and_when_it_expires() {
         let mut fixture = Fixture::new();

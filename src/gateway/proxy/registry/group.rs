@@ -294,19 +294,27 @@ impl GroupEntry {
         closed
     }
 
-    pub(super) fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) {
+    /// Returns whether the group has changed.
+    pub(super) fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) -> bool {
         let mut state = self.state.lock();
         let Some(member) = state
             .members
             .get_mut(&tunnel.agent)
             .filter(|member| tunnel.id >= member.arrival)
         else {
-            return;
+            return false;
         };
+        let previous = member.latest.as_deref();
+        let is_heartbeat =
+            previous.is_some_and(|previous| super::heartbeat::is_heartbeat(previous, &snapshot));
         member.latest = Some(Arc::new(snapshot));
+        if is_heartbeat {
+            return false;
+        }
         state.rebuild_table();
         drop(state);
         self.notify_changed();
+        true
     }
 
     /// Holds the reservation for the agent's snapshot, until it has sent another or is forgotten.

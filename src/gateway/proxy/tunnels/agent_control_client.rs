@@ -45,6 +45,8 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a trust update, which the agent writes to disk.
 const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a failed trust update is retried, unless the group changes first.
+const TRUST_RETRY_INTERVAL: Duration = Duration::from_secs(4);
 /// An error can quote what the agent has sent.
 const MAX_DETAIL_BYTES: usize = 200;
 /// Maximum size of a response from an agent, in bytes, unless the request raises it.
@@ -209,6 +211,8 @@ async fn send_trust_updates(
                 }
         };
         if !last_sent.as_ref().is_some_and(is_same) {
+            // A failed update may have been applied all the same.
+            last_sent = None;
             match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
                 Ok(Ok(response)) => {
                     last_sent = Some(update);
@@ -219,14 +223,14 @@ async fn send_trust_updates(
                 Err(elapsed) => log_update_failure_and_wait(tunnel, &elapsed).await,
             }
         }
+        let has_failed = last_sent.is_none() || revocations_read != Some(revocations);
         let due = async {
-            match recheck_after {
+            match has_failed.then_some(TRUST_RETRY_INTERVAL).or(recheck_after) {
                 Some(recheck_after) => sleep(recheck_after).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            // Agents report every few seconds, so a failed update is retried soon.
             _ = changes.changed() => {}
             () = due => {}
         }

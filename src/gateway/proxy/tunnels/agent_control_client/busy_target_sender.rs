@@ -51,8 +51,9 @@ pub(super) async fn send_busy_targets(
             }
         }
         sleep(MIN_INTERVAL + INTERVAL_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).await;
-        // Agents report every few seconds, so a failed update is retried soon.
-        if changes.changed().await.is_err() {
+        if sent.is_none() {
+            sleep(super::RETRY_INTERVAL).await;
+        } else if changes.changed().await.is_err() {
             return std::future::pending().await;
         }
     }
