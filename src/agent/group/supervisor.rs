@@ -269,7 +269,8 @@ impl Supervisor {
             }
             let published = member.state();
             let revision = published.revision;
-            self.publish_running(&member);
+            self.publish_voters(&member);
+            self.view.publish_running(&member);
             compact_log(&member).await;
             // An API request is waiting for the report of a new config.
             let has_new_config = applied.wait_for(|applied| applied.state.revision != revision);
@@ -490,8 +491,10 @@ impl Supervisor {
         ] {
             tasks.spawn(task);
         }
-        self.publish_running(&member);
+        // The view comes last, so that whoever sees it running can use the member.
+        self.publish_voters(&member);
         drop(self.current.send_replace(Ok(member.clone())));
+        self.view.publish_running(&member);
         Ok(RunningMember {
             member,
             writer,
@@ -499,10 +502,9 @@ impl Supervisor {
         })
     }
 
-    fn publish_running(&mut self, member: &LocalMember) {
+    fn publish_voters(&self, member: &LocalMember) {
         let RaftMembership { voters, .. } = member.membership();
         self.context.trust.set_local_voters(voters);
-        self.view.publish_running(member);
     }
 
     fn publish_stopped(&self, failure: Option<&str>) {
