@@ -170,6 +170,43 @@ fn racing_writers_never_share_a_port() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_serves_a_port_that_it_has_lost_to_a_peer() {
+    let postgres = Postgres::start(&["max_prepared_transactions=1"]);
+    let config = "ingress: {dedicated_ports: 17840-17840}";
+    let mut deployment = Deployment::start(&postgres.url("postgres"), 2, config);
+    deployment.site.add_agent("agent", &[]);
+    deployment.site.wait_for_members(1);
+    let deployment = &deployment;
+    let admin = &deployment.site.admin_token();
+    deployment
+        .site
+        .create_token_resource("echo", target::echo());
+    let lease = |gateway, name| {
+        let api = deployment.client(gateway, admin);
+        api.create_caller(name, "site/echo", Some(600), true)
+    };
+    // The request for this name waits for the open transaction, after it has reserved the port.
+    postgres.sql(
+        "BEGIN; INSERT INTO callers (id, sort_key, name, allowed_resources, created_s, token_hash) \
+         VALUES ('', '', 'lease-slow', '', 0, ''); PREPARE TRANSACTION 'held'",
+    );
+    let port = Deployment::port_address(0, 17_840);
+
+    thread::scope(|scope| {
+        let slow = scope.spawn(|| lease(0, "lease-slow"));
+        eventually("the port is reserved", TIMEOUT, || {
+            caller::connect(port).ok()
+        });
+        lease(1, "lease-fast").unwrap();
+        caller::open_echo(port).unwrap();
+        postgres.sql("ROLLBACK PREPARED 'held'");
+        slow.join().unwrap().unwrap_err();
+    });
+    caller::open_echo(port).unwrap();
+}
+
+#[test]
 #[ignore = "needs PostgreSQL and PgBouncer"]
 fn gateways_work_through_pgbouncer_and_outlast_a_restart_of_the_store() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);

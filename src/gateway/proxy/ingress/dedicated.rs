@@ -216,17 +216,21 @@ impl IngressInner {
             let Some(leased) = state.leased.get_mut(&port) else {
                 continue;
             };
-            let address = SocketAddr::new(self.host, port);
-            // The request that has reserved a port brings its own listener.
-            let is_settled =
-                leased.listening.is_some() || self.reserved.lock().contains_key(&address);
-            if is_settled || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
+            let is_listening = leased.listening.is_some();
+            if is_listening || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
                 continue;
             }
             if suspension.applies_to(state.versions.get(&port).copied(), now) {
                 continue;
             }
-            match bind::bind_resource_port(address, self.dead_peer_timeout) {
+            // A request that has reserved the port either has this lease, or has lost it to a peer.
+            let address = SocketAddr::new(self.host, port);
+            let reserved = self.reserved.lock().remove(&address);
+            let bound = match reserved {
+                Some((_, listener)) => Ok(listener),
+                None => bind::bind_resource_port(address, self.dead_peer_timeout),
+            };
+            match bound {
                 Ok(listener) => self.listen_for_lease(leased, listener),
                 Err(error) => {
                     count_dedicated_port_event(DedicatedPortEvent::BindFailed);

@@ -241,7 +241,7 @@ impl IngressInner {
         records.iter().for_each(|record| state.apply(record));
         for reservation in reservations {
             count_dedicated_port_event(DedicatedPortEvent::Leased);
-            // The caller may already have been deleted again.
+            // The caller may already have been deleted again, or its port opened by the change feed.
             if let Some(leased) = state.leased.get_mut(&reservation.address().port())
                 && leased.lease.token_hash() == caller.token_hash
                 && let Some(socket) = reservation.into_socket()
