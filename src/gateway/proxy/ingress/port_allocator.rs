@@ -27,8 +27,8 @@ use super::{IngressError, LeaseError};
 /// others.
 const HELD_PER_FREE_PORT: usize = 4;
 /// A reused dedicated port is chosen at random among this many of the oldest, so that gateways
-/// rarely choose the same.
-const REUSE_CHOICES: usize = 16;
+/// rarely choose the same, even with many requests in progress.
+const REUSE_CHOICES: usize = 256;
 
 /// The current or last use of the addresses that count toward one range.
 #[derive(Debug)]
