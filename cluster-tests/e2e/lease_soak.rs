@@ -182,6 +182,9 @@ impl RestClient {
             .lines()
             .map(|line| line.expect("a response"));
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        if head[0].starts_with("HTTP/1.1 204") {
+            return Value::Null;
+        }
         let length = head
             .iter()
             .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
