@@ -55,7 +55,8 @@ pub(crate) struct ScalingArgs {
 
 pub(crate) fn run_command(args: &ScalingArgs) -> ExitCode {
     let postgres = Postgres::start(&[]);
-    let (mut config, mut tunnel) = (CONFIG.to_owned(), warren_tunnel::Config::default());
+    let mut config = CONFIG.to_owned();
+    let mut tunnel = warren_tunnel::Config::default();
     if args.few_probes {
         config = format!("{CONFIG}\n{RARE_ECHO_CHECKS}");
         tunnel.ping_interval = Duration::from_secs(3_600);
@@ -219,9 +220,11 @@ fn measure(deployment: &mut Deployment, load: &str, run: impl FnOnce()) -> f64 {
         .collect();
     let cpu_seconds = || Vec::from_iter(pids.iter().map(|pid| usage::cpu_seconds(&[*pid])));
     let statements = sum_metric(deployment, "warren_gateway_store_statements_total");
-    let (started, before) = (Instant::now(), cpu_seconds());
+    let started = Instant::now();
+    let before = cpu_seconds();
     run();
-    let (seconds, after) = (started.elapsed().as_secs_f64(), cpu_seconds());
+    let seconds = started.elapsed().as_secs_f64();
+    let after = cpu_seconds();
     let cpu = after
         .iter()
         .zip(before)

@@ -89,11 +89,9 @@ pub(crate) fn run_command(args: &SoakArgs) -> ExitCode {
             .processes()
             .iter()
             .map(|process| process.anonymous_rss_bytes() >> 20)
-            .max();
-        let (memory, size) = (
-            memory.unwrap_or_default(),
-            store_bytes(&postgres, &store) >> 20,
-        );
+            .max()
+            .unwrap_or_default();
+        let size = store_bytes(&postgres, &store) >> 20;
         println!("{end:>7}  {rate:>8.0}  {memory:>11}  {size:>9}");
         samples.push([memory, size]);
     }
