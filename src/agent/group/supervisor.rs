@@ -491,7 +491,7 @@ impl Supervisor {
         ] {
             tasks.spawn(task);
         }
-        // The view comes last, so that whoever sees it running can use the member.
+        // Publish the view last, so that the member is available once the view reports it.
         self.publish_voters(&member);
         drop(self.current.send_replace(Ok(member.clone())));
         self.view.publish_running(&member);
