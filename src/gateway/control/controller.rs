@@ -195,7 +195,7 @@ pub struct GroupController {
     /// The latest revision in the history of `config` that a majority of the voters has had.
     installed: Revision,
     site: SiteRecord,
-    unconfirmed: Option<Membership>,
+    unconfirmed: Option<Box<Membership>>,
     signed_voters: Option<Signed<VoterStatement>>,
     /// The connected agents that some gateway has recorded as voters.
     proven_voters: BTreeSet<AgentId>,
@@ -494,6 +494,7 @@ impl GroupController {
         let agreed = &self.site.membership;
         let unconfirmed = agreed
             .unconfirmed(&self.voters(), &self.surroundings.local)
+            .map(Box::new)
             .or(self.unconfirmed.take());
         self.unconfirmed = unconfirmed.filter(|later| {
             later.set.position() >= agreed.set.position() && !later.has_same_members(agreed)
@@ -506,7 +507,9 @@ impl GroupController {
                 group: self.group,
                 set: agreed.set.clone(),
             };
-            self.signed_voters = Some(Signed::new(statement, &*self.key));
+            // Only connected agents need it.
+            let is_needed = !self.surroundings.local.is_empty();
+            self.signed_voters = is_needed.then(|| Signed::new(statement, &*self.key));
         }
     }
 
@@ -1194,7 +1197,7 @@ impl GroupController {
     }
 
     fn routed_membership(&self) -> &Membership {
-        self.unconfirmed.as_ref().unwrap_or(&self.site.membership)
+        self.unconfirmed.as_deref().unwrap_or(&self.site.membership)
     }
 
     fn is_member(&self, agent: AgentId) -> bool {

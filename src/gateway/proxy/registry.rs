@@ -407,8 +407,9 @@ impl Registry {
     }
 
     /// Applies a decision of the group's controller.
-    pub fn set_routing_inputs(&self, group: GroupId, inputs: RoutingInputs) {
-        self.get_or_create_group(group).set_routing_inputs(inputs);
+    pub fn set_routing_inputs(&self, group: GroupId, inputs: impl Into<Arc<RoutingInputs>>) {
+        self.get_or_create_group(group)
+            .set_routing_inputs(inputs.into());
         self.notify_changed();
     }
 

@@ -131,10 +131,12 @@ pub struct TestGroup {
 
 /// Returns a healthy group with these members and resources, as agent `member` reports it.
 pub fn group_at(member: u64, members: &[u64], resources: &[&str]) -> TestGroup {
-    let info = |id: &u64| MemberInfo {
-        name: format!("a{id}"),
-        role: Some(MembershipRole::Voter),
-        ..MemberInfo::default()
+    let info = |id: &u64| {
+        Box::new(MemberInfo {
+            name: format!("a{id}"),
+            role: Some(MembershipRole::Voter),
+            ..MemberInfo::default()
+        })
     };
     let resource =
         |text: &&str| testing::resource(name(text), Resource::new("db.corp:5432".parse().unwrap()));
@@ -261,7 +263,7 @@ pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 pub fn add_offline_group(registry: &Registry, group: GroupId) {
     let entry = registry.get_or_create_group(group);
     entry.set_label_and_customer(&group.to_string(), None);
-    let agent = EnrolledAgent::named(name("a1"));
+    let agent = Box::new(EnrolledAgent::named(name("a1")));
     entry.with_health_tracker(|tracker| tracker.facts.enrolled.insert(test_agent_id(1), agent));
     registry.set_routing_inputs(group, group_at(1, &[1], &["db"]).inputs());
 }

@@ -204,7 +204,7 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
             attributes: attributes_from_proto(member),
             declared_at: member.declared_at,
         };
-        members.insert(id, info);
+        members.insert(id, Box::new(info));
         member_health.insert(id, truncated_health_from_proto(member.health.as_ref())?);
     }
     let (own, others): (Vec<_>, Vec<_>) = snapshot

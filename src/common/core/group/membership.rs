@@ -10,8 +10,8 @@ use crate::{
     id::{AgentId, GroupId},
 };
 
-/// The members of a group.
-pub type Members = BTreeMap<AgentId, MemberInfo>;
+/// The members of a group. They are boxed, because even a map of one allocates room for eleven.
+pub type Members = BTreeMap<AgentId, Box<MemberInfo>>;
 
 /// What a group's Raft log says about a member, apart from its health.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

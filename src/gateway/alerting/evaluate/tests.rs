@@ -139,10 +139,10 @@ fn disconnected_agent_alerts_unless_drained_disabled_or_revoked() {
     let member = fixture.view.members.remove(&test_agent_id(3)).unwrap();
     fixture.view.members.insert(
         test_agent_id(9),
-        RoutedMember {
+        Box::new(RoutedMember {
             admin_state: MemberAdminState::Enabled,
-            ..member
-        },
+            ..*member
+        }),
     );
     assert_eq!(expect_connected(fixture.evaluate(1)), []);
 }

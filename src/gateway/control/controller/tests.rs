@@ -31,10 +31,10 @@ const fn at(ms: u64) -> Now {
 }
 
 fn report(applied: u64, voters: &[u64]) -> AgentReport {
-    let voter = MemberInfo {
+    let voter = Box::new(MemberInfo {
         role: Some(MembershipRole::Voter),
         ..MemberInfo::default()
-    };
+    });
     let members = ReportedMembers::new(Arc::new(
         voters
             .iter()

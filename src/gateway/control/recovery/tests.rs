@@ -1,7 +1,4 @@
-use warren_core::group::{
-    epoch_grant::RaftReport,
-    membership::{MemberInfo, VoterSet},
-};
+use warren_core::group::{epoch_grant::RaftReport, membership::VoterSet};
 
 use super::*;
 use crate::{AgentContact, Membership};
@@ -20,7 +17,7 @@ fn group(voters: u64, connected: &[u64]) -> Evidence {
     };
     let members = (1..=voters)
         .chain([9])
-        .map(|number| (id(number), MemberInfo::default()))
+        .map(|number| (id(number), Box::default()))
         .collect();
     let raft = RaftReport {
         log_id: 7,

@@ -84,10 +84,9 @@ impl<'a> Editor<'a> {
     ///
     /// Fails if the edit is refused or not confirmed, or if the store cannot be read.
     pub async fn next(&mut self) -> Result<EditorStep, CommitError> {
-        let mut changes = self.handle.subscribe();
         loop {
             self.turn.take_if(|_| !self.edit.is_uncommitted());
-            changes.mark_unchanged();
+            let changed = self.handle.changed();
             match self
                 .handle
                 .read(|controller| self.edit.next(controller, self.handle.services.now()))
@@ -99,7 +98,7 @@ impl<'a> Editor<'a> {
                     loaded => self.edit.on_loaded(loaded.ok().as_deref()),
                 },
                 EditStep::Prepare(base) => return Ok(EditorStep::Prepare(base)),
-                EditStep::Wait => drop(timeout(POLL_INTERVAL, changes.changed()).await),
+                EditStep::Wait => drop(timeout(POLL_INTERVAL, changed).await),
                 EditStep::Done(Ok(outcome)) => return Ok(EditorStep::Done(outcome)),
                 EditStep::Done(Err(error)) => {
                     if matches!(error, EditError::Unconfirmed { .. }) {

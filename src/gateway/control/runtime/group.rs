@@ -6,18 +6,20 @@ use std::{
     error::Error,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, futures::Notified},
     task::{JoinSet, spawn_blocking},
     time::{Instant, sleep, timeout, timeout_at},
 };
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use warren_api::{
     convert::{self, Snapshot},
@@ -69,14 +71,14 @@ pub struct GroupHandle {
     /// Wakes the task after an input.
     wake: Notify,
     /// Notified after every input.
-    changed: watch::Sender<()>,
+    changed: Notify,
     /// Held from the read of the store to the write, so that this gateway's requests do not
     /// conflict.
     pub(super) turn: tokio::sync::Mutex<()>,
     /// Limits the config changes that agents cause, since each is written to the store and read by
     /// every gateway.
     pub(super) declarations: Mutex<RateLimit<()>>,
-    stop: CancellationToken,
+    is_stopped: AtomicBool,
     started: Instant,
     has_existed: AtomicBool,
     /// The [`StoredGroup::change`] that was last read, and the version of its config.
@@ -87,7 +89,7 @@ pub struct GroupHandle {
 struct HandleState {
     controller: GroupController,
     /// The last decision that was applied.
-    decision: RoutingInputs,
+    decision: Arc<RoutingInputs>,
     /// Each agent's last members with their digest, which is worth computing only once.
     members: BTreeMap<AgentId, ReportedMembers>,
 }
@@ -97,7 +99,7 @@ impl GroupHandle {
         let controller = GroupController::new(id, services.key.clone());
         let state = HandleState {
             controller,
-            decision: RoutingInputs::default(),
+            decision: Arc::default(),
             members: BTreeMap::new(),
         };
         let handle = Arc::new(Self {
@@ -105,20 +107,15 @@ impl GroupHandle {
             services,
             state: Mutex::new(state),
             wake: Notify::new(),
-            changed: watch::Sender::new(()),
+            changed: Notify::new(),
             turn: tokio::sync::Mutex::new(()),
             declarations: Mutex::new(RateLimit::new(Duration::from_secs(60), 100)),
-            stop: CancellationToken::new(),
+            is_stopped: AtomicBool::new(false),
             started: Instant::now(),
             has_existed: AtomicBool::new(false),
             last_load: Mutex::default(),
         });
-        tokio::spawn(
-            handle
-                .stop
-                .clone()
-                .run_until_cancelled_owned(Box::pin(handle.clone().run())),
-        );
+        tokio::spawn(handle.clone().run());
         handle
     }
 
@@ -159,13 +156,15 @@ impl GroupHandle {
         deadline: Instant,
         condition: impl Fn(&GroupController) -> bool,
     ) -> bool {
-        let mut changes = self.changed.subscribe();
-        while !self.read(&condition) {
-            if timeout_at(deadline, changes.changed()).await.is_err() {
+        loop {
+            let changed = self.changed();
+            if self.read(&condition) {
+                return true;
+            }
+            if timeout_at(deadline, changed).await.is_err() {
                 return false;
             }
         }
-        true
     }
 
     /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch
@@ -204,8 +203,9 @@ impl GroupHandle {
         output
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
+    /// Completes after the first input that follows this call, even if it is polled later.
+    pub(super) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
     }
 
     pub(super) fn store(&self) -> &Store {
@@ -213,7 +213,7 @@ impl GroupHandle {
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.stop.is_cancelled()
+        self.is_stopped.load(SeqCst)
     }
 
     /// Records that the registry has the group.
@@ -230,7 +230,8 @@ impl GroupHandle {
     /// Stops the task and closes the group's ports.
     pub(super) fn stop(&self) {
         let _state = self.state.lock();
-        self.stop.cancel();
+        self.is_stopped.store(true, SeqCst);
+        self.wake.notify_one();
         self.services.stale.lock().remove(&self.id);
         self.services.inquiring.lock().remove(&self.id);
         self.services
@@ -239,9 +240,13 @@ impl GroupHandle {
     }
 
     async fn run(self: Arc<Self>) {
+        // Watching a deleted group would add it to the registry again.
+        if self.is_stopped() {
+            return;
+        }
         let mut reports = self.services.registry.watch_group(self.id);
         let mut running = JoinSet::new();
-        loop {
+        while !self.is_stopped() {
             reports.mark_unchanged();
             let next_poll_ms = {
                 let mut state = self.state.lock();
@@ -282,7 +287,7 @@ impl GroupHandle {
             drain,
             ..
         } = &*self.services;
-        if self.stop.is_cancelled() {
+        if self.is_stopped() {
             return;
         }
         let agents = registry
@@ -306,7 +311,8 @@ impl GroupHandle {
         };
         state.controller.observe(surroundings, now);
         let decision = state.controller.decision(now);
-        if decision != state.decision {
+        if decision != *state.decision {
+            let decision = Arc::new(decision);
             let is_new_config = decision.config.version() != state.decision.config.version();
             // In this order, no port ever serves under the access rule of another.
             if is_new_config {
@@ -326,7 +332,7 @@ impl GroupHandle {
                 detail.as_deref(),
             );
         }
-        self.changed.send_replace(());
+        self.changed.notify_waiters();
     }
 
     async fn carry_out(self: Arc<Self>, task: Task) {

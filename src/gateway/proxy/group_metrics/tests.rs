@@ -93,7 +93,12 @@ fn serving_gauge_covers_a_limited_number_of_enrolled_agents() {
     assert_eq!(count_serving(), 1, "the store knows only one");
 
     // All agents have the same name.
-    let enrolled = |number| (test_agent_id(number), EnrolledAgent::named(name("site")));
+    let enrolled = |number| {
+        (
+            test_agent_id(number),
+            EnrolledAgent::named(name("site")).into(),
+        )
+    };
     registry
         .get_or_create_group(test_group_id())
         .with_health_tracker(|tracker| tracker.facts.enrolled.extend((1..=300).map(enrolled)));

@@ -1,7 +1,7 @@
 //! The registry's entry for one group: its agents, their tunnels and the load balancer.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{
         Arc,
@@ -14,7 +14,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
@@ -48,8 +48,8 @@ pub(crate) struct GroupEntry {
     label: RwLock<Option<Arc<str>>>,
     /// Every open session of the group watches this.
     policy: watch::Sender<Arc<GroupPolicy>>,
-    /// The agents that an operator is draining. Their database sessions watch this.
-    pub(super) draining_agents: watch::Sender<BTreeSet<AgentId>>,
+    /// Database sessions wait for this, to learn that an operator is draining their agent.
+    pub(super) drain_announced: Notify,
     pub(crate) report_budget: ReportBudget,
     pub(crate) session_counters: Arc<SessionCounters>,
     /// Number of revocations that this gateway has seen in the group.
@@ -118,7 +118,7 @@ impl GroupEntry {
             id,
             label: RwLock::default(),
             policy: watch::Sender::default(),
-            draining_agents: watch::Sender::default(),
+            drain_announced: Notify::new(),
             report_budget: ReportBudget::default(),
             session_counters: Arc::default(),
             revocations: AtomicU64::new(0),
@@ -324,15 +324,15 @@ impl GroupEntry {
         }
     }
 
-    pub(super) fn set_routing_inputs(&self, inputs: RoutingInputs) {
+    pub(super) fn set_routing_inputs(&self, inputs: Arc<RoutingInputs>) {
         let mut state = self.state.lock();
-        state.inputs = Arc::new(inputs);
+        state.inputs = inputs;
         state.rebuild_table();
         let table = state.table.clone();
         if !Arc::ptr_eq(&self.policy().resources, &table.resources) {
             self.update_policy(|policy| policy.resources = table.resources.clone());
         }
-        self.publish_draining_agents(&table);
+        self.announce_drain(&table);
         state
             .members
             .retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));

@@ -69,7 +69,7 @@ impl EnrolledAgent {
 #[derive(Debug, Clone, Default)]
 pub struct GroupFacts {
     /// The admitted agents, as last read from the store.
-    pub enrolled: BTreeMap<AgentId, EnrolledAgent>,
+    pub enrolled: BTreeMap<AgentId, Box<EnrolledAgent>>,
     /// The names of the agents that are awaiting approval.
     pub awaiting_approval: BTreeMap<AgentId, Name>,
     /// The agents that have been revoked.
@@ -117,7 +117,7 @@ impl GroupFacts {
                     cloned: record.cloned_s.is_some(),
                     ephemeral: record.ephemeral,
                 };
-                self.enrolled.insert(record.id, agent);
+                self.enrolled.insert(record.id, Box::new(agent));
             }
         }
         enrolled != self.enrolled
@@ -681,7 +681,8 @@ pub(crate) struct HealthTracker {
     /// The latest result, and the number of enrolled agents at that time.
     pub(super) latest: Option<(HealthSummary, usize)>,
     group: ChangeTracker<GroupHealth>,
-    members: BTreeMap<AgentId, ChangeTracker<MemberStatus>>,
+    /// A map would be mostly empty for a typical group.
+    members: Vec<(AgentId, ChangeTracker<MemberStatus>)>,
 }
 
 impl HealthTracker {
@@ -691,17 +692,19 @@ impl HealthTracker {
         now_ms: u64,
     ) -> GroupHealthReport {
         self.latest = Some((evaluation.summary(), self.facts.enrolled.len()));
-        self.members
-            .retain(|id, _| evaluation.members.contains_key(id));
         self.facts.raised.retain(|subject, _| match subject {
             ConditionSubject::Agent(id) => evaluation.members.contains_key(id),
             ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
             ConditionSubject::Group => true,
         });
         let since_ms = self.group.record(&evaluation.group.status, now_ms);
+        let mut previous: BTreeMap<_, _> = std::mem::take(&mut self.members).into_iter().collect();
+        self.members.reserve_exact(evaluation.members.len());
         let members = evaluation.members.iter().map(|(id, health)| {
-            let since = self.members.entry(*id).or_default();
-            (*id, since.record(&health.status, now_ms))
+            let mut since = previous.remove(id).unwrap_or_default();
+            let since_ms = since.record(&health.status, now_ms);
+            self.members.push((*id, since));
+            (*id, since_ms)
         });
         GroupHealthReport {
             since_ms,
@@ -993,7 +996,11 @@ mod tests {
                 enrolled_s: 1_000,
                 ..EnrolledAgent::named(name("a"))
             };
-            let enrolled = [(test_agent_id(1), old), (test_agent_id(2), new)].into();
+            let enrolled = [
+                (test_agent_id(1), old.into()),
+                (test_agent_id(2), new.into()),
+            ]
+            .into();
             GroupFacts {
                 enrolled,
                 ..Default::default()
@@ -1018,7 +1025,11 @@ mod tests {
             let old = agent(1, old_is_ephemeral);
             let new = agent(2, new_is_ephemeral);
             let mut facts = GroupFacts {
-                enrolled: [(test_agent_id(1), old), (test_agent_id(2), new)].into(),
+                enrolled: [
+                    (test_agent_id(1), old.into()),
+                    (test_agent_id(2), new.into()),
+                ]
+                .into(),
                 ..Default::default()
             };
             facts
@@ -1058,7 +1069,7 @@ mod tests {
             ..EnrolledAgent::named(name("a"))
         };
         let facts = GroupFacts {
-            enrolled: [(test_agent_id(1), agent)].into(),
+            enrolled: [(test_agent_id(1), agent.into())].into(),
             now_s: 9,
             ..Default::default()
         };

@@ -259,6 +259,10 @@ impl<'a> HealthRegistry<'a> {
             return;
         };
         let was_raised = entry.with_health_tracker(|tracker| {
+            // An entry would leave the map allocated.
+            if detail.is_none() && !tracker.facts.raised.contains_key(subject) {
+                return false;
+            }
             let conditions = tracker.facts.raised.entry(subject.clone()).or_default();
             let before = conditions.get(kind).cloned();
             conditions.set(kind, detail);

@@ -1,7 +1,7 @@
 //! What the registry knows about moving database sessions to other agents.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
@@ -102,12 +102,14 @@ impl GroupEntry {
         resource: &Name,
         jitter: f64,
     ) {
-        let mut draining = self.draining_agents.subscribe();
         loop {
-            // This cannot fail, because `self` holds the sender.
-            drop(draining.wait_for(|agents| agents.contains(&agent)).await);
+            let announced = self.drain_announced.notified();
+            if !self.is_drained_by_operator(agent) {
+                announced.await;
+                continue;
+            }
             sleep(delay_for_request(jitter)).await;
-            if draining.borrow().contains(&agent)
+            if self.is_drained_by_operator(agent)
                 && self.has_substitute(resource, registry.is_lingering())
             {
                 return;
@@ -116,14 +118,18 @@ impl GroupEntry {
         }
     }
 
-    pub(super) fn publish_draining_agents(&self, table: &RoutingTable) {
-        let members = table.members.iter();
-        let draining =
-            members.filter(|(_, member)| member.admin_state == MemberAdminState::Draining);
-        let draining: BTreeSet<_> = draining.map(|(id, _)| *id).collect();
-        if *self.draining_agents.borrow() != draining {
-            self.draining_agents.send_replace(draining);
+    /// Wakes the database sessions if the new `table` has an agent that an operator is draining.
+    pub(super) fn announce_drain(&self, table: &RoutingTable) {
+        let mut members = table.members.values();
+        if members.any(|member| member.admin_state == MemberAdminState::Draining) {
+            self.drain_announced.notify_waiters();
         }
+    }
+
+    fn is_drained_by_operator(&self, agent: AgentId) -> bool {
+        let state = self.state.lock();
+        let member = state.table.members.get(&agent);
+        member.is_some_and(|member| member.admin_state == MemberAdminState::Draining)
     }
 
     fn has_substitute(&self, resource: &Name, is_lingering: bool) -> bool {

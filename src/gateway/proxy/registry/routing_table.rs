@@ -29,7 +29,7 @@ pub struct RoutingTable {
     pub revision: Revision,
     pub installed_revision: Revision,
     pub resources: Arc<BTreeMap<Name, Arc<RoutedResource>>>,
-    pub members: BTreeMap<AgentId, RoutedMember>,
+    pub members: BTreeMap<AgentId, Box<RoutedMember>>,
     /// The health of each resource as seen from each member. A missing entry means up.
     pub resource_health: BTreeMap<(AgentId, Name), HealthRecord>,
     pub epoch: u64,
@@ -167,7 +167,7 @@ impl RoutingTable {
         let members = inputs
             .members
             .iter()
-            .map(|(id, member)| (*id, self.member(*id, member, &inputs.config)));
+            .map(|(id, member)| (*id, Box::new(self.member(*id, member, &inputs.config))));
         let mut table = Self {
             config: inputs.config.clone(),
             revision: inputs.config.revision(),

@@ -171,7 +171,7 @@ pub struct TrafficHistory {
     recorded_since_s: u64,
     /// The time of the last sample, in Unix seconds. 0 before the first.
     sampled_at_s: u64,
-    groups: BTreeMap<GroupId, GroupHistory>,
+    groups: BTreeMap<GroupId, Box<GroupHistory>>,
     /// The groups with current rates or recent failures, which every sample has to update.
     active: BTreeSet<GroupId>,
     /// The sum of all groups' totals, which would take too long to compute for each request.
@@ -193,7 +193,7 @@ impl TrafficHistory {
             self.recorded_since_s = since_s;
             self.sampled_at_s = since_s;
             self.total = TrafficSeries::default();
-            self.groups.values_mut().for_each(GroupHistory::clear);
+            self.groups.values_mut().for_each(|group| group.clear());
         }
         let is_sweep_due = now_s / SWEEP_INTERVAL_S > self.sampled_at_s / SWEEP_INTERVAL_S;
         // Nothing is known about the open sessions during a longer gap.
@@ -268,7 +268,7 @@ impl TrafficHistory {
     }
 
     pub fn group(&self, group: GroupId) -> Option<&GroupHistory> {
-        self.groups.get(&group)
+        self.groups.get(&group).map(Box::as_ref)
     }
 
     pub fn timeline(&self, range: HistoryRange) -> Timeline {

@@ -60,6 +60,8 @@ const MAX_PURGES: u32 = 100;
 
 /// One tunnel of each agent that is connected to this gateway.
 type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
+/// The records of one group. They are boxed, because even a map of one allocates room for eleven.
+type GroupAgents = BTreeMap<AgentId, Box<AgentRecord>>;
 
 /// The background task. Every gateway runs one.
 #[derive(Debug)]
@@ -69,8 +71,9 @@ pub struct AgentMonitor {
     tracker: IdentityTracker,
     gateway: GatewayId,
     ephemeral_timeout: Duration,
-    /// The agents that are not revoked, by group.
-    groups: BTreeMap<GroupId, BTreeMap<AgentId, AgentRecord>>,
+    /// The agents that are not revoked, of the groups that are watched or have a tunnel to this
+    /// gateway. Other groups are dropped at the next review.
+    groups: BTreeMap<GroupId, GroupAgents>,
     /// The groups with an agent that is ephemeral, was restored or lacks its peer address.
     watched: BTreeSet<GroupId>,
     changes: Subscription,
@@ -211,9 +214,17 @@ impl AgentMonitor {
                 .clone()
                 .into_iter()
                 .for_each(|group| self.review(group));
+            self.forget_unneeded_groups(&local);
             self.purge_swept().await?;
         }
         Ok(())
+    }
+
+    /// A group is read again when one of its agents connects or changes.
+    fn forget_unneeded_groups(&mut self, local: &LocalAgents) {
+        let connected: BTreeSet<_> = local.values().map(|tunnel| tunnel.group).collect();
+        self.groups
+            .retain(|group, _| connected.contains(group) || self.watched.contains(group));
     }
 
     /// Deletes the records of swept agents whose revocation no longer matters.
@@ -236,6 +247,7 @@ impl AgentMonitor {
         self.groups
             .get(&tunnel.group)?
             .get(&tunnel.agent)
+            .map(Box::as_ref)
             .filter(|agent| agent.is_admitted())
     }
 
@@ -246,7 +258,7 @@ impl AgentMonitor {
             self.groups
                 .entry(agent.group)
                 .or_default()
-                .insert(agent.id, agent.clone());
+                .insert(agent.id, Box::new(agent.clone()));
         }
         for group in agents
             .iter()
@@ -302,7 +314,7 @@ impl AgentMonitor {
         }
     }
 
-    fn watched_groups(&self) -> impl Iterator<Item = (&GroupId, &BTreeMap<AgentId, AgentRecord>)> {
+    fn watched_groups(&self) -> impl Iterator<Item = (&GroupId, &GroupAgents)> {
         self.watched
             .iter()
             .filter_map(|group| self.groups.get_key_value(group))
@@ -423,7 +435,11 @@ impl AgentMonitor {
                         .get(&agent.id)
                         .is_some_and(|presence| !presence.is_online)
             };
-            let candidates: Vec<_> = agents.values().filter(is_offline).collect();
+            let candidates: Vec<_> = agents
+                .values()
+                .map(Box::as_ref)
+                .filter(is_offline)
+                .collect();
             if !candidates.is_empty() {
                 gone.extend(self.find_gone(*group, agents, &candidates, local));
             }
@@ -453,7 +469,12 @@ impl AgentMonitor {
             .filter(|agents| agents.values().any(|agent| agent.ephemeral));
         let mut agents: Vec<&AgentRecord> = Vec::new();
         for group in groups {
-            agents.extend(group.values().filter(|agent| agent.is_admitted()));
+            agents.extend(
+                group
+                    .values()
+                    .map(Box::as_ref)
+                    .filter(|agent| agent.is_admitted()),
+            );
         }
         let is_known_online = |agent: &AgentRecord| {
             local.contains_key(&agent.id) || self.registry.is_agent_at_peer(agent.group, agent.id)
@@ -497,7 +518,7 @@ impl AgentMonitor {
     fn find_gone<'a>(
         &self,
         group: GroupId,
-        agents: &BTreeMap<AgentId, AgentRecord>,
+        agents: &GroupAgents,
         candidates: &[&'a AgentRecord],
         local: &LocalAgents,
     ) -> Vec<(&'a AgentRecord, sweep_policy::SweepReason)> {
@@ -572,7 +593,7 @@ impl AgentMonitor {
 
 #[cfg(test)]
 mod tests {
-    use warren_store::testing::{test_agent_id, test_agent_record};
+    use warren_store::testing::{enroll_agents, test_agent_id, test_agent_record};
 
     use super::*;
     use crate::testing::{connect_agent, echo_handler, open_test_store};
@@ -618,7 +639,7 @@ mod tests {
             .groups
             .entry(agent.group)
             .or_default()
-            .insert(agent.id, agent);
+            .insert(agent.id, Box::new(agent));
         monitor
             .watched
             .insert(warren_store::testing::test_group_id());
@@ -637,6 +658,23 @@ mod tests {
             (false, true, false)
         );
         assert!(after.since > before.since);
+    }
+
+    #[tokio::test]
+    async fn records_are_kept_only_while_the_group_has_a_tunnel() {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
+        enroll_agents(&store, &[test_agent_id(1)]).await;
+        let gateway = GatewayId::from_random(1);
+        let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
+        monitor.tick().await.unwrap();
+        assert!(monitor.groups.is_empty());
+
+        let agent = connect_agent(&registry, 1, echo_handler).await;
+        monitor.reviewed_at = None;
+        monitor.tick().await.unwrap();
+        assert!(monitor.admitted(&agent.tunnel).is_some());
     }
 
     #[test]

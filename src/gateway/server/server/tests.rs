@@ -206,7 +206,8 @@ impl TestGateway {
             target: "db:1".parse().unwrap(),
         };
         report.member_mut(1).attributes.quick_start = Some(declaration);
-        report.snapshot.members = Arc::new([(enrolled.agent, report.member_mut(1).clone())].into());
+        report.snapshot.members =
+            Arc::new([(enrolled.agent, Box::new(report.member_mut(1).clone()))].into());
         report.snapshot.member = enrolled.agent;
         let tunnel = registry.tunnels().remove(0);
         registry.apply_snapshot(&tunnel, report.snapshot.clone());

@@ -281,10 +281,10 @@ fn report_of(view: &GroupView) -> AgentReport {
     let members = view.state.members.keys().map(|id| {
         (
             *id,
-            MemberInfo {
+            Box::new(MemberInfo {
                 role: view.roles.get(id).copied(),
                 ..MemberInfo::default()
-            },
+            }),
         )
     });
     AgentReport {

@@ -300,10 +300,10 @@ impl World {
             return;
         }
         let number = *[1, 2_000_000, u64::MAX].choose(&mut self.rng).unwrap();
-        let voter = MemberInfo {
+        let voter = Box::new(MemberInfo {
             role: Some(MembershipRole::Voter),
             ..MemberInfo::default()
-        };
+        });
         let config = ConfigVersion {
             revision: number,
             id: 1,

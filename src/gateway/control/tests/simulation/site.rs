@@ -71,10 +71,10 @@ impl LogPosition {
     fn set_role(&mut self, agent: AgentId, role: MembershipRole) {
         Arc::make_mut(&mut self.members).insert(
             agent,
-            MemberInfo {
+            Box::new(MemberInfo {
                 role: Some(role),
                 ..MemberInfo::default()
-            },
+            }),
         );
         self.voters = voters_of(&self.members);
         self.reported = ReportedMembers::new(self.members.clone());
