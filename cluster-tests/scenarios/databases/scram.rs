@@ -25,16 +25,20 @@ fn caller_authenticates_with_scram() {
     let named = format!("{main_port} host=shop--site.db.example.com hostaddr=127.0.0.1");
     assert_eq!(query(&fixture.token, &named).unwrap(), "app|psql (etl)");
 
+    // A lease that gets its first PostgreSQL resource later.
+    fixture.site.create_token_resource("web", "web.corp:80");
     let lease = [
         "callers",
         "create",
         "lease-1",
         "--allow",
-        "site/shop",
+        "site/web",
         "--expires",
         "10m",
     ];
     let lease = fixture.site.run_json(&lease);
+    let update = ["callers", "update", "lease-1", "--allow", "site/shop"];
+    fixture.site.run_json(&update);
     assert_eq!(
         query(lease["token"].as_str().unwrap(), "user=scram.lease-1").unwrap(),
         "app|psql (lease-1)"

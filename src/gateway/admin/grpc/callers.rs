@@ -13,7 +13,7 @@ use warren_api::{
     },
 };
 use warren_core::{
-    config::{LoginProtocol, ResourceType, SourceAcl, parse_network},
+    config::{SourceAcl, parse_network},
     id::{CallerId, GroupId, Name},
     limits::quota::Quota,
     metadata::MetadataFilter,
@@ -137,7 +137,8 @@ async fn create_caller(
     api.check_quota(Quota::Callers, 1).await?;
     let token = bearer_secret::generate_secret();
     let created_s = now_s();
-    let mut caller = CallerRecord {
+    let scram_verifier = Some(derive_scram_verifier(&token).await?);
+    let caller = CallerRecord {
         id: CallerId::from_random(rand::rng().random()),
         name: validate::parse_field("name", &params.name)?,
         scope,
@@ -145,15 +146,11 @@ async fn create_caller(
         created_s,
         token_hash: bearer_secret::hash_secret(&token),
         is_token_declared: false,
-        scram_verifier: None,
+        scram_verifier,
         expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
         creator: Some(Creator::from(&actor.0)),
         dedicated_port: parse_port_sources(&params)?,
     };
-    // The verifier would be a third of the CPU time that a lease costs.
-    if !caller.is_lease() || may_use_scram(&api, &caller) {
-        caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
-    }
     let ports = save_caller(&api, None, &caller)
         .await
         .map_err(|mut problem| {
@@ -517,18 +514,6 @@ fn caller_to_proto(
             .unwrap_or_default(),
         dedicated_ports: ports.iter().map(port).collect(),
     }
-}
-
-/// Returns whether any of the caller's resources is a PostgreSQL database, or is not known yet.
-fn may_use_scram(api: &ScopedApi, caller: &CallerRecord) -> bool {
-    caller.allow.iter().any(|grant| {
-        let config = &api.context.registry.routing_table(grant.group).config;
-        let known = grant
-            .resource
-            .as_ref()
-            .and_then(|name| config.resource_type(name));
-        known.is_none_or(|known| known == ResourceType::Login(LoginProtocol::Postgres))
-    })
 }
 
 /// Runs PBKDF2 on a blocking thread, so that a burst of new callers does not delay other requests.
