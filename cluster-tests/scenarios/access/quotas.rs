@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use warren_api::v1::ValidateConfigRequest;
 use warren_testkit::{CliOutput, Site, eventually, rpc::RpcClient};
 
@@ -125,7 +125,7 @@ fn agents_are_subject_to_quotas() {
     let mut site = Site::builder()
         .gateway_config("quotas: {enrollments_per_day: 1, config_bytes: 1}")
         .start();
-    site.create_resource("first", "db.corp:5432");
+    // The config is within the quota, and the declaration would take it beyond.
     site.add_agent("agent-1", &["--app-host", "db.corp", "--app-port", "5433"]);
     eventually("the declaration is refused", TIMEOUT, || {
         site.gateway
@@ -133,13 +133,7 @@ fn agents_are_subject_to_quotas() {
             .contains("quota `config_bytes` exceeded")
             .then_some(())
     });
-    assert_eq!(
-        site.run_list(&["resources", "list"])
-            .as_array()
-            .unwrap()
-            .len(),
-        1
-    );
+    assert_eq!(site.run_list(&["resources", "list"]), json!([]));
 
     site.run(&["agents", "revoke", "agent-1", "--force"])
         .assert_success();

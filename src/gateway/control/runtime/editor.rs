@@ -23,6 +23,7 @@ use warren_store::{
     AuditRecord, StoreError,
     audit_writer::{self, ProvisionalEntry},
     repository::group_states::CommitOutcome,
+    with_tenant_account,
 };
 
 use super::{GroupHandle, audit, group::commit_result};
@@ -201,36 +202,43 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
         }
         Ok::<_, CommitError>(has_changed)
     };
-    edit.await.unwrap_or_else(|error| {
-        count_config_failure("save");
-        warn!(group = %handle.id, error = &error as &dyn Error, "failed to create a declared resource or assign a port, retrying");
-        false
-    })
+    let tenant = handle.services.registry.directory().tenant(handle.id);
+    match with_tenant_account(Some(tenant), Box::pin(edit)).await {
+        Ok(has_changed) => return has_changed,
+        Err(CommitError::Write(StoreError::QuotaExceeded(exceeded))) => {
+            count_exceeded_quota(exceeded.quota);
+            log_postponed_declaration(handle, &exceeded.to_string());
+        }
+        Err(error) => {
+            count_config_failure("save");
+            warn!(group = %handle.id, error = &error as &dyn Error, "failed to create a declared resource or assign a port, retrying");
+        }
+    }
+    false
 }
 
 /// Returns whether the group's agents may change its config once more. The controller tries again
-/// later.
+/// later. The transaction of an admitted change still has to stay within the tenant's quota.
 async fn admit_declaration(handle: &GroupHandle) -> Result<bool, CommitError> {
     let registry = &handle.services.registry;
     let tenant = registry.directory().tenant(handle.id);
     let quota = Quota::ConfigBytes;
     let limit = registry.quotas().limit(tenant, quota);
-    let cause = if handle
-        .store()
-        .usage()
-        .measure(tenant, quota)
-        .await
-        .map_err(CommitError::Read)?
-        >= limit
-    {
-        count_exceeded_quota(quota);
-        QuotaExceeded { quota, limit }.to_string()
-    } else if handle.declarations.lock().admit((), Instant::now()) {
-        return Ok(true);
-    } else {
+    let usage = handle.store().usage();
+    let used = usage.measure(tenant, quota).await;
+    if used.map_err(CommitError::Read)? >= limit {
+        return Err(CommitError::Write(QuotaExceeded { quota, limit }.into()));
+    }
+    usage.enforce(quota, limit);
+    let is_admitted = handle.declarations.lock().admit((), Instant::now());
+    if !is_admitted {
         count_rejected_request("rate_limited");
-        "the group's agents have changed their declarations too often".to_owned()
-    };
+        let cause = "the group's agents have changed their declarations too often";
+        log_postponed_declaration(handle, cause);
+    }
+    Ok(is_admitted)
+}
+
+fn log_postponed_declaration(handle: &GroupHandle, cause: &str) {
     sampled!(warn, group = %handle.id, error = cause, "postponed a resource that an agent has declared");
-    Ok(false)
 }
