@@ -82,6 +82,22 @@ fn object_quotas_stop_only_their_own_customer() {
 }
 
 #[test]
+fn caller_that_a_customer_takes_over_counts_toward_its_quota() {
+    let site = Site::builder()
+        .gateway_config("quotas: {callers: 1}")
+        .start();
+    let acme = add_customer(&site, "acme");
+    for name in ["etl", "bi"] {
+        let create = format!("callers create {name} --customer acme --allow plant/*");
+        run_as(&site, &site.admin_token(), &create).assert_success();
+    }
+    for _ in 0..2 {
+        run_as(&site, &acme, "callers rotate etl").assert_success();
+    }
+    assert_exceeded(&run_as(&site, &acme, "callers rotate bi"), "callers");
+}
+
+#[test]
 fn revocations_are_limited_with_a_reserve_for_removing_access() {
     let site = Site::builder()
         .gateway_config("quotas: {revocations: 2}")

@@ -114,6 +114,18 @@ impl ScopedApi {
         }
     }
 
+    /// Makes the request's later transactions fail if they take the user's tenant beyond `quota`.
+    /// This is for a change to an existing record, which may start to count.
+    pub(crate) fn enforce_quota(&self, quota: Quota) -> Result<(), Problem> {
+        let scope = self.store.scope();
+        if let Some(tenant) = scope.tenant() {
+            let limit = self.context.registry.quotas().limit(tenant, quota);
+            let usage = self.store.checked_for_scope(scope)?.usage();
+            usage.enforce(quota, limit);
+        }
+        Ok(())
+    }
+
     /// Fails if `settings` make the config larger, and the user's tenant has no room for that.
     pub(crate) async fn check_config_quota(
         &self,

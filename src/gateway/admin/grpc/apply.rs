@@ -526,6 +526,7 @@ async fn carry_out(
             }
         }
         Operation::UpdateCaller(caller, token) => {
+            api.enforce_quota(Quota::Callers)?;
             // Narrow the grants before a new token can use them.
             store.callers().update(caller).await?;
             api.audit.record_commit();

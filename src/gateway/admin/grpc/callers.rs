@@ -223,8 +223,8 @@ async fn rotate_caller(
     params: RotateCallerRequest,
 ) -> Result<CallerToken, Problem> {
     let previous = api.find_caller(&params.caller).await?;
-    api.check_quota(Quota::Callers, previous.is_expired(now_s()).into())
-        .await?;
+    // The caller starts to count if it had expired, or if a global user had created it.
+    api.enforce_quota(Quota::Callers)?;
     let mut caller = previous.clone();
     api.audit
         .record_old_value(describe_expiry(caller.expires_s));
