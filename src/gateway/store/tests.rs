@@ -28,7 +28,10 @@ mod tls;
 mod webhooks;
 
 use change_feed::{deleted_revocation_is_a_reset, feed_names_the_rows_that_changed};
-use concurrency::{racing_writers_never_exceed_a_quota, racing_writers_never_share_a_port_or_name};
+use concurrency::{
+    deleted_resource_keeps_no_port_of_a_racing_caller, racing_writers_never_exceed_a_quota,
+    racing_writers_never_share_a_port_or_name,
+};
 use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
     longest_quarantine_of_any_gateway_applies, resources_and_callers_cannot_take_each_others_ports,
@@ -138,6 +141,7 @@ on_each_store![
     selections_are_scoped_and_paged,
     dedicated_port_has_one_caller_and_is_quarantined,
     dedicated_ports_follow_their_caller,
+    deleted_resource_keeps_no_port_of_a_racing_caller,
     longest_quarantine_of_any_gateway_applies,
     resources_and_callers_cannot_take_each_others_ports,
     setting_keeps_first_value_until_swapped,

@@ -151,10 +151,13 @@ impl GroupStateRepository<'_> {
         let Some(head) = next.head() else {
             return Ok(CommitOutcome::Conflict);
         };
-        let mut tx = self
-            .db
-            .begin(COMMIT, WriteLock::Shared(Owner::Group(group)))
-            .await?;
+        let removed = removed_resources(base, next);
+        // No caller may claim a port for a resource while its ports are released.
+        let lock = match removed.is_empty() {
+            true => WriteLock::Shared(Owner::Group(group)),
+            false => WriteLock::Exclusive(Owner::Group(group)),
+        };
+        let mut tx = self.db.begin(COMMIT, lock).await?;
         let customer = ensure_row(&mut tx, group).await;
         let (mut tx, customer) = tx.continue_if_ok(customer).await?;
         let replaced = sql(
@@ -178,22 +181,15 @@ impl GroupStateRepository<'_> {
                 .map(|()| CommitOutcome::AddressesTaken(taken));
         }
         write_entries(&mut tx, group, base, next).await?;
-        let mut has_released_ports = false;
+        // A later resource of the same name must inherit neither the metadata nor the ports.
         for setting in next.changed_settings(base) {
-            let Setting::Resource(name, new) = &setting else {
-                continue;
-            };
-            // A later resource of the same name must not inherit these.
-            if new.is_none() {
+            if let Setting::Resource(name, None) = &setting {
                 resource_metadata::delete(&mut tx, group, name).await?;
             }
-            if base
-                .resource_type(name)
-                .is_some_and(|old| next.resource_type(name) != Some(old))
-            {
-                has_released_ports |=
-                    dedicated_ports::release_resource(&mut tx, group, name).await?;
-            }
+        }
+        let mut has_released_ports = false;
+        for name in &removed {
+            has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
         }
         append_history(&mut tx, head, base, next).await?;
         let mut first = None;
@@ -332,6 +328,21 @@ async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<Option<Custo
         "INSERT INTO group_states (group_id) VALUES ($1) ON CONFLICT (group_id) DO NOTHING";
     sql(COMMIT, insert).bind(group).execute(tx).await?;
     Ok(customer)
+}
+
+/// Returns the resources of `base` that `next` deletes or gives another type.
+fn removed_resources(base: &SignedConfig, next: &SignedConfig) -> Vec<Name> {
+    let is_removed = |name: &Name| {
+        let old = base.resource_type(name);
+        old.is_some() && next.resource_type(name) != old
+    };
+    let removed = next
+        .changed_settings(base)
+        .filter_map(|setting| match setting {
+            Setting::Resource(name, _) if is_removed(&name) => Some(name),
+            _ => None,
+        });
+    removed.collect()
 }
 
 async fn write_entries(

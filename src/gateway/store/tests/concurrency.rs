@@ -1,7 +1,11 @@
 //! Tests of writers that race on three gateways.
 
 use futures_util::future::join_all;
-use warren_core::{id::Tenant, limits::quota::Quota};
+use warren_core::{
+    group::signed_config::{RevisionInput, Setting, testing},
+    id::Tenant,
+    limits::quota::Quota,
+};
 
 use super::{
     dedicated_ports::{caller, port},
@@ -69,6 +73,40 @@ pub(super) async fn racing_writers_never_share_a_port_or_name(fixture: TestStore
         external_ids.await.iter().filter(is_refused).count(),
         usize::from(WRITERS) - 1
     );
+}
+
+pub(super) async fn deleted_resource_keeps_no_port_of_a_racing_caller(fixture: TestStore) {
+    let site = create_group(&fixture.store, 1).await;
+    let (config, _) = commit(&fixture.store, site.id, &Default::default(), "db", ":5000").await;
+    let input = RevisionInput {
+        group: site.id,
+        id: 2,
+        ..testing::input_at(2)
+    };
+    let deletion = vec![Setting::Resource(name("db"), None)];
+    let deleted = config.edit(deletion, input).unwrap();
+    let lease = async |store: &Store, number: u8| {
+        let ports = [port(number.into(), &site, "db")];
+        let caller = caller(number, &site, &["db"]);
+        let repository = store.dedicated_ports();
+        repository.save_caller(None, &caller, &ports, 0).await
+    };
+    race(&fixture, async |store, number| {
+        if number == WRITERS / 2 {
+            let states = store.group_states();
+            let commit = states.commit(site.id, &config, &deleted, vec![audit_entry(2)]);
+            commit.await.unwrap();
+        } else {
+            let result = lease(store, number).await;
+            let is_expected = matches!(result, Ok(_) | Err(StoreError::NotFound { .. }));
+            assert!(is_expected, "{result:?}");
+        }
+    })
+    .await;
+    let held = fixture.store.dedicated_ports().list_held(None).await;
+    assert_eq!(held.unwrap(), []);
+    let late = lease(&fixture.store, WRITERS + 1).await;
+    assert!(matches!(late, Err(StoreError::NotFound { .. })), "{late:?}");
 }
 
 pub(super) async fn racing_writers_never_exceed_a_quota(fixture: TestStore) {

@@ -3,12 +3,17 @@
 //! Gateways choose ports from their own copy of this table, and the store has the last word: a port
 //! is claimed by compare-and-swap, in the transaction that saves its caller.
 
-use warren_core::id::{CallerId, GroupId, Name};
+use std::collections::BTreeSet;
+
+use warren_core::{
+    group::signed_config::{Entry, SettingKey},
+    id::{CallerId, GroupId, Name},
+};
 
 use super::{caller_from_row, encode_grants, insert, revocations};
 use crate::{
     CallerRecord, DedicatedPort, Keys, PortActivity, PortChanges, PortHolder, PortRecord,
-    PortSaveOutcome, QUARANTINE_S, Result, Revocation, StoreError,
+    PortSaveOutcome, QUARANTINE_S, Result, Revocation, Scope, StoreError,
     clock::now_ms,
     db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
 };
@@ -38,7 +43,8 @@ impl DedicatedPortRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the name is in use, the scope does not exist or the database operation fails.
+    /// Fails if the name is in use, the scope does not exist, a port's resource was deleted or the
+    /// database operation fails.
     pub async fn save_caller(
         self,
         previous: Option<&CallerRecord>,
@@ -54,6 +60,13 @@ impl DedicatedPortRepository<'_> {
             .db
             .begin("save a caller's dedicated ports", lock)
             .await?;
+        // A deletion of one of the resources waits for these locks. Other callers have theirs.
+        if caller.scope == Scope::All {
+            let groups: BTreeSet<_> = ports.iter().map(|port| port.group).collect();
+            for group in groups {
+                tx.lock(WriteLock::Shared(Owner::Group(group))).await?;
+            }
+        }
         let outcome = save_in_transaction(&mut tx, previous, caller, ports, quarantine_s).await?;
         match outcome {
             PortSaveOutcome::Saved(_) => tx.commit().await?,
@@ -335,7 +348,7 @@ async fn save_in_transaction(
          tenant = excluded.tenant, version = {version} \
          WHERE ports.released_s <= {now} - CASE WHEN ports.type IS NOT NULL THEN {QUARANTINE_S} \
          WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE {quarantine} END \
-         RETURNING {PORT_COLUMNS}"
+         RETURNING {PORT_COLUMNS}, (SELECT e.entry FROM config_entries e WHERE e.group_id = $2 AND e.key = $7) AS entry"
     );
     // Two transactions that claim the same ports in different orders would deadlock.
     let mut ports: Vec<_> = ports.iter().collect();
@@ -354,7 +367,8 @@ async fn save_in_transaction(
             .bind(caller.id)
             .bind(MIN_REUSE_DELAY_S)
             .bind(quarantine_s)
-            .fetch_optional(&mut *tx, |row| held_from_row(row, caller.clone()))
+            .bind(SettingKey::Resource(resource.clone()).to_string())
+            .fetch_optional(&mut *tx, |row| claimed_from_row(row, caller))
             .await?;
         let Some(claimed) = claimed else {
             return Ok(PortSaveOutcome::PortTaken(*port));
@@ -468,6 +482,17 @@ fn held_from_row(row: &DbRow, caller: CallerRecord) -> Result<PortRecord> {
         tenant: row.parse("tenant")?,
         version: row.number("version")?,
     })
+}
+
+/// Fails if the port's resource was deleted, which the gateway may not know yet. A resource that has
+/// never existed is accepted, because the group's first agent may declare it.
+fn claimed_from_row(row: &DbRow, caller: &CallerRecord) -> Result<PortRecord> {
+    let record = held_from_row(row, caller.clone())?;
+    let entry: Option<Entry> = row.parse_optional("entry")?;
+    match entry.is_some_and(|entry| entry.setting.as_resource().is_none()) {
+        true => Err(not_found("resource", &record.port.resource)),
+        false => Ok(record),
+    }
 }
 
 fn released_from_row(row: &DbRow) -> Result<PortRecord> {
