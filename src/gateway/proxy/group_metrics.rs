@@ -48,8 +48,10 @@ impl GroupMetrics {
     pub fn render(&self) -> String {
         let now = Instant::now();
         let shared = self.registry.shared_session_counters();
+        let conditions = self.registry.health().gateway_conditions().current();
         let mut scrape = Scrape {
             has_group_labels: shared.is_none(),
+            is_store_unreachable: conditions.contains(ConditionKind::StoreUnreachable),
             ..Scrape::default()
         };
         let open = self.sessions.open_sessions_by_group();
@@ -89,7 +91,11 @@ impl GroupMetrics {
         } else if !self.registry.has_tunnels(group) && self.registry.has_member_at_peer(group) {
             // The group only appears to be down here, which a query could not tell from a sum.
             return;
+        } else if scrape.is_store_unreachable {
+            // So might any group or agent, because the peers' reports come through the store.
+            return scrape.add_tunnels(&observed);
         }
+        scrape.add_tunnels(&observed);
         scrape.add_group(&observed, &report);
         scrape.add_agents(&observed.label, &report, &health.agent_names(group));
     }
@@ -99,6 +105,7 @@ impl GroupMetrics {
 #[derive(Debug, Default)]
 struct Scrape {
     has_group_labels: bool,
+    is_store_unreachable: bool,
     /// The lines of each metric, which the text format requires to be together.
     lines: BTreeMap<&'static str, String>,
     /// Without group labels, the value of each gauge by its name and remaining labels.
@@ -106,12 +113,16 @@ struct Scrape {
 }
 
 impl Scrape {
-    fn add_group(&mut self, observed: &GroupObservation, report: &GroupHealthReport) {
-        let evaluation = &report.evaluation;
+    fn add_tunnels(&mut self, observed: &GroupObservation) {
         let group = ("group", &*observed.label);
         let tunnels = observed.members.values().flat_map(|member| &member.tunnels);
         let alive = tunnels.filter(|tunnel| tunnel.liveness == Liveness::Alive);
         self.add_gauge(TUNNELS, &[group], alive.count() as f64);
+    }
+
+    fn add_group(&mut self, observed: &GroupObservation, report: &GroupHealthReport) {
+        let evaluation = &report.evaluation;
+        let group = ("group", &*observed.label);
         let state = ("state", evaluation.group.status.into_str());
         let reason = ("reason", evaluation.group.reason.as_str());
         self.add_gauge(GROUP_STATE, &[group, state, reason], 1.0);

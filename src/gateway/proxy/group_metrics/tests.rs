@@ -78,6 +78,23 @@ fn series_without_group_labels_are_sums() {
 }
 
 #[test]
+fn sums_omit_health_while_the_store_is_unreachable() {
+    let metrics = new_metrics();
+    let registry = &metrics.registry;
+    registry.drop_group_labels();
+    add_offline_group(registry, test_group_id());
+    let has_series = |name| samples(&metrics).iter().any(|line| line.starts_with(name));
+    assert_eq!([GROUP_STATE, AGENTS, TUNNELS].map(has_series), [true; 3]);
+
+    let conditions = registry.health().gateway_conditions();
+    conditions.raise(ConditionKind::StoreUnreachable, "");
+    assert_eq!(
+        [GROUP_STATE, AGENTS, TUNNELS].map(has_series),
+        [false, false, true]
+    );
+}
+
+#[test]
 fn serving_gauge_covers_a_limited_number_of_enrolled_agents() {
     let metrics = new_metrics();
     let registry = &metrics.registry;
