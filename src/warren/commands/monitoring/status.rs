@@ -1,5 +1,7 @@
 //! `warren status`: an overview of the gateway, its groups and their problems.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use futures_util::future::try_join_all;
 use serde::Serialize;
@@ -44,6 +46,7 @@ pub(crate) struct StatusArgs {
 #[derive(Debug, Serialize)]
 struct StatusOverview {
     gateway: GatewayInfo,
+    gateway_problems: BTreeSet<String>,
     #[serde(flatten)]
     counts: GroupCounts,
     /// Whether `groups` omits some that were asked for.
@@ -80,6 +83,9 @@ struct GroupSummary {
     agents: usize,
     resources: usize,
     problems: Vec<String>,
+    /// The conditions of the gateway, which are the same for every group.
+    #[serde(skip)]
+    gateway_problems: Vec<String>,
 }
 
 pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -105,8 +111,10 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
         None => rank_groups(&api, args.state, MAX_GROUPS).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
+    let gateway_problems = groups.iter().flat_map(|group| &group.gateway_problems);
     format.show(&StatusOverview {
         gateway,
+        gateway_problems: gateway_problems.cloned().collect(),
         counts: list.counts,
         has_more: list.has_more,
         groups,
@@ -183,12 +191,10 @@ impl GroupSummary {
         if status.state() != v1::GroupState::Healthy {
             problems.push(describe(status.state().label(), &status.message));
         }
-        for condition in &status.gateway_conditions {
-            problems.push(format!(
-                "Gateway: {}",
-                describe_condition(condition, &group, "")
-            ));
-        }
+        let gateway_conditions = status.gateway_conditions.iter();
+        let gateway_problems = gateway_conditions
+            .map(|condition| describe_condition(condition, &group, ""))
+            .collect();
         for member in &status.members {
             let condition = match member.status() {
                 v1::AgentStatus::AwaitingApproval => "is awaiting approval",
@@ -252,6 +258,7 @@ impl GroupSummary {
             agents: status.members.len(),
             resources: status.resources.len(),
             problems,
+            gateway_problems,
         }
     }
 
@@ -298,6 +305,9 @@ impl GroupCounts {
 impl View for StatusOverview {
     fn render(&self, page: &mut TextPage) {
         page.field("gateway", self.gateway.summary());
+        for problem in &self.gateway_problems {
+            page.field("gateway problem", problem);
+        }
         page.field("groups", self.counts.describe());
         if self.counts.total_groups == 0 {
             return page.lines(["", "To create a group, run `warren groups create NAME`."]);
@@ -319,7 +329,8 @@ impl View for StatusOverview {
         let problems: Vec<_> = problems.collect();
         let hidden = problems.len().saturating_sub(MAX_PROBLEM_ROWS);
         if problems.is_empty() {
-            let message = if self.groups.len() < self.counts.total_groups as usize {
+            let is_partial = self.groups.len() < self.counts.total_groups as usize;
+            let message = if is_partial || !self.gateway_problems.is_empty() {
                 "No problems found in these groups."
             } else {
                 "No problems found."
