@@ -2,7 +2,10 @@
 
 use warren_api::{enum_names::ApiEnum, v1};
 
-use super::{condition::render_conditions, format_labels, long_time, render_metadata, short_time};
+use super::{
+    condition::{describe_tunnels, is_agent_online, render_conditions},
+    format_labels, long_time, render_metadata, short_time,
+};
 use crate::output::{TableRow, TextPage, View, cells};
 
 impl TableRow for v1::Agent {
@@ -34,7 +37,7 @@ impl TableRow for v1::Agent {
             self.group,
             status,
             self.version,
-            self.tunnels,
+            describe_tunnels(self.tunnels, &self.conditions),
             self.sessions,
             short_time(self.enroll_time),
             short_time(self.certificate_expire_time),
@@ -63,7 +66,7 @@ impl View for v1::Agent {
         page.field("group", &self.group);
         page.field("status", self.status().label());
         page.field("routing labels", self.routing_labels.join(", "));
-        page.field("tunnels", self.tunnels);
+        page.field("tunnels", describe_tunnels(self.tunnels, &self.conditions));
         page.field("sessions", self.sessions);
         page.field("version", &self.version);
         page.field("gateway URLs", self.gateway_urls.join(", "));
@@ -73,7 +76,7 @@ impl View for v1::Agent {
             "certificate expires",
             long_time(self.certificate_expire_time),
         );
-        if self.tunnels == 0 {
+        if !is_agent_online(self.tunnels, &self.conditions) {
             page.field("last seen", long_time(self.last_seen_time));
         }
         if self.ephemeral {

@@ -10,6 +10,14 @@ pub(crate) fn is_agent_online(tunnels: u32, conditions: &[v1::Condition]) -> boo
     tunnels > 0 || has_condition(conditions, ConditionKind::ViaPeerGateway)
 }
 
+/// Formats an agent's number of tunnels, which counts only those to the gateway that has answered.
+pub(super) fn describe_tunnels(tunnels: u32, conditions: &[v1::Condition]) -> String {
+    match tunnels {
+        0 if is_agent_online(tunnels, conditions) => "via peer".to_owned(),
+        _ => tunnels.to_string(),
+    }
+}
+
 pub(super) fn has_condition(conditions: &[v1::Condition], kind: ConditionKind) -> bool {
     conditions
         .iter()

@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use warren_api::{enum_names::ApiEnum, v1};
 use warren_core::status::ConditionKind;
 
-use super::{condition::has_condition, format_labels, short_time, timestamp::millis};
+use super::{
+    condition::{describe_tunnels, has_condition},
+    format_labels, short_time,
+    timestamp::millis,
+};
 use crate::output::{TableRow, cells};
 
 pub(super) const TUNNEL_COLUMNS: &[&str] = &[
@@ -50,7 +54,7 @@ impl TableRow for v1::GroupMember {
             self.status().label(),
             self.role().json_name(),
             self.revision,
-            self.tunnels,
+            describe_tunnels(self.tunnels, &self.conditions),
             self.sessions,
             weight,
             millis(self.rtt),

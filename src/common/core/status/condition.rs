@@ -187,7 +187,7 @@ condition_kinds! {
         PeerRelayed: Info "peer_relayed", "peer traffic is relayed through the gateway",
             "to keep quorum during a gateway outage, open the peer port between the agents";
         ViaPeerGateway: Info "via_peer_gateway", "connected only to another gateway, which forwards its sessions",
-            "to avoid the extra hop, give the agent this gateway's URL, or set its `tunnels` to the number of gateways";
+            "this is normal behind a load balancer; a tunnel to every gateway avoids the extra hop, but does not scale to many agents";
     }
     Group {
         NoAgents: Critical "no_agents", "no agent has joined the group",

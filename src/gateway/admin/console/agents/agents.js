@@ -10,6 +10,11 @@ import { t } from '../i18n.js';
 /** @param {{search?: string, version?: string, customer?: string}} query */
 const filters = ({ search, version, customer }) => ({ search, version, customer });
 
+function lastSeen({ tunnels, conditions, last_seen_time: time }) {
+  const isOnline = tunnels > 0 || conditions.some(({ code }) => code === 'via_peer_gateway');
+  return isOnline ? t`Now` : time && relativeTime(time);
+}
+
 // Shows the page.
 export function show() {
   const list = pagedList('agents', (values) => ({ ...filters(values), exclude_revoked: true }), agentTable);
@@ -33,7 +38,7 @@ function agentTable({ agents, total_size: total }) {
       [t`Status`, ({ status }) => stateBadge(status)],
       [t`Version`, ({ version }) => version],
       [t`Platform`, ({ platform }) => platform],
-      [t`Last seen`, ({ tunnels, last_seen_time: time }) => (tunnels ? t`Now` : time && relativeTime(time))],
+      [t`Last seen`, lastSeen],
     ], agents, isFiltered ? t`No agents match these filters.` :
       emptyState(t`No agents yet`, t`Open a group and select “Add agent” to get an install command.`)),
     total > 0 && el('p', { class: 'soft' }, total === 1 ? t`1 agent` : t`${total} agents`),
