@@ -156,7 +156,7 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn gateway_without_the_store_learns_of_revocations_and_locks_from_its_peer() {
+fn gateway_without_the_store_learns_of_callers_revocations_and_locks_from_its_peer() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
     let store = postgres.create_database("warren");
     let key = postgres
@@ -206,6 +206,16 @@ fn gateway_without_the_store_learns_of_revocations_and_locks_from_its_peer() {
     relay.refuse_connections();
     relay.cut(CloseMode::Reset);
     wait_for_condition(&mut peer.process, "store_unreachable");
+
+    // The peer's copy of the store lacks these. It must not call them invalid.
+    let late = Tokens::create(&site, "late");
+    let (_job, address) = start_connect(&site, &peer.url, &late.caller);
+    let (mut late_session, _) = caller::open_echo(address).unwrap();
+    let env = [("WARREN_API", &*peer.url), ("WARREN_TOKEN", &late.user)];
+    let whoami = site.run_with_env(&["whoami"], &env);
+    assert!(whoami.stderr.contains("store_unavailable"), "{whoami:?}");
+    site.run(&["callers", "delete", "late"]).assert_success();
+    caller::wait_for_close(&mut late_session, TIMEOUT).unwrap();
 
     revoke(&site);
     site.run(&["lock", "caller", "locked"]).assert_success();

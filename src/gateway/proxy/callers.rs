@@ -161,7 +161,8 @@ impl Callers {
         dispatcher: Dispatcher,
         draining: CancellationToken,
     ) -> Self {
-        let authenticator = Arc::new(Authenticator::new(store, config.access_keys));
+        let peers = dispatcher.peers().clone();
+        let authenticator = Arc::new(Authenticator::new(store, peers, config.access_keys));
         let resolver = Arc::new(ResourceResolver {
             registry: registry.clone(),
             dispatcher: dispatcher.clone(),

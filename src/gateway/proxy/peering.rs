@@ -42,6 +42,7 @@ use warren_tunnel::{
 use crate::metrics;
 use forward_throttle::ForwardThrottle;
 
+pub(crate) mod caller_lookup;
 mod dialer;
 mod forward_throttle;
 pub mod forwarded_api;

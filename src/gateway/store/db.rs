@@ -5,6 +5,7 @@
 //! statement.
 
 use std::{
+    cell::Cell,
     error::Error,
     io,
     path::Path,
@@ -80,7 +81,8 @@ const SQLITE_UNIX_TIME: &str = "unixepoch()";
 const POSTGRES_UNIX_TIME: &str = "CAST(extract(epoch FROM now()) AS BIGINT)";
 
 tokio::task_local! {
-    static CACHED_READS: ();
+    /// Whether the local copy has answered a read.
+    static CACHED_READS: Cell<bool>;
 }
 
 /// Runs `future` with permission to read from the gateway's local copy of the store while the
@@ -89,7 +91,12 @@ tokio::task_local! {
 /// The copy may lack the latest changes. Use it to admit agents and callers and to show state,
 /// never to decide on a change. The permission does not extend to tasks that `future` spawns.
 pub fn with_cached_reads<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    CACHED_READS.scope((), future)
+    CACHED_READS.scope(Cell::new(false), future)
+}
+
+/// Returns whether the local copy has answered any read within the current [`with_cached_reads`].
+pub fn has_read_local_copy() -> bool {
+    CACHED_READS.try_with(Cell::get).unwrap_or_default()
 }
 
 #[derive(Debug, Clone)]
@@ -269,7 +276,7 @@ impl Database {
             };
             let error = match result {
                 Err(error @ StoreError::Unavailable { .. })
-                    if CACHED_READS.try_with(|()| ()).is_ok() =>
+                    if CACHED_READS.try_with(|_| ()).is_ok() =>
                 {
                     error
                 }
@@ -279,6 +286,7 @@ impl Database {
             let Some(replica) = replica.filter(|replica| now_s() < replica.expires_s) else {
                 return Err(error);
             };
+            CACHED_READS.with(|has_read| has_read.set(true));
             replica.fetch_rows(statement).await.map_err(|cause| {
                 let operation = statement.operation();
                 let cause = &cause as &dyn Error;

@@ -34,11 +34,11 @@ pub mod testing;
 
 pub use cache_file::StoreCacheConfig;
 pub use change_feed::{ChangeFeed, Changes, Keys, Subscription, Table};
-pub use db::with_cached_reads;
 pub use db::work_counter::{
     STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork,
 };
 use db::{ChangeListener, Database, ListenerTimeouts};
+pub use db::{has_read_local_copy, with_cached_reads};
 pub use error::{Result, StoreError};
 pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};

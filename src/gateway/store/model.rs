@@ -1,5 +1,6 @@
 //! The record types in the store. Times are Unix seconds unless their name ends in `_ms`.
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
     id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId},
@@ -86,7 +87,7 @@ pub struct GroupRecord {
 }
 
 /// A customer's ID and name.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerRef {
     pub id: CustomerId,
     pub name: Name,

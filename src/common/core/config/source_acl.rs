@@ -100,6 +100,8 @@ impl fmt::Display for SourceAcl {
     }
 }
 
+crate::message_formatting::serde_as_text!(SourceAcl);
+
 /// Parses a CIDR range or a single address. Leading zeros in an IPv4 address are refused, because
 /// other software reads them as octal.
 pub fn parse_network(text: &str) -> Option<IpNet> {

@@ -12,13 +12,10 @@
 //! 256 random bits, so no limit is needed against guessing.
 //!
 //! While the store is unavailable, its local copy answers instead. Either can be out of date, so
-//! the revocation journal has the last word.
+//! the revocation journal has the last word. For a token that the copy lacks, the peer gateways are
+//! asked. If they do not find it either, the lookup fails, because the token may well be valid.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -27,8 +24,11 @@ use tokio::{
 };
 use warren_core::{id::Name, limits::keyed_rate_limit::RateLimit};
 use warren_store::{
-    CallerRecord, Credential, Store, StoreError, UserRecord, clock::now_s, with_cached_reads,
+    CallerRecord, Credential, Store, StoreError, UserRecord, clock::now_s, has_read_local_copy,
+    with_cached_reads,
 };
+
+use crate::peering::{PeerGateways, caller_lookup::CallerQuery};
 
 /// If more lookups than this fail per second, each batch waits for [`FLOOD_PAUSE`].
 const FAILURES_PER_SECOND: u32 = 20;
@@ -56,6 +56,7 @@ pub struct TokenLookup(Arc<TokenLookupInner>);
 #[derive(Debug)]
 struct TokenLookupInner {
     store: Store,
+    peers: PeerGateways,
     state: Mutex<TokenLookupState>,
     /// A batch holds one permit while it is read, or all of them during a flood.
     reading: Semaphore,
@@ -69,7 +70,7 @@ struct TokenLookupState {
     /// Whether failures have exceeded their rate since the last batch began.
     is_flooded: bool,
     /// The batch that has not started reading.
-    next_batch: Option<(Batch, BatchResult)>,
+    next_batch: Option<(CallerQuery, BatchResult)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -79,15 +80,11 @@ enum OwnerKind {
 }
 
 #[derive(Debug, Default)]
-struct Batch {
-    hashes: BTreeSet<TokenHash>,
-    caller_names: BTreeSet<Name>,
-}
-
-#[derive(Debug, Default)]
 struct FoundOwners {
     by_hash: BTreeMap<TokenHash, TokenOwner>,
     by_caller_name: BTreeMap<Name, Vec<CallerRecord>>,
+    /// A local copy of a shared store has answered, which may lack the latest tokens.
+    is_incomplete: bool,
 }
 
 /// Counts a lookup as failed when it is dropped, unless it has found a valid token. A client cannot
@@ -98,7 +95,7 @@ struct Attempt<'a> {
 }
 
 impl TokenLookup {
-    pub fn new(store: Store) -> Self {
+    pub fn new(store: Store, peers: PeerGateways) -> Self {
         let state = Mutex::new(TokenLookupState {
             known: BTreeMap::new(),
             failures: RateLimit::per_second(FAILURES_PER_SECOND),
@@ -107,12 +104,17 @@ impl TokenLookup {
         });
         Self(Arc::new(TokenLookupInner {
             store,
+            peers,
             state,
             reading: Semaphore::new(CONCURRENT_BATCHES as usize),
         }))
     }
 
     /// Finds the owner of the token with this SHA-256 hash.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unavailable, and neither its local copy nor a peer knows the token.
     pub async fn find(&self, hash: &[u8; 32]) -> Result<Option<TokenOwner>, StoreError> {
         let TokenLookupInner { store, state, .. } = &*self.0;
         let mut attempt = Attempt {
@@ -129,12 +131,11 @@ impl TokenLookup {
             Some(OwnerKind::User) => with_cached_reads(store.users().get_by_token(hash))
                 .await?
                 .map(TokenOwner::User),
-            None => {
-                let found = self
-                    .read_in_batch(|batch| batch.hashes.insert(*hash))
-                    .await?;
-                found.by_hash.get(hash).cloned()
-            }
+            None => None,
+        };
+        let owner = match owner {
+            Some(owner) => Some(owner),
+            None => self.find_in_batch(hash).await?,
         };
         let is_unexpired = owner
             .as_ref()
@@ -145,6 +146,16 @@ impl TokenLookup {
             .remember(*hash, owner.as_ref().filter(|_| attempt.is_valid));
         // An expired token keeps its owner, so that the error can say why it no longer works.
         Ok(owner.filter(|_| attempt.is_valid || !is_unexpired))
+    }
+
+    async fn find_in_batch(&self, hash: &TokenHash) -> Result<Option<TokenOwner>, StoreError> {
+        let found = self
+            .read_in_batch(|batch| batch.hashes.insert(*hash))
+            .await?;
+        match found.by_hash.get(hash) {
+            None if found.is_incomplete && !self.is_revoked(*hash) => Err(inconclusive()),
+            owner => Ok(owner.cloned()),
+        }
     }
 
     /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of
@@ -159,10 +170,13 @@ impl TokenLookup {
             is_valid: false,
         };
         let found = self
-            .read_in_batch(|batch| batch.caller_names.insert(name.clone()))
+            .read_in_batch(|batch| batch.names.insert(name.clone()))
             .await?;
         let mut namesakes = found.by_caller_name.get(name).into_iter().flatten();
         let caller = namesakes.find(|caller| is_proven(caller));
+        if caller.is_none() && found.is_incomplete {
+            return Err(inconclusive());
+        }
         let caller = caller.filter(|caller| !self.is_revoked(caller.token_hash));
         attempt.is_valid = caller.is_some_and(|caller| !caller.is_expired(now_s()));
         Ok(caller.cloned())
@@ -179,13 +193,13 @@ impl TokenLookup {
     /// Adds to a batch whose read starts after this call, and waits for its result.
     async fn read_in_batch(
         &self,
-        add: impl FnOnce(&mut Batch) -> bool,
+        add: impl FnOnce(&mut CallerQuery) -> bool,
     ) -> Result<Arc<FoundOwners>, StoreError> {
         let mut result = {
             let mut state = self.0.state.lock();
             let (batch, result) = state
                 .next_batch
-                .get_or_insert_with(|| (Batch::default(), self.spawn_batch()));
+                .get_or_insert_with(|| (CallerQuery::default(), self.spawn_batch()));
             add(batch);
             result.clone()
         };
@@ -215,7 +229,7 @@ impl TokenLookup {
                 sleep(FLOOD_PAUSE).await;
             }
             let batch = inner.state.lock().next_batch.take().map(|(batch, _)| batch);
-            let found = with_cached_reads(batch.unwrap_or_default().read(&inner.store)).await;
+            let found = with_cached_reads(inner.read_batch(batch.unwrap_or_default())).await;
             done.send_replace(Some(found.map(Arc::new).map_err(Arc::new)));
         });
         result
@@ -261,33 +275,50 @@ impl TokenOwner {
     }
 }
 
-impl Batch {
-    async fn read(mut self, store: &Store) -> Result<FoundOwners, StoreError> {
+impl TokenLookupInner {
+    async fn read_batch(&self, mut batch: CallerQuery) -> Result<FoundOwners, StoreError> {
         let mut found = FoundOwners::default();
-        for caller in store.callers().list_by_names(&self.caller_names).await? {
-            found
-                .by_caller_name
-                .entry(caller.name.clone())
-                .or_default()
-                .push(caller);
-        }
-        for caller in store.callers().list_by_tokens(&self.hashes).await? {
-            self.hashes.remove(&caller.token_hash);
-            found
-                .by_hash
-                .insert(caller.token_hash, TokenOwner::Caller(caller));
-        }
-        for user in store.users().list_by_tokens(&self.hashes).await? {
-            if let Some(previous) = user.previous_token {
-                found
-                    .by_hash
-                    .insert(previous.hash, TokenOwner::User(user.clone()));
-            }
-            found
-                .by_hash
-                .insert(user.token.hash, TokenOwner::User(user));
+        found.add_callers(batch.read(&self.store).await?);
+        batch
+            .hashes
+            .retain(|hash| !found.by_hash.contains_key(hash));
+        found.add_users(self.store.users().list_by_tokens(&batch.hashes).await?);
+        batch
+            .hashes
+            .retain(|hash| !found.by_hash.contains_key(hash));
+        found.is_incomplete = self.store.is_shared() && has_read_local_copy();
+        if found.is_incomplete && !batch.is_empty() {
+            found.add_callers(self.peers.find_callers(&batch).await);
         }
         Ok(found)
+    }
+}
+
+impl FoundOwners {
+    fn add_callers(&mut self, callers: Vec<CallerRecord>) {
+        for caller in callers {
+            let namesakes = self.by_caller_name.entry(caller.name.clone()).or_default();
+            namesakes.push(caller.clone());
+            self.by_hash
+                .insert(caller.token_hash, TokenOwner::Caller(caller));
+        }
+    }
+
+    fn add_users(&mut self, users: Vec<UserRecord>) {
+        for user in users {
+            if let Some(previous) = user.previous_token {
+                self.by_hash
+                    .insert(previous.hash, TokenOwner::User(user.clone()));
+            }
+            self.by_hash.insert(user.token.hash, TokenOwner::User(user));
+        }
+    }
+}
+
+fn inconclusive() -> StoreError {
+    StoreError::Unavailable {
+        operation: "look up a token",
+        source: "the local copy of the store does not have it".into(),
     }
 }
 
@@ -301,7 +332,7 @@ mod tests {
     use crate::testing::{name, open_test_store, test_group_id};
 
     async fn without_budget(dir: &tempfile::TempDir) -> TokenLookup {
-        let lookup = TokenLookup::new(open_test_store(dir).await);
+        let lookup = TokenLookup::new(open_test_store(dir).await, PeerGateways::default());
         lookup.0.state.lock().failures = RateLimit::new(Duration::from_secs(1), 0);
         lookup
     }

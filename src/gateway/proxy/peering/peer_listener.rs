@@ -38,7 +38,9 @@ use crate::{
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     peering::{
-        ForwardedName, PeerGateways, REVOCATION_LIST, TAKE_OVER, forwarded_api,
+        ForwardedName, PeerGateways, REVOCATION_LIST, TAKE_OVER,
+        caller_lookup::{CALLER_LOOKUP, serve_caller_lookup},
+        forwarded_api,
         port_sync::{LEASE_LIST, PORT_SYNC},
         serve_revocations,
     },
@@ -327,6 +329,10 @@ impl PeerListenerInner {
             SessionKind::Control if incoming.request().name == REVOCATION_LIST => {
                 self.tasks
                     .spawn(serve_revocations(incoming, self.store.clone()));
+            }
+            SessionKind::Control if incoming.request().name == CALLER_LOOKUP => {
+                self.tasks
+                    .spawn(serve_caller_lookup(incoming, self.store.clone()));
             }
             SessionKind::Control if incoming.request().name == TAKE_OVER => {
                 self.tasks

@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
+use serde::{Deserialize, Serialize};
 use warren_core::{
     config::SourceAcl,
     id::{CallerId, GroupId, Name},
@@ -13,8 +14,9 @@ use super::{Creator, Scope};
 const LEASE_PREFIX: &str = "lease-";
 const MAX_LEASE_LIFETIME_S: u64 = 86_400;
 
-/// A client that has its own token and may use the resources it was granted.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A client that has its own token and may use the resources it was granted. Gateways send
+/// these to each other as JSON, so a new field needs a default.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallerRecord {
     pub id: CallerId,
     /// The caller's name, which is unique within its scope.
@@ -41,7 +43,7 @@ pub struct CallerRecord {
 
 /// Permission to use one resource, or all present and future resources of a group. Written as
 /// `grp-0123456789/orders` or `grp-0123456789/*`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ResourceGrant {
     pub group: GroupId,
     /// The granted resource. `None` means all of the group's resources.

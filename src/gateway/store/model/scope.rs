@@ -6,7 +6,7 @@ use warren_core::id::{CustomerId, GroupId, Name, Tenant};
 use super::{CustomerRef, GroupRecord};
 
 /// The part of the system that a user can see. Everything outside it appears not to exist.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
     All,
     /// One customer, including its groups and all of their users.
@@ -16,7 +16,7 @@ pub enum Scope {
 }
 
 /// A group's ID, name and customer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRef {
     pub id: GroupId,
     pub name: Name,

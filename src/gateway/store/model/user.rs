@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::id::{Name, UserId};
 
@@ -28,7 +29,7 @@ pub struct UserRecord {
 }
 
 /// The user who issued a token or created another user. The record outlives that user.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Creator {
     pub id: UserId,
     /// The user's name at that time, as `NAME` or `SCOPE/NAME`.
