@@ -92,7 +92,7 @@ impl GroupMetrics {
             // The group only appears to be down here, which a query could not tell from a sum.
             return;
         } else if scrape.is_store_unreachable {
-            // So might any group or agent, because the peers' reports come through the store.
+            // Peers report through the store, so an agent that is connected to one would look down.
             return scrape.add_tunnels(&observed);
         }
         scrape.add_tunnels(&observed);

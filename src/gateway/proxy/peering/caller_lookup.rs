@@ -19,7 +19,7 @@ use super::PeerGateways;
 /// [`CallerRecord`]s, both in JSON. The response is empty if this gateway cannot read the store.
 pub(crate) const CALLER_LOOKUP: &str = "find-callers";
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
-/// Callers that the local copy of the store knows may wait this long too.
+/// Timeout for a peer's response. It is short, because the whole batch of lookups waits for it.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Selects the callers that have any of these token hashes or names.

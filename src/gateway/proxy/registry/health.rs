@@ -681,7 +681,7 @@ pub(crate) struct HealthTracker {
     /// The latest result, and the number of enrolled agents at that time.
     pub(super) latest: Option<(HealthSummary, usize)>,
     group: ChangeTracker<GroupHealth>,
-    /// A map would be mostly empty for a typical group.
+    /// Not a map, whose smallest allocation is several times what a typical group needs.
     members: Vec<(AgentId, ChangeTracker<MemberStatus>)>,
 }
 

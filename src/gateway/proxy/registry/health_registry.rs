@@ -259,7 +259,7 @@ impl<'a> HealthRegistry<'a> {
             return;
         };
         let was_raised = entry.with_health_tracker(|tracker| {
-            // An entry would leave the map allocated.
+            // There is nothing to clear. A temporary entry would leave the empty map allocated.
             if detail.is_none() && !tracker.facts.raised.contains_key(subject) {
                 return false;
             }

@@ -220,7 +220,8 @@ impl AgentMonitor {
         Ok(())
     }
 
-    /// A group is read again when one of its agents connects or changes.
+    /// Drops the groups that are neither watched nor connected here. A group is read again when
+    /// one of its agents connects or changes.
     fn forget_unneeded_groups(&mut self, local: &LocalAgents) {
         let connected: BTreeSet<_> = local.values().map(|tunnel| tunnel.group).collect();
         self.groups

@@ -60,7 +60,7 @@ impl DedicatedPortRepository<'_> {
             .db
             .begin("save a caller's dedicated ports", lock)
             .await?;
-        // A deletion of one of the resources waits for these locks. Other callers have theirs.
+        // Deleting a resource waits for its tenant's lock, which only a global caller still lacks.
         if caller.scope == Scope::All {
             let groups: BTreeSet<_> = ports.iter().map(|port| port.group).collect();
             for group in groups {
