@@ -109,7 +109,7 @@ fn check_request(input: &[u8]) -> bool {
     let headers = &head.headers;
     for (name, expected) in [
         (CALLER_HEADER.as_str(), "alice"),
-        ("x-forwarded-for", "127.0.0.1"),
+        ("x-forwarded-for", "247.0.0.1"),
     ] {
         let values = headers
             .iter()

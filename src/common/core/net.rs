@@ -1,5 +1,6 @@
 //! Network addresses and names, and the rules that apply to them.
 
+pub mod caller_address;
 pub mod destination;
 pub mod resource_hostname;
 pub mod tcp_stats;

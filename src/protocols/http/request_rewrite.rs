@@ -7,6 +7,7 @@ use hyper::{
     header::{self, HeaderName},
     http::{HeaderValue, request},
 };
+use warren_core::net::caller_address::address_at_site;
 
 use super::{
     CALLER_HEADER, OriginRewriter, contains_token, expects_continue, header_tokens,
@@ -120,7 +121,7 @@ impl OriginRewriter {
                 headers.insert(name, value);
             }
         };
-        set(FORWARDED_FOR, &caller.address.to_canonical().to_string());
+        set(FORWARDED_FOR, &address_at_site(caller.address).to_string());
         if !caller.name.is_empty() {
             set(CALLER_HEADER, caller.name);
         }
@@ -203,7 +204,7 @@ mod tests {
             (None, Some("etl"))
         );
         assert_eq!(header_value("warren_caller"), None);
-        assert_eq!(header_value("x-forwarded-for"), Some("10.0.0.1"));
+        assert_eq!(header_value("x-forwarded-for"), Some("240.0.0.1"));
     }
 
     #[test]

@@ -4,6 +4,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use warren_core::net::caller_address::address_at_site;
+
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Protocol version 2, command PROXY.
 const VERSION_AND_COMMAND: u8 = 0x21;
@@ -30,7 +32,7 @@ pub(super) fn encode_header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
     let endpoints = [caller, target];
     let mut header = SIGNATURE.to_vec();
     let mut addresses = Vec::with_capacity(36);
-    let ips = endpoints.map(|endpoint| endpoint.ip().to_canonical());
+    let ips = [address_at_site(caller.ip()), target.ip().to_canonical()];
     let family = if let [IpAddr::V4(from), IpAddr::V4(to)] = ips {
         addresses.extend(from.octets().into_iter().chain(to.octets()));
         TCP_OVER_IPV4
@@ -73,7 +75,7 @@ mod tests {
         assert_eq!(plain[..12], SIGNATURE);
         assert_eq!(
             plain[12..],
-            [0x21, 0x11, 0, 12, 10, 1, 2, 3, 10, 0, 0, 9, 1, 2, 21, 56]
+            [0x21, 0x11, 0, 12, 240, 1, 2, 3, 10, 0, 0, 9, 1, 2, 21, 56]
         );
         // A dual-stack listener reports IPv4 callers in this form.
         assert_eq!(encode("[::ffff:10.1.2.3]:258", "10.0.0.9:5432"), plain);
