@@ -117,12 +117,16 @@ impl Callers {
 
 fn start_bulk_callers(site: &Site, profile: CallerProfile, rate: u64) -> SessionLoad {
     let target = Arc::new(BulkTarget::start(u64::MAX));
-    let address = site.create_resource("bulk", target.address);
+    let addresses = [
+        site.create_resource("bulk", target.address),
+        site.create_resource_with("bulk-zstd", target.address, &["--compression", "zstd"]),
+    ];
     let sizes = TransferSizes {
         up: rate * BULK_SECONDS,
         down: rate * BULK_SECONDS,
     };
     SessionLoad::start_with(profile, move |session, seed, _| {
+        let address = addresses[seed as usize % addresses.len()];
         let transfer = BulkLoad::start(address, [BulkSession { seed, sizes, rate }]);
         let opened = uptime();
         let errors = transfer.finish(&target).join("; ");

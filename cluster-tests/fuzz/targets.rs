@@ -49,6 +49,7 @@ pub const TARGETS: &[Target] = &[
     tokens::CALLER_TOKEN,
     tokens::ID_TOKEN,
     tokens::REGISTRATION_TOKEN,
+    tunnel::COMPRESSION,
     tunnel::FRAMES,
     tunnel::MACHINE,
     tunnel::PEER,

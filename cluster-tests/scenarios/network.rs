@@ -4,6 +4,7 @@ mod address_change;
 mod address_families;
 mod black_hole;
 mod bulk_connections;
+mod compression;
 mod gateway_urls;
 mod link_diagnostics;
 mod load_balancers;

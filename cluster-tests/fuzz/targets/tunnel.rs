@@ -1,4 +1,4 @@
-//! Targets for the tunnel protocol: its two decoders and its state machine.
+//! Targets for the tunnel protocol: its decoders and its state machine.
 //!
 //! These targets accept every input. Any byte string is a valid script, and the decoders' seeds
 //! include malformed frames on purpose. To detect a change of format, a test compares the decoders'
@@ -7,6 +7,7 @@
 use crate::Target;
 
 mod chunks;
+mod compression;
 mod decoder_seeds;
 mod endpoint;
 mod frames;
@@ -32,6 +33,12 @@ pub(super) const WEBSOCKET: Target = Target {
     name: "tunnel_websocket",
     check: |input| accept(websocket::check, input),
     seeds: || without_names(decoder_seeds::websocket()),
+};
+
+pub(super) const COMPRESSION: Target = Target {
+    name: "tunnel_compression",
+    check: |input| accept(compression::check, input),
+    seeds: compression::seeds,
 };
 
 pub(super) const MACHINE: Target = Target {

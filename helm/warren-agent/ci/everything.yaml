@@ -19,6 +19,7 @@ config:
   secrets: {orders-db: {source: "vault:secret/data/orders#password", for: ["db.corp.internal:5432"]}}
   vault: {address: "https://vault.corp.example:8200", auth_method: kubernetes, role: warren}
   remote_logs: false
+  allow_compression: false
   proxy: {url: "http://warren@proxy.corp.example:3128", password_file: /etc/warren/proxy/password, no_proxy: [.corp.example]}
   extra_ca: [/etc/warren/inspection/ca.pem]
   labels: {zone: dmz}

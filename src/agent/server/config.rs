@@ -224,6 +224,9 @@ config_section! {
         /// `outbound=20Mbit,inbound=100Mbit`. The group's config cannot raise it.
         #[key(name = "limits.bandwidth", default = "none")]
         pub bandwidth: BandwidthLimit,
+        /// Allow [compression](../guides/compression.md) for the resources that enable it.
+        #[key(default = true)]
+        pub allow_compression: bool,
         /// Log filter, such as `warn` or `info,warren_agent=debug`.
         #[key(name = "log.filter", default = "info")]
         pub log_filter: String,

@@ -359,11 +359,17 @@ impl SessionHandler {
         if let SessionBackend::Application(exchange) = &mut backend {
             exchange.audit = tracked.audit();
         }
+        // A login completes first.
+        if grant.is_compressed && !matches!(backend, SessionBackend::Login(_)) {
+            session.start_compression();
+        }
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its
             // future.
             SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
-            backend => backend.relay(session, public_id.clone()).boxed(),
+            backend => backend
+                .relay(session, public_id.clone(), grant.is_compressed)
+                .boxed(),
         };
         Some(async move {
             let report = relaying.await;
@@ -487,7 +493,11 @@ impl SessionHandler {
                 |one, time_limit| Box::pin(self.check_and_open(request, failover, one, time_limit));
             failover.open(time_limit, attempt).await
         };
-        Ok((permit, opened?))
+        let mut opened = opened?;
+        opened.grant.is_compressed = request.open.offers_compression
+            && resource.compression.is_on()
+            && self.0.config.borrow().allow_compression;
+        Ok((permit, opened))
     }
 
     /// Like [`Self::open_backend`], but first runs the application check unless the target is known
@@ -746,13 +756,23 @@ enum SessionBackend {
 }
 
 impl SessionBackend {
-    async fn relay(self, mut session: SessionStream, public_id: Arc<str>) -> SpliceReport {
+    async fn relay(
+        self,
+        mut session: SessionStream,
+        public_id: Arc<str>,
+        is_compressed: bool,
+    ) -> SpliceReport {
         match self {
             Self::Socket(socket) => splice(session, socket, ResetReason::TargetReset).await,
             Self::Login(login) => {
                 let completed = Box::pin(login.complete(&mut session)).await;
                 match completed {
-                    Ok(Some(stream)) => stream.splice(session, ResetReason::TargetReset).await,
+                    Ok(Some(stream)) => {
+                        if is_compressed {
+                            session.start_compression();
+                        }
+                        stream.splice(session, ResetReason::TargetReset).await
+                    }
                     Ok(None) => close_gracefully(session).await,
                     Err(error) => SpliceReport {
                         end: SpliceOutcome::Socket(error),
@@ -825,8 +845,7 @@ async fn close_gracefully(session: SessionStream) -> SpliceReport {
     let meter = session.meter();
     session.finish();
     // Wait for the caller to close: dropping the session earlier would reset it.
-    let drain_input = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
-    let _ = timeout(CLOSE_TIMEOUT, drain_input).await;
+    let _ = timeout(CLOSE_TIMEOUT, session.discard_input()).await;
     SpliceReport {
         to_socket: 0,
         from_socket: meter.sent(),

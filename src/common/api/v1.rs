@@ -3691,6 +3691,10 @@ pub struct Resource {
     /// limit.
     #[prost(string, optional, tag = "61")]
     pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
+    /// How new sessions are compressed between the gateway and the agent, unless the agent's config file forbids that.
+    /// Defaults to `off`, because the size of compressed data can reveal a secret that is next to an attacker's text.
+    #[prost(enumeration = "Compression", tag = "62")]
+    pub compression: i32,
     /// A name to show to users, up to 128 characters. Empty if there is none.
     #[prost(string, optional, tag = "70")]
     pub display_name: ::core::option::Option<::prost::alloc::string::String>,
@@ -3903,6 +3907,38 @@ impl WhenDown {
             "WHEN_DOWN_UNSPECIFIED" => Some(Self::Unspecified),
             "WHEN_DOWN_REFUSE" => Some(Self::Refuse),
             "WHEN_DOWN_ACCEPT" => Some(Self::Accept),
+            _ => None,
+        }
+    }
+}
+/// How the data of a resource's sessions is compressed between the gateway and the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Compression {
+    Unspecified = 0,
+    /// No compression.
+    Off = 1,
+    /// Zstandard.
+    Zstd = 2,
+}
+impl Compression {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COMPRESSION_UNSPECIFIED",
+            Self::Off => "COMPRESSION_OFF",
+            Self::Zstd => "COMPRESSION_ZSTD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COMPRESSION_UNSPECIFIED" => Some(Self::Unspecified),
+            "COMPRESSION_OFF" => Some(Self::Off),
+            "COMPRESSION_ZSTD" => Some(Self::Zstd),
             _ => None,
         }
     }
@@ -5287,6 +5323,10 @@ pub struct Session {
     /// account, as in `app@db.corp:5432`. Empty unless this record names an agent.
     #[prost(string, repeated, tag = "17")]
     pub targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The size of the session's data divided by its size in the tunnel. 0 unless the resource has compression and this record
+    /// names an agent.
+    #[prost(double, tag = "18")]
+    pub compression_ratio: f64,
 }
 /// One attempt to open a session through an agent.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1,8 +1,8 @@
 //! The tunnel between agent and gateway: one TLS connection that multiplexes many sessions.
 //!
 //! The sans-I/O half of the crate has no sockets, tasks or clock: [`frame`] (the codec),
-//! [`websocket`] (WebSocket framing), [`session`] (one session's buffers and flow control) and
-//! [`machine`] (the protocol state machine).
+//! [`websocket`] (WebSocket framing), [`session`] (one session's buffers and flow control),
+//! [`compression`] (of a session's data) and [`machine`] (the protocol state machine).
 //!
 //! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream.
 //! [`connection`] runs the state machine on it, and provides a [`TunnelHandle`] and
@@ -12,10 +12,11 @@
 //!
 //! `README.md` specifies the wire format and its versioning rules.
 //!
-//! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`] and
-//! [`websocket`] parse bytes.
+//! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`],
+//! [`websocket`] and [`compression`] parse bytes.
 
 pub mod accept_websocket;
+pub mod compression;
 pub mod congestion_control;
 pub mod connection;
 pub mod dial;

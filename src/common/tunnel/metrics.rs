@@ -9,6 +9,9 @@ use crate::frame::{CloseReason, OpenResult, ResetReason};
 
 /// Tunnel bytes by direction, including framing but not TLS overhead.
 pub const BYTES_TOTAL: &str = "warren_tunnel_bytes_total";
+/// The data of sessions that use compression, by direction: its own size, and its size in the tunnel.
+pub const UNCOMPRESSED_BYTES_TOTAL: &str = "warren_tunnel_uncompressed_bytes_total";
+pub const COMPRESSED_BYTES_TOTAL: &str = "warren_tunnel_compressed_bytes_total";
 /// Frames, by direction.
 pub const FRAMES_TOTAL: &str = "warren_tunnel_frames_total";
 /// Sessions opened or accepted, by result of the open.
@@ -41,6 +44,18 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Counter,
         labels: &["direction"],
         help: "Number of bytes received (in) and sent (out) over tunnels. Includes frame headers but excludes TLS overhead.",
+    },
+    MetricInfo {
+        name: UNCOMPRESSED_BYTES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["direction"],
+        help: "Number of bytes received (in) and sent (out) by the sessions of resources with compression, at their original size.",
+    },
+    MetricInfo {
+        name: COMPRESSED_BYTES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["direction"],
+        help: "Number of bytes that the sessions of resources with compression took in tunnels. Includes the data that was left uncompressed.",
     },
     MetricInfo {
         name: FRAMES_TOTAL,
@@ -131,6 +146,11 @@ impl TrafficCounters {
             frames: counter!(FRAMES_TOTAL, "direction" => direction),
         }
     }
+}
+
+pub(crate) fn record_compression(direction: &'static str, data_len: usize, wire_len: usize) {
+    counter!(UNCOMPRESSED_BYTES_TOTAL, "direction" => direction).increment(data_len as u64);
+    counter!(COMPRESSED_BYTES_TOTAL, "direction" => direction).increment(wire_len as u64);
 }
 
 pub(crate) fn record_open(result: OpenResult) {

@@ -386,7 +386,7 @@ async fn wait_for_socket_error(socket: &TcpStream) -> io::Error {
 
 /// Waits up to 5 s for the peer to read all sent data. Discards incoming data meanwhile.
 pub async fn wait_until_delivered(session: &SessionStream) {
-    let discard = async { while let Ok(Some(_)) = session.recv_bytes().await {} };
+    let discard = session.discard_input();
     let delivered = async {
         while session.unacknowledged() > 0 {
             sleep(FLUSH_POLL_INTERVAL).await;

@@ -334,6 +334,7 @@ impl SessionLog {
             label,
             parent_span,
             bytes_before_reuse: (0, 0),
+            compressed_bytes_before_reuse: 0,
             bytes_in_metrics: (0, 0),
             is_counted_as_opened: false,
         };

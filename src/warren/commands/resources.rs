@@ -5,7 +5,8 @@ use warren_api::v1;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{
-        AgentLabel, AgentRef, HttpConfig, Policy, ResourceSpec, ResourceType, SourceAcl, WhenDown,
+        AgentLabel, AgentRef, Compression, HttpConfig, Policy, ResourceSpec, ResourceType,
+        SourceAcl, WhenDown,
         spec::{AgentsSpec, HealthCheckSpec},
     },
     id::Name,
@@ -227,6 +228,13 @@ struct ResourceFlags {
     /// per second (kbit, Mbit or Gbit), including protocol headers.
     #[arg(long, value_name = "LIMIT")]
     bandwidth: Option<BandwidthLimit>,
+    /// Compress sessions between the gateway and the agent: off (the default) or zstd
+    ///
+    /// Rows, CSV and JSON then pass a slow link several times faster. Logins and HTTP headers are
+    /// not compressed. Leave it off if the data mixes secrets with text that an attacker can
+    /// choose, because the compressed size can reveal them.
+    #[arg(long, value_name = "ALGORITHM")]
+    compression: Option<Compression>,
     /// How long a session waits for a new tunnel after its own breaks: 0s to 1h, or `default`
     ///
     /// With 0s, the session is reset on both sides, and data that was in flight is not delivered
@@ -300,6 +308,7 @@ impl ResourceFlags {
             max_sessions: self.max_sessions,
             max_session_age: self.max_session_age.clone(),
             bandwidth: self.bandwidth.map(String::from),
+            compression: self.compression,
             resume_timeout: self.resume_timeout.clone(),
             logins: logins.0,
             http: self.http.as_ref().map(Into::into),

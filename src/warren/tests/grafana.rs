@@ -175,6 +175,8 @@ fn expected_unit(expr: &str) -> Option<&'static str> {
     let has = |part: &str| expr.contains(part);
     if has("histogram_quantile") || has("_timestamp_seconds") && has("time()") {
         Some("s")
+    } else if has("_uncompressed_bytes_total") {
+        Some("none")
     } else if has("_bytes_total") || has("_bytes_per_second") {
         Some("Bps")
     } else if has("_bytes") {

@@ -46,6 +46,12 @@ impl View for v1::Session {
         page.field("closed", long_time(self.end_time));
         page.field("caller to target", format_bytes(self.bytes_to_target));
         page.field("target to caller", format_bytes(self.bytes_to_caller));
+        if self.compression_ratio > 0.0 {
+            page.field(
+                "compression ratio",
+                format!("{:.1}", self.compression_ratio),
+            );
+        }
         page.field("outcome", &self.outcome);
         page.field("detail", &self.message);
         page.field("trace ID", &self.trace_id);

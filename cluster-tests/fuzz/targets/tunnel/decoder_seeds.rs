@@ -125,6 +125,7 @@ fn one_of_each() -> Vec<Frame> {
         caller_name: "ann".to_owned(),
         preface: 200,
         public_id: String::new(),
+        offers_compression: false,
     };
     let point = ResumePoint {
         received: 10,

@@ -30,6 +30,8 @@ pub(crate) struct SessionGrant {
     pub(crate) address: Option<IpAddr>,
     service: Option<Box<ServiceGrant>>,
     secrets: Vec<(Name, SecretPolicy)>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_compressed: bool,
 }
 
 /// A service that the agent's config file defines.
@@ -64,6 +66,8 @@ pub(super) enum GrantError {
     LocalService(String),
     #[error("secret `{0}` was deleted, or its policy is now stricter")]
     Secret(Name),
+    #[error("compression was forbidden in the agent's config file")]
+    Compression,
 }
 
 impl SessionGrant {
@@ -101,6 +105,7 @@ impl SessionGrant {
             address: None,
             service: service.map(Box::new),
             secrets,
+            is_compressed: false,
         }
     }
 
@@ -116,6 +121,9 @@ impl SessionGrant {
     pub(super) fn check(&self, rules: CurrentRules<'_>) -> Result<(), GrantError> {
         if rules.is_paused {
             return Err(DialFailure::Paused.into());
+        }
+        if self.is_compressed && !rules.site.allow_compression {
+            return Err(GrantError::Compression);
         }
         let current = rules.group.resources.get(&self.resource);
         if current.is_none_or(|current| current.kind.resource_type().as_str() != self.resource_type)

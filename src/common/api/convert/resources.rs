@@ -99,7 +99,7 @@ resources:
   expect: {target: 'a:1', health_check: {send: PING, expect: PONG}}
   writable: {target: 'a:1', postgres: {user: u, password: {secret: p}}, health_check: {writable: true}}
   ldap: {target: 'a:1', ldap: {user: 'cn=u', password: {secret: p}, implicit_tls: false}}
-  aged: {target: 'a:1', mysql: {user: u, password: {secret: p}}, max_session_age: 90m}
+  aged: {target: 'a:1', mysql: {user: u, password: {secret: p}}, max_session_age: 90m, compression: zstd}
   folder: {folder: invoices}
   commands: {commands: tools}
 ";

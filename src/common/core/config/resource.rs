@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::{
     AgentSelector, ApplicationCheck, HealthCheckMode, LoginProtocol, LoginTarget, Policy, Protocol,
-    ResourceKind, ResourceType, SourceAcl, WhenDown,
+    ResourceKind, ResourceType, SourceAcl, WhenDown, keywords,
     spec::{
         AgentsSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, Spec,
         SpecError, SpecValidator, is_default, read, spec,
@@ -50,12 +50,29 @@ spec! {
         max_session_age: Option<String> = string,
         /// A limit such as `90Mbit`, or `none`.
         bandwidth: Option<String> = string,
+        compression: Option<Compression> = keyword,
         health_check: Option<HealthCheckSpec> = block,
         when_down: Option<WhenDown> = keyword,
         proxy_protocol: Option<bool> = boolean,
         callers: Option<CallerAccess> = non_null_keyword,
         allowed_networks: Vec<String> = networks,
         description: Option<String> = string,
+    }
+}
+
+keywords! {
+    /// How the data of a resource's sessions is compressed between the gateway and the agent.
+    #[derive(Default)]
+    Compression {
+        #[default]
+        Off = "off",
+        Zstd = "zstd",
+    }
+}
+
+impl Compression {
+    pub fn is_on(self) -> bool {
+        self != Self::Off
     }
 }
 
@@ -89,6 +106,7 @@ pub struct Resource {
     pub max_session_age: Option<Duration>,
     /// The limit on the resource's sessions in the whole group.
     pub bandwidth: BandwidthLimit,
+    pub compression: Compression,
 }
 
 /// The levels that added resource settings.
@@ -102,7 +120,8 @@ impl FeatureLevel {
     pub(crate) const NTLM: Self = Self(9);
     pub(crate) const CLIENT_CERTIFICATE: Self = Self(10);
     pub(crate) const SESSION_AGE: Self = Self(14);
-    pub(crate) const NEWEST_RESOURCE_SETTING: Self = Self::SESSION_AGE;
+    pub(crate) const COMPRESSION: Self = Self(15);
+    pub(crate) const NEWEST_RESOURCE_SETTING: Self = Self::COMPRESSION;
 }
 
 impl Resource {
@@ -123,6 +142,7 @@ impl Resource {
             max_sessions: None,
             max_session_age: None,
             bandwidth: BandwidthLimit::default(),
+            compression: Compression::default(),
         }
     }
 
@@ -224,6 +244,7 @@ impl Resource {
         let has_options =
             !self.probe.is_default() || !self.when_down.is_refuse() || self.proxy_protocol;
         match &self.kind {
+            _ if self.compression.is_on() => FeatureLevel::COMPRESSION,
             _ if self.max_session_age.is_some() => FeatureLevel::SESSION_AGE,
             _ if self.application_check.is_some() => FeatureLevel::APPLICATION_CHECKS,
             ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
@@ -372,6 +393,7 @@ fn validate(validator: &mut SpecValidator, mut spec: ResourceSpec) -> Option<Res
         max_sessions: spec.max_sessions.and_then(NonZeroU32::new),
         max_session_age,
         bandwidth: bandwidth.unwrap_or_default(),
+        compression: spec.compression.unwrap_or_default(),
     })
 }
 
@@ -412,6 +434,7 @@ impl From<&Resource> for ResourceSpec {
             max_sessions: resource.max_sessions.map(u32::from),
             max_session_age: resource.max_session_age.map(format_duration),
             bandwidth: resource.bandwidth.to_optional_string(),
+            compression: Some(resource.compression).filter(|setting| setting.is_on()),
             health_check: Some(HealthCheckSpec::from(resource)).filter(|check| !is_default(check)),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
             proxy_protocol: resource.proxy_protocol.then_some(true),

@@ -16,6 +16,7 @@ use super::{
     session_slot::{OpenState, SessionSlot},
 };
 use crate::{
+    compression::FastLinkDetector,
     frame::{OpenRequest, OpenResult, ResetReason},
     machine::{BulkCounts, Bundle, Liveness, SessionIdHasher, Tunnel, TunnelEvent, TunnelKey},
     metrics,
@@ -67,6 +68,7 @@ pub(super) struct BundleState {
     /// The drain with the earliest deadline that either side has announced. A process drains as a
     /// whole.
     pub(super) drain: watch::Sender<Option<PeerDrain>>,
+    pub(super) fast_link: FastLinkDetector,
 }
 
 /// Per-tunnel state outside the state machine.
@@ -121,6 +123,7 @@ impl SharedBundle {
             has_expiry_task: false,
             bulk_counts: None,
             drain: watch::Sender::new(None),
+            fast_link: FastLinkDetector::default(),
         };
         Arc::new(Self {
             state: Mutex::new(state),

@@ -15,9 +15,11 @@ use super::{
     IncomingSession, OpenError, PendingOpen, SessionError, SessionStream, TunnelSignals,
     bundle_state::{SharedBundle, now},
     session_slot::SessionSlot,
+    stream::CompressedSession,
     tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
+    TunnelRole,
     frame::{CloseReason, Hello, OpenRequest, ResetReason},
     machine::{Liveness, Tunnel},
     metrics,
@@ -161,11 +163,16 @@ impl TunnelHandle {
             }
             // Allocated under the lock, so that IDs increase on every tunnel.
             let session = NEXT_SESSION_ID.fetch_add(1, Relaxed);
+            let compressed = CompressedSession::for_request(TunnelRole::Gateway, &request);
             match state.bundle.open(key, session, request, now()) {
                 Ok(()) => {
                     let slot = SessionSlot::default();
-                    let stream =
-                        SessionStream::new(self.shared.clone(), session, slot.meter.clone());
+                    let stream = SessionStream::new(
+                        self.shared.clone(),
+                        session,
+                        slot.meter.clone(),
+                        compressed,
+                    );
                     state.slots.insert(session, slot);
                     Ok((stream, PendingOpen::new(self.shared.clone(), session)))
                 }

@@ -14,10 +14,11 @@ use super::{
     SessionError, SessionStream, TunnelClosed,
     bundle_state::{SharedBundle, now},
     session_slot::OpenState,
+    stream::CompressedSession,
 };
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::RecvOutcome,
+    machine::{RecvOutcome, TunnelRole},
     metrics,
 };
 
@@ -201,7 +202,8 @@ impl IncomingSession {
             state.bundle.accept(session);
             state.slots.entry(session).or_default().meter.clone()
         });
-        SessionStream::new(shared, session, meter)
+        let compressed = CompressedSession::for_request(TunnelRole::Agent, &self.request);
+        SessionStream::new(shared, session, meter, compressed)
     }
 
     /// Rejects the session with a reason. `result` must not be [`OpenResult::Ok`].

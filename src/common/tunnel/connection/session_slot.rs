@@ -19,6 +19,7 @@ use crate::frame::OpenResult;
 pub struct SessionMeter {
     pub(super) sent: AtomicU64,
     pub(super) received: AtomicU64,
+    pub(super) compressed: AtomicU64,
     pub(super) finished: AtomicBool,
 }
 
@@ -31,6 +32,12 @@ impl SessionMeter {
     /// Bytes delivered to the application.
     pub fn received(&self) -> u64 {
         self.received.load(Relaxed)
+    }
+
+    /// The bytes that [`Self::sent`] and [`Self::received`] together took in the tunnel, or 0 if the
+    /// session does not use compression.
+    pub fn compressed(&self) -> u64 {
+        self.compressed.load(Relaxed)
     }
 
     /// Whether the application has closed its sending direction.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::oneshot,
@@ -26,6 +27,10 @@ use crate::{
     machine::{RecvOutcome, SessionSendError},
     shaper::{ShapedFlow, ShaperPair},
 };
+
+mod compressed;
+
+pub(super) use compressed::CompressedSession;
 
 /// Maximum bytes returned by one read, so that a session cannot starve other tasks.
 const MAX_RECV_SIZE: usize = 64 * 1024;
@@ -72,6 +77,7 @@ pub struct SessionStream {
     session: u64,
     meter: Arc<SessionMeter>,
     flows: Option<Box<SessionFlows>>,
+    compressed: Option<Box<Mutex<CompressedSession>>>,
 }
 
 /// The bandwidth limits of a session's two directions.
@@ -82,12 +88,18 @@ struct SessionFlows {
 }
 
 impl SessionStream {
-    pub(super) fn new(shared: Arc<SharedBundle>, session: u64, meter: Arc<SessionMeter>) -> Self {
+    pub(super) fn new(
+        shared: Arc<SharedBundle>,
+        session: u64,
+        meter: Arc<SessionMeter>,
+        compressed: Option<CompressedSession>,
+    ) -> Self {
         Self {
             shared,
             session,
             meter,
             flows: None,
+            compressed: compressed.map(|state| Box::new(Mutex::new(state))),
         }
     }
 
@@ -124,11 +136,38 @@ impl SessionStream {
         Poll::Ready(allowance.min(max))
     }
 
-    fn record_received(&self, count: usize) {
-        self.meter.received.fetch_add(count as u64, Relaxed);
+    fn consume_recv_allowance(&self, count: usize) {
         if let Some(flows) = self.flows.as_ref().filter(|flows| flows.recv.is_limited()) {
             flows.recv.consume(count);
         }
+    }
+
+    /// Receives up to `max` bytes as they were in the tunnel. Returns `None` at EOF.
+    fn poll_recv_wire(
+        &self,
+        state: &mut BundleState,
+        cx: &Context<'_>,
+        max: usize,
+    ) -> Poll<Result<Option<Bytes>, SessionError>> {
+        let max = ready!(self.poll_recv_turn(state, cx, max));
+        match state.bundle.recv(self.session, max, now()) {
+            RecvOutcome::Bytes(bytes) => {
+                self.consume_recv_allowance(bytes.len());
+                Poll::Ready(Ok(Some(bytes)))
+            }
+            RecvOutcome::Finished => Poll::Ready(Ok(None)),
+            RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+            RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
+        }
+    }
+
+    /// Records that the application gets `data`, or EOF.
+    fn record_read(&self, state: &mut BundleState, data: Option<&Bytes>) {
+        self.report_first_read(state, || {
+            data.cloned().map_or(FirstRead::Eof, FirstRead::Data)
+        });
+        let count = data.map_or(0, Bytes::len);
+        self.meter.received.fetch_add(count as u64, Relaxed);
     }
 
     /// Passes the result of a read to [`Self::watch_first_read`], if it is the first.
@@ -228,6 +267,9 @@ impl SessionStream {
     /// Cancel safe.
     pub async fn peek_first_read(&self) -> FirstRead {
         let peek = poll_fn(|cx| {
+            if let Some(compressed) = &self.compressed {
+                return self.poll_peek_compressed(cx, compressed);
+            }
             self.shared.with_session(self.session, |state| {
                 if let Some(bytes) = state
                     .bundle
@@ -278,6 +320,9 @@ impl SessionStream {
         max: usize,
         out: &mut VecDeque<Bytes>,
     ) -> Poll<Result<bool, SessionError>> {
+        if let Some(compressed) = &self.compressed {
+            return self.poll_recv_many_compressed(cx, compressed, max, out);
+        }
         self.shared.with_session(self.session, |state| {
             let max = ready!(self.poll_recv_turn(state, cx, max));
             let mut count = 0;
@@ -296,7 +341,8 @@ impl SessionStream {
                 }
             };
             if count > 0 {
-                self.record_received(count);
+                self.meter.received.fetch_add(count as u64, Relaxed);
+                self.consume_recv_allowance(count);
                 return Poll::Ready(Ok(true));
             }
             match last {
@@ -337,21 +383,13 @@ impl SessionStream {
         cx: &mut Context<'_>,
         max: usize,
     ) -> Poll<Result<Option<Bytes>, SessionError>> {
+        if let Some(compressed) = &self.compressed {
+            return self.poll_recv_compressed(cx, compressed, max);
+        }
         self.shared.with_session(self.session, |state| {
-            let max = ready!(self.poll_recv_turn(state, cx, max));
-            match state.bundle.recv(self.session, max, now()) {
-                RecvOutcome::Bytes(bytes) => {
-                    self.report_first_read(state, || FirstRead::Data(bytes.clone()));
-                    self.record_received(bytes.len());
-                    Poll::Ready(Ok(Some(bytes)))
-                }
-                RecvOutcome::Finished => {
-                    self.report_first_read(state, || FirstRead::Eof);
-                    Poll::Ready(Ok(None))
-                }
-                RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
-                RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
-            }
+            let data = ready!(self.poll_recv_wire(state, cx, max))?;
+            self.record_read(state, data.as_ref());
+            Poll::Ready(Ok(data))
         })
     }
 
@@ -368,6 +406,12 @@ impl SessionStream {
     ) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
+        }
+        if let Some(compressed) = &self.compressed {
+            let take = |count| bytes.slice(..count);
+            let count = ready!(self.poll_send_compressed(cx, compressed, bytes.len(), take))?;
+            bytes.advance(count);
+            return Poll::Ready(Ok(count));
         }
         if let Some(flow) = self.limited_send_flow() {
             let count =
@@ -459,8 +503,10 @@ impl SessionStream {
         self.finish();
         let mut previous = u64::MAX;
         loop {
-            let discard_all = async { while let Ok(Some(_)) = self.recv_bytes().await {} };
-            if timeout(CLOSE_PROGRESS_TIMEOUT, discard_all).await.is_ok() {
+            if timeout(CLOSE_PROGRESS_TIMEOUT, self.discard_input())
+                .await
+                .is_ok()
+            {
                 return;
             }
             let unread = self.unacknowledged();
@@ -469,6 +515,32 @@ impl SessionStream {
             }
             previous = unread;
         }
+    }
+
+    /// Like [`Self::close_gracefully`], but waits for as long as the peer has data to read. A whole
+    /// response may fit in the window, and its reader may pause.
+    pub async fn close_after_delivery(self) {
+        self.finish();
+        while timeout(CLOSE_PROGRESS_TIMEOUT, self.discard_input())
+            .await
+            .is_err()
+            && self.unacknowledged() > 0
+        {}
+    }
+
+    /// Discards input until EOF or a reset. It is not decompressed, because a window of compressed
+    /// data can expand to gigabytes. Do not read from the session afterward.
+    pub async fn discard_input(&self) {
+        let recv = |cx: &mut Context<'_>| {
+            self.shared.with_session(self.session, |state| {
+                let data = ready!(self.poll_recv_wire(state, cx, MAX_RECV_SIZE))?;
+                if self.compressed.is_none() {
+                    self.record_read(state, data.as_ref());
+                }
+                Poll::Ready(Ok::<_, SessionError>(data))
+            })
+        };
+        while let Ok(Some(_)) = poll_fn(recv).await {}
     }
 
     /// Resolves when the session is reset, for use while neither reading nor writing. Only one task
@@ -603,6 +675,9 @@ impl AsyncWrite for SessionStream {
             }
             Bytes::from(bytes)
         };
+        if let Some(compressed) = &self.compressed {
+            return self.poll_send_compressed(cx, compressed, length, copy_front);
+        }
         if let Some(flow) = self.limited_send_flow() {
             return self.poll_send_shaped(cx, flow, length, copy_front);
         }

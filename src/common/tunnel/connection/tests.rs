@@ -26,6 +26,8 @@ use crate::{
     websocket::{self, Opcode, WebSocketSide},
 };
 
+mod compression;
+
 const SECOND: Duration = Duration::from_secs(1);
 
 struct TunnelPair {

@@ -164,6 +164,8 @@ codes! {
         /// The session was closed between transactions, and all of its data has been delivered.
         /// Only the client has not closed its side.
         Retired = 11 "retired",
+        /// The session's compressed data could not be decoded.
+        CorruptData = 12 "corrupt_data",
     }
 }
 

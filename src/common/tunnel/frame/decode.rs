@@ -291,6 +291,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
                 caller_name,
                 preface,
                 public_id,
+                offers_compression,
             } = f.read_extensions()?;
             let request = OpenRequest {
                 kind,
@@ -303,6 +304,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
                 caller_name,
                 preface,
                 public_id,
+                offers_compression,
             };
             Frame::Open { session, request }
         }

@@ -146,6 +146,9 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
         let id = truncate_utf8(&request.public_id, MAX_PUBLIC_ID_LEN);
         put_extension(out, extension_type_codes::PUBLIC_ID, id.as_bytes());
     }
+    if request.offers_compression {
+        put_extension(out, extension_type_codes::COMPRESSION, &[]);
+    }
 }
 
 fn put_preface(out: &mut BytesMut, preface: u16) {

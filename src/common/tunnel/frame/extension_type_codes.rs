@@ -9,3 +9,5 @@ pub(super) const CALLER_NAME: u16 = 1;
 pub(super) const PREFACE: u16 = 2;
 /// Type code of the extension field that holds the session's public ID, as UTF-8.
 pub(super) const PUBLIC_ID: u16 = 3;
+/// Type code of the extension field that offers compression. Its value is empty.
+pub(super) const COMPRESSION: u16 = 4;

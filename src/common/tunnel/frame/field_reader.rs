@@ -19,6 +19,7 @@ pub(super) struct Extensions {
     pub(super) caller_name: String,
     pub(super) preface: u16,
     pub(super) public_id: String,
+    pub(super) offers_compression: bool,
 }
 
 impl<'a> FieldReader<'a> {
@@ -89,6 +90,7 @@ impl<'a> FieldReader<'a> {
                     extensions.public_id =
                         self.decode_string(value, "public_id", MAX_PUBLIC_ID_LEN)?;
                 }
+                extension_type_codes::COMPRESSION => extensions.offers_compression = true,
                 _ => {}
             }
         }

@@ -34,6 +34,10 @@ pub struct OpenRequest {
     /// The ID by which callers and operators know the session, for logs. May be empty. At most
     /// [`MAX_PUBLIC_ID_LEN`](super::MAX_PUBLIC_ID_LEN) bytes.
     pub public_id: String,
+    /// The data after the preface consists of [blocks](crate::compression), which are compressed
+    /// once the agent [agrees](crate::SessionStream::start_compression). The agent must read the
+    /// preface before it accepts the session.
+    pub offers_compression: bool,
 }
 
 impl OpenRequest {
@@ -64,6 +68,7 @@ impl OpenRequest {
             caller_name: String::new(),
             preface: 0,
             public_id: String::new(),
+            offers_compression: false,
         }
     }
 }

@@ -81,6 +81,7 @@ fn frame() -> impl Strategy<Value = Frame> {
                     caller_name: caller.1,
                     preface: caller.2,
                     public_id: "7".repeat(usize::from(caller.2 % 65)),
+                    offers_compression: caller.2 % 2 == 1,
                 },
             },
         );

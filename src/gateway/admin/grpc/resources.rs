@@ -476,6 +476,7 @@ fn settings_to_proto(resource: &Resource) -> v1::Resource {
     spec.target.get_or_insert_default();
     spec.description.get_or_insert_default();
     spec.when_down.get_or_insert_default();
+    spec.compression.get_or_insert_default();
     spec.proxy_protocol.get_or_insert_default();
     v1::Resource::from_spec(&spec)
         .inspect_err(|error| error!(%error, "failed to encode the settings of a resource"))

@@ -290,6 +290,7 @@ impl SessionOpener<'_> {
             caller_name: recorder.caller_name(),
             preface: preface_len(options.preface),
             public_id: recorder.public_id(),
+            offers_compression: chosen.has_compression,
             ..OpenRequest::resource(chosen.session.resource.as_str())
         };
         let timeout = options.open_timeout + self.dispatcher.limits.response_grace;

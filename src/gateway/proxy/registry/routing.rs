@@ -95,6 +95,7 @@ pub(crate) struct ChosenAgent {
     pub(crate) min_revision: Revision,
     /// The resource's own resume timeout, if it has one.
     pub(crate) resume_timeout: Option<Duration>,
+    pub(crate) has_compression: bool,
     /// The resource's and the group's shapers, if either has an inbound bandwidth limit.
     pub(crate) shapers: Option<(ShaperPair, ShaperPair)>,
 }
@@ -303,6 +304,7 @@ impl GroupEntryState {
             targets: known.serving_targets(view.installed_revision),
             min_revision,
             resume_timeout: known.resource.resume_timeout,
+            has_compression: known.resource.compression.is_on(),
             // The gateway that has the tunnel paces the session.
             shapers: self.pacing.shapers_for(resource).filter(|_| !is_remote),
         }))

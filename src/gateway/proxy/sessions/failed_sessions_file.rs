@@ -119,6 +119,7 @@ mod tests {
             targets: Default::default(),
             opened: SystemTime::now(),
             closed: Some(SystemTime::now()),
+            compressed_bytes: None,
             bytes_up: 1,
             bytes_down: u64::MAX,
             outcome,

@@ -1,6 +1,6 @@
 //! The record and byte counters of a session that has not ended yet.
 
-use std::sync::Arc;
+use std::{num::NonZeroU64, sync::Arc};
 
 use warren_core::{id::GroupId, trace::SpanId};
 use warren_tunnel::SessionMeter;
@@ -25,6 +25,7 @@ pub(super) struct ActiveSession {
     /// Bytes sent to the target and to the caller by earlier requests on a reused session. They are
     /// excluded from this record.
     pub(super) bytes_before_reuse: (u64, u64),
+    pub(super) compressed_bytes_before_reuse: u64,
     /// Bytes sent to the target and to the caller that have already been added to the metrics.
     pub(super) bytes_in_metrics: (u64, u64),
     /// Whether the traffic history has counted the session as new.
@@ -71,6 +72,7 @@ impl ActiveSession {
         SessionRecord {
             bytes_up,
             bytes_down,
+            compressed_bytes: self.compressed_bytes(),
             ..(*self.record).clone()
         }
     }
@@ -93,6 +95,10 @@ impl ActiveSession {
             )
         };
         self.meter.as_ref().map_or((0, 0), count)
+    }
+
+    pub(super) fn compressed_bytes(&self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.meter.as_ref()?.compressed() - self.compressed_bytes_before_reuse)
     }
 
     /// Adds the bytes transferred since the last call to the metrics, and returns them.

@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
+    num::NonZeroU64,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -40,6 +41,9 @@ pub struct SessionRecord {
     pub bytes_up: u64,
     /// Bytes sent from the target to the caller.
     pub bytes_down: u64,
+    /// The bytes that both directions took in the agent's tunnel, if the resource has compression.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compressed_bytes: Option<NonZeroU64>,
     pub outcome: SessionOutcome,
     /// A human-readable explanation of the outcome.
     pub detail: String,
@@ -66,6 +70,12 @@ pub(crate) struct SessionUsage {
 }
 
 impl SessionRecord {
+    /// The size of the session's data divided by its size in the tunnel.
+    pub fn compression_ratio(&self) -> Option<f64> {
+        let compressed = self.compressed_bytes?.get();
+        Some((self.bytes_up + self.bytes_down) as f64 / compressed as f64)
+    }
+
     /// Creates the record of a caller that has just connected.
     pub(super) fn new(id: u64, key: ResourceKey, caller: SocketAddr, trace: [u8; 16]) -> Self {
         Self {
@@ -81,6 +91,7 @@ impl SessionRecord {
             closed: None,
             bytes_up: 0,
             bytes_down: 0,
+            compressed_bytes: None,
             outcome: SessionOutcome::Open,
             detail: String::new(),
             attempts: Vec::new(),

@@ -133,6 +133,7 @@ impl SessionRecorder {
         self.update_and_emit_attempt_spans(|active| {
             active.push_attempt(attempt);
             active.bytes_before_reuse = (meter.sent(), meter.received());
+            active.compressed_bytes_before_reuse = meter.compressed();
             active.meter = Some(meter);
         });
     }
@@ -201,6 +202,7 @@ impl SessionRecorder {
             return;
         };
         (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
+        active.record.compressed_bytes = active.compressed_bytes();
         let request = &active.record.detail;
         let detail = if detail.starts_with(request) {
             detail

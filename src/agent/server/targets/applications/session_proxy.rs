@@ -210,7 +210,7 @@ impl HttpSessionProxy {
         }
         let upgrade = self.state.lock().upgrade.take();
         let Some(upgrade) = upgrade else {
-            session.close_gracefully().await;
+            session.close_after_delivery().await;
             return SpliceOutcome::Finished;
         };
         let copy = async {

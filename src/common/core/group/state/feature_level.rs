@@ -212,6 +212,7 @@ mod tests {
         let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
         assert_eq!(put("http", mtls), 10);
         assert_eq!(put("health_check", json!({ "path": "/" })), 12);
+        assert_eq!(put("compression", json!("zstd")), 15);
         let login = json!({ "user": "app", "password": { "secret": "db" } });
         let aged = json!({ "target": "db:1", "postgres": login, "max_session_age": "1h" });
         assert_eq!(

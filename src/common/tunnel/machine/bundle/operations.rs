@@ -148,6 +148,19 @@ impl Bundle {
             })
     }
 
+    /// Like [`Self::send`], but queues all of `bytes`, even beyond the queue's limit.
+    pub(crate) fn send_all(&mut self, id: u64, mut bytes: Bytes) -> Result<(), SessionSendError> {
+        self.send(id, &mut bytes)?;
+        if !bytes.is_empty()
+            && let Some(buffers) = self.buffers_mut(id)
+        {
+            buffers.push(&mut bytes, usize::MAX);
+            // Schedules the rest.
+            self.send(id, &mut bytes)?;
+        }
+        Ok(())
+    }
+
     /// See [`Tunnel::recv`].
     pub fn recv(&mut self, id: u64, max: usize, now: Instant) -> RecvOutcome {
         match self.locate_session(id) {

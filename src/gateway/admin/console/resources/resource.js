@@ -93,6 +93,7 @@ function details(resource, group) {
     [t`Session limit`, resource.max_sessions],
     [t`Maximum session age`, resource.max_session_age],
     [t`Bandwidth limit`, resource.bandwidth],
+    [t`Compression`, resource.compression === 'zstd' && 'zstd'],
     [t`Last changed`, t`Revision ${resource.revision}`],
     ...metadataFacts({ ...resource, display_name: '' }),
   ]);

@@ -74,6 +74,7 @@ const details = (session) => [
     [t`Group`, session.group && el('a', { href: href('groups', session.group) }, session.group)],
     [t`Sent`, formatBytes(session.bytes_to_target)],
     [t`Received`, formatBytes(session.bytes_to_caller)],
+    [t`Compression ratio`, session.compression_ratio > 0 && session.compression_ratio.toFixed(1)],
   ]),
   el('div', {}, el('small', {}, t`Trace ID`), copyableText(session.trace_id, t`trace ID`)),
 ];

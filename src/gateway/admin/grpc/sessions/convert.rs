@@ -29,6 +29,7 @@ impl GatewayHandles {
             self.agent_names(record.group)
         };
         let mut session = Session {
+            compression_ratio: record.compression_ratio().unwrap_or_default(),
             group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
             resource: record.resource.to_string(),
             caller_address: record.caller.to_string(),

@@ -42,6 +42,7 @@ fn traced_session(outcome: SessionOutcome, attempts: Vec<SessionAttempt>) -> Tra
         targets: Default::default(),
         opened,
         closed: Some(opened + Duration::from_secs(1)),
+        compressed_bytes: None,
         bytes_up: 5,
         bytes_down: 7,
         outcome,
