@@ -17,6 +17,7 @@ use dav_server::{
         FsStream, OpenOptions as DavOptions, ReadDirMeta,
     },
 };
+use futures_util::{StreamExt, stream};
 use hyper::StatusCode;
 use tokio::{
     fs::File,
@@ -29,6 +30,9 @@ use super::{
     TempFile, UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata,
     is_reserved_temp_name, modified_time, remove_temp_if_abandoned, to_fs_error,
 };
+
+/// The number of entries in a listing whose properties are read, and that are sent, at a time.
+pub(crate) const LISTING_BATCH_SIZE: usize = 128;
 
 impl FolderFs {
     fn wrap_file(
@@ -60,6 +64,37 @@ impl FolderFs {
         let should_clean = self.writable;
         self.run_blocking(path, move |dir, path| read_entries(dir, path, should_clean))
             .await
+    }
+
+    /// Reads the dead properties of `batch`, which are entries of the directory `path`. dav-server
+    /// requests each property of each entry separately, which would take a blocking task each time.
+    async fn prefetch_properties(&self, path: &DavPath, batch: &[ListedEntry]) {
+        let Some(listing) = &self.listing else {
+            return;
+        };
+        let names: Vec<_> = batch.iter().map(|entry| entry.name.clone()).collect();
+        let read = self.run_blocking(path, |dir, path| {
+            let dir = dir.open_dir(path)?;
+            let properties = names.into_iter().map(|name| {
+                // A file that cannot be opened is listed without them.
+                let properties = dead_properties::get_all(&dir, name.as_ref());
+                (name, properties.unwrap_or_default())
+            });
+            Ok(properties.collect())
+        });
+        let properties = read.await.unwrap_or_default();
+        listing.lock().properties = properties;
+    }
+
+    async fn load_properties(&self, path: &DavPath) -> FsResult<Vec<DavProp>> {
+        let prefetched = self.listing.as_ref().and_then(|listing| {
+            let name = path.as_rel_ospath().file_name()?;
+            listing.lock().properties.get(name).cloned()
+        });
+        match prefetched {
+            Some(properties) => Ok(properties),
+            None => self.run_blocking(path, dead_properties::get_all).await,
+        }
     }
 }
 
@@ -137,15 +172,27 @@ impl DavFileSystem for FolderFs {
             let prefetched = self
                 .listing
                 .as_ref()
-                .map(|listing| std::mem::take(&mut *listing.lock()));
+                .map(|listing| std::mem::take(&mut listing.lock().entries));
             let entries = match prefetched {
                 Some(entries) => entries,
                 None => self.list_dir(path).await?,
             };
-            let entries = entries
-                .into_iter()
+            let fs = self.clone();
+            let path = path.clone();
+            let batches = stream::iter(entries)
+                .chunks(LISTING_BATCH_SIZE)
+                .then(move |batch| {
+                    let fs = fs.clone();
+                    let path = path.clone();
+                    async move {
+                        fs.prefetch_properties(&path, &batch).await;
+                        stream::iter(batch)
+                    }
+                });
+            let entries = batches
+                .flatten()
                 .map(|entry| Ok(Box::new(entry) as Box<dyn DavDirEntry>));
-            Ok(Box::pin(tokio_stream::iter(entries)) as FsStream<_>)
+            Ok(Box::pin(entries) as FsStream<_>)
         })
     }
 
@@ -212,15 +259,23 @@ impl DavFileSystem for FolderFs {
         path: &'a DavPath,
         with_content: bool,
     ) -> FsFuture<'a, Vec<DavProp>> {
-        Box::pin(self.run_blocking(path, move |dir, path| {
-            dead_properties::get_all(dir, path, with_content)
-        }))
+        Box::pin(async move {
+            let mut properties = self.load_properties(path).await?;
+            for property in &mut properties {
+                property.xml.take_if(|_| !with_content);
+            }
+            Ok(properties)
+        })
     }
 
     fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
-        Box::pin(self.run_blocking(path, move |dir, path| {
-            dead_properties::get_one(dir, path, &property)
-        }))
+        Box::pin(async move {
+            let properties = self.load_properties(path).await?;
+            let found = properties
+                .into_iter()
+                .find(|other| other.name == property.name && other.namespace == property.namespace);
+            found.and_then(|found| found.xml).ok_or(FsError::NotFound)
+        })
     }
 }
 
@@ -363,8 +418,8 @@ impl ListedEntry {
     /// Converts a directory entry for a listing. Returns `None` if it is hidden or has just been
     /// removed.
     fn from_dir_entry(entry: &DirEntry) -> io::Result<Option<Self>> {
-        let name = entry.file_name().into_encoded_bytes();
-        if is_reserved_temp_name(&name) {
+        let name = entry.file_name();
+        if is_reserved_temp_name(name.as_encoded_bytes()) {
             return Ok(None);
         }
         match entry.metadata() {
@@ -380,7 +435,7 @@ impl ListedEntry {
 
 impl DavDirEntry for ListedEntry {
     fn name(&self) -> Vec<u8> {
-        self.name.clone()
+        self.name.as_encoded_bytes().to_vec()
     }
 
     fn metadata(&self) -> FsFuture<'_, Box<dyn DavMetaData>> {

@@ -32,7 +32,7 @@ impl DeadProperty {
         self.name == other.name && self.namespace == other.namespace
     }
 
-    fn into_dav_prop(self, with_content: bool) -> DavProp {
+    fn into_dav_prop(self) -> DavProp {
         let Self {
             namespace,
             name,
@@ -43,23 +43,16 @@ impl DeadProperty {
             name,
             prefix,
             namespace,
-            xml: with_content.then(|| xml.into_bytes()),
+            xml: Some(xml.into_bytes()),
         }
     }
 }
 
-pub(crate) fn get_all(dir: &Dir, path: &Path, with_content: bool) -> io::Result<Vec<DavProp>> {
+pub(crate) fn get_all(dir: &Dir, path: &Path) -> io::Result<Vec<DavProp>> {
     Ok(read(dir, path)?
         .into_iter()
-        .map(|property| property.into_dav_prop(with_content))
+        .map(DeadProperty::into_dav_prop)
         .collect())
-}
-
-pub(crate) fn get_one(dir: &Dir, path: &Path, name: &DavProp) -> io::Result<Vec<u8>> {
-    let found = read(dir, path)?
-        .into_iter()
-        .find(|property| property.has_same_name(name));
-    Ok(found.ok_or(io::ErrorKind::NotFound)?.xml.into_bytes())
 }
 
 /// Applies a `PROPPATCH` request atomically. Each change sets (`true`) or removes (`false`) one
@@ -156,8 +149,13 @@ pub(crate) mod attribute {
     }
 
     pub(crate) fn get(dir: &Dir, path: &Path, name: &str) -> io::Result<Vec<u8>> {
+        let file = open(dir, path)?;
+        // Most files have no attribute, and need no buffer here or in the kernel.
+        if fgetxattr(&file, name, &mut [0_u8; 0]) == Err(NO_ATTRIBUTE) {
+            return Ok(Vec::new());
+        }
         let mut text = vec![0; MAX_ATTRIBUTE_SIZE];
-        match fgetxattr(open(dir, path)?, name, &mut text) {
+        match fgetxattr(&file, name, &mut text) {
             Ok(length) => text.truncate(length),
             Err(NO_ATTRIBUTE | Errno::NOTSUP) => text.clear(),
             Err(error) => return Err(error.into()),

@@ -10,7 +10,8 @@
 //! place.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
+    ffi::OsString,
     fmt, io,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
@@ -26,7 +27,7 @@ use cap_std::{
 use dav_server::{
     DavHandler, DavMethodSet,
     davpath::DavPath,
-    fs::{DavMetaData, FsError, FsResult},
+    fs::{DavMetaData, DavProp, FsError, FsResult},
 };
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Request, Response, body::Incoming};
@@ -361,7 +362,7 @@ struct FolderFs {
     /// Why a WebDAV `PUT` was refused. dav-server passes on only a status.
     upload_error: Arc<OnceLock<UploadError>>,
     /// The directory listing that has been read in advance for a `PROPFIND`.
-    listing: Option<Arc<Mutex<Vec<ListedEntry>>>>,
+    listing: Option<Arc<Mutex<PropfindListing>>>,
 }
 
 #[derive(Debug, Error)]
@@ -372,9 +373,16 @@ enum UploadError {
     ChecksumMismatch(&'static str),
 }
 
+#[derive(Debug, Default)]
+struct PropfindListing {
+    entries: Vec<ListedEntry>,
+    /// The dead properties of the batch of entries that is being sent, by name.
+    properties: HashMap<OsString, Vec<DavProp>>,
+}
+
 #[derive(Debug)]
 struct ListedEntry {
-    name: Vec<u8>,
+    name: OsString,
     info: FileInfo,
 }
 
@@ -536,7 +544,11 @@ fn is_reserved_temp_name(name: &[u8]) -> bool {
 /// Returns the metadata of a regular file or directory. Pipes and devices are reported as not
 /// found.
 fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
-    let metadata = dir.metadata(path)?;
+    // Following links within the folder takes three system calls instead of one.
+    let mut metadata = dir.symlink_metadata(path)?;
+    if metadata.is_symlink() {
+        metadata = dir.metadata(path)?;
+    }
     if metadata.is_dir() || metadata.is_file() {
         Ok(metadata)
     } else {

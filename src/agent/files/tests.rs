@@ -38,6 +38,19 @@ pub(crate) async fn send_request_to(
     headers: &[(&str, &str)],
     body: &str,
 ) -> (StatusCode, String) {
+    let response = open_response(handler, method, path, headers, body).await;
+    let status = response.status();
+    let text = response.into_body().collect().await.unwrap().to_bytes();
+    (status, String::from_utf8(text.to_vec()).unwrap())
+}
+
+async fn open_response(
+    handler: FolderHandler,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Response<Incoming> {
     let service = service_fn(move |request| {
         let handler = handler.clone();
         async move { Ok::<_, Infallible>(handler.handle("drop", request).await) }
@@ -47,7 +60,7 @@ pub(crate) async fn send_request_to(
         server::conn::http1::Builder::new().serve_connection(TokioIo::new(server_io), service);
     tokio::spawn(async move { drop(serving.await) });
     let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
-    let connection = tokio::spawn(connection);
+    tokio::spawn(connection);
     let request = Request::builder()
         .method(method)
         .uri(path)
@@ -58,12 +71,7 @@ pub(crate) async fn send_request_to(
     let request = request
         .body(Full::new(Bytes::from(body.to_owned())))
         .unwrap();
-    let response = sender.send_request(request).await.unwrap();
-    let status = response.status();
-    let text = response.into_body().collect().await.unwrap().to_bytes();
-    drop(sender);
-    connection.await.unwrap().unwrap();
-    (status, String::from_utf8(text.to_vec()).unwrap())
+    sender.send_request(request).await.unwrap()
 }
 
 pub(crate) fn folder_config(path: &Path, writable: bool) -> FolderConfig {
@@ -339,6 +347,58 @@ async fn listing_keeps_an_upload_that_has_just_been_given_an_old_time() {
             .is_empty()
     );
     upload.persist().unwrap();
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn listing_reads_properties_once_and_is_sent_in_batches() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    let count = 2 * dav_fs::LISTING_BATCH_SIZE;
+    for number in 0..count {
+        fs::write(temp.path().join(format!("{number:03}")), "").unwrap();
+    }
+    let marked = ["001".to_owned(), format!("{:03}", count - 1)];
+    for name in &marked {
+        let body = format!(
+            "<propertyupdate xmlns='DAV:'><set><prop><displayname>is-{name}</displayname></prop></set></propertyupdate>"
+        );
+        send_request(&folder, "PROPPATCH", &format!("/{name}"), &body).await;
+    }
+    let handler = folder.create_handler(Arc::default()).unwrap();
+    let response = open_response(handler.clone(), "PROPFIND", "/", &[], "").await;
+    let mut body = response.into_body();
+    let mut chunks = Vec::new();
+    while let Some(frame) = body.frame().await {
+        chunks.push(frame.unwrap().into_data().unwrap());
+    }
+    assert!(chunks.len() < count / 4, "{} chunks", chunks.len());
+    let text = String::from_utf8(chunks.concat()).unwrap();
+    let entries = text
+        .split("<D:href>/")
+        .filter(|entry| entry.contains(">is-"));
+    let found: Vec<_> = entries
+        .map(|entry| [&entry[..3], text_after(entry, ">is-")])
+        .collect();
+    assert_eq!(found, marked.each_ref().map(|name| [name.as_str(); 2]));
+
+    let mut files = handler.fs;
+    let root = DavPath::new("/").unwrap();
+    let entries = files.list_dir(&root).await.unwrap();
+    let listing = PropfindListing {
+        entries,
+        ..PropfindListing::default()
+    };
+    files.listing = Some(Arc::new(Mutex::new(listing)));
+    let mut entries = files.read_dir(&root, ReadDirMeta::Data).await.unwrap();
+    assert!(futures_util::StreamExt::next(&mut entries).await.is_some());
+    fs::remove_file(temp.path().join("001")).unwrap();
+    let path = DavPath::new("/001").unwrap();
+    assert_eq!(
+        files.get_props(&path, true).await.unwrap().len(),
+        1,
+        "the file was read again"
+    );
 }
 
 #[tokio::test]

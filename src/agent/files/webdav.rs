@@ -1,14 +1,15 @@
 //! Serves WebDAV requests (RFC 4918) through dav-server, adding request validation and descriptive
 //! errors.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath, fs::FsError};
-use http_body_util::{BodyExt, Collected, Full, Limited};
+use futures_util::stream;
+use http_body_util::{BodyExt, Collected, Full, Limited, StreamBody};
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
-    body::Incoming,
+    body::{Frame, Incoming},
     header::{self, HeaderName, HeaderValue},
 };
 use parking_lot::Mutex;
@@ -17,8 +18,10 @@ use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
-    DeclaredChecksum, FolderFs, FolderHandler, FolderResponse, RequestLocks, UploadError,
+    DeclaredChecksum, FolderFs, FolderHandler, FolderResponse, PropfindListing, RequestLocks,
+    UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
+    dav_fs::LISTING_BATCH_SIZE,
     mark_as_error, modified_time,
 };
 
@@ -71,7 +74,13 @@ pub(crate) async fn handle_request(
     // dav-server would report an unreadable directory as empty.
     if let Some(path) = listed_path(&request) {
         match files.list_dir(&path).await {
-            Ok(entries) => files.listing = Some(Arc::new(Mutex::new(entries))),
+            Ok(entries) => {
+                let listing = PropfindListing {
+                    entries,
+                    ..PropfindListing::default()
+                };
+                files.listing = Some(Arc::new(Mutex::new(listing)));
+            }
             // The path may be a file.
             Err(FsError::NotFound) => {}
             Err(FsError::Forbidden) => {
@@ -88,6 +97,7 @@ pub(crate) async fn handle_request(
             }
         }
     }
+    let is_listing = files.listing.is_some();
     let copy_move = match (copy_move_kind(&request), DavPath::new(request.uri().path())) {
         (Some(kind), Ok(source)) => Some(CopyMoveFs::new(files.clone(), source, kind)),
         (Some(_), Err(_)) => return error_response(StatusCode::BAD_REQUEST, "invalid path"),
@@ -171,9 +181,22 @@ pub(crate) async fn handle_request(
         ),
         None => match describe_status(response.status(), &method) {
             Some(message) => error_response(response.status(), message),
+            None if is_listing && response.status().is_success() => join_chunks(response),
             None => response.map(BodyExt::boxed_unsync),
         },
     }
+}
+
+/// Joins the chunks of a listing. dav-server produces one per entry, and each costs CPU per hop.
+fn join_chunks(response: Response<DavBody>) -> FolderResponse {
+    response.map(|body| {
+        let batches = stream::StreamExt::ready_chunks(body, LISTING_BATCH_SIZE);
+        let frames = stream::StreamExt::map(batches, |chunks| {
+            let chunks: Vec<Bytes> = chunks.into_iter().collect::<io::Result<_>>()?;
+            Ok(Frame::data(Bytes::from(chunks.concat())))
+        });
+        StreamBody::new(frames).boxed_unsync()
+    })
 }
 
 /// Returns a message for the errors that dav-server sends without a body, and the gateway does not
