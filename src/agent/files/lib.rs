@@ -334,6 +334,7 @@ struct FolderShared {
     lock_table_guard: tokio::sync::Mutex<()>,
     /// See [`FolderRegistry::lock_record`].
     record_guard: Arc<tokio::sync::Mutex<()>>,
+    name_cache: s3::NameCache,
 }
 
 impl Default for FolderShared {
@@ -344,6 +345,7 @@ impl Default for FolderShared {
             rename_lock: Mutex::default(),
             lock_table_guard: tokio::sync::Mutex::default(),
             record_guard: Arc::default(),
+            name_cache: s3::NameCache::default(),
         }
     }
 }
@@ -596,7 +598,7 @@ fn to_fs_error(error: io::Error) -> FsError {
 }
 
 /// The file metadata that callers can see.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct FileInfo {
     length: u64,
     modified: Option<SystemTime>,

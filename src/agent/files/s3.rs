@@ -31,6 +31,7 @@ mod key_path;
 mod list;
 mod metadata;
 mod multipart;
+mod name_cache;
 mod objects;
 mod request_body;
 #[cfg(test)]
@@ -38,6 +39,7 @@ mod tests;
 mod xml;
 
 use error::S3Error;
+pub(crate) use name_cache::NameCache;
 pub(crate) use request_body::ChecksumHasher;
 use request_body::S3Body;
 use xml::{XML_DECLARATION, XmlWriter};
@@ -385,8 +387,11 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
         remove_abandoned: fs.writable,
         canceled,
     };
+    let shared = fs.shared.clone();
     let page = fs
-        .run_blocking_at(".".into(), move |dir, _| Ok(list::list_page(dir, &query)))
+        .run_blocking_at(".".into(), move |dir, _| {
+            Ok(list::list_page(dir, &shared.name_cache, &query))
+        })
         .await??;
 
     let is_encoded = request.parameter("encoding-type") == "url";

@@ -4,22 +4,19 @@
 //! before `dir.txt`, which sorts before `dir/x`. A directory is therefore sorted by its name with a
 //! trailing slash.
 
-use std::{collections::BinaryHeap, io, path::Path};
+use std::{collections::BinaryHeap, io, path::Path, time::Instant};
 
 use cap_std::fs::Dir;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     super::{
-        FileInfo, TEMP_PREFIX, file_or_dir_metadata, is_reserved_temp_name,
-        remove_temp_if_abandoned, unicode_names,
+        FileInfo, TEMP_PREFIX, is_reserved_temp_name, remove_temp_if_abandoned, unicode_names,
     },
     error::S3Error,
     key_path::MAX_KEY_LEN,
+    name_cache::{BatchQuery, NAME_BATCH_SIZE, NameCache},
 };
-
-/// Maximum number of names from one directory that are held in memory at a time.
-const NAME_BATCH_SIZE: usize = 1_000;
 
 /// The parameters of a listing.
 #[derive(Debug, Clone, Default)]
@@ -48,8 +45,13 @@ pub(super) struct ListPage {
 
 /// Lists one page. Fails if any entry is unreadable, because sync clients delete their copy of
 /// whatever a listing omits.
-pub(super) fn list_page(dir: &Dir, query: &ListQuery) -> Result<ListPage, S3Error> {
+pub(super) fn list_page(
+    dir: &Dir,
+    cache: &NameCache,
+    query: &ListQuery,
+) -> Result<ListPage, S3Error> {
     let mut walker = DirWalker {
+        cache,
         query,
         page: ListPage::default(),
     };
@@ -99,6 +101,7 @@ fn ignore_not_found<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, S3E
 }
 
 struct DirWalker<'a> {
+    cache: &'a NameCache,
     query: &'a ListQuery,
     page: ListPage,
 }
@@ -106,19 +109,35 @@ struct DirWalker<'a> {
 impl DirWalker<'_> {
     /// Adds a directory's keys to the page. Returns whether the page is full.
     fn visit_dir(&mut self, dir: &Dir, base: &str) -> Result<bool, S3Error> {
-        let mut last = String::new();
+        let ListQuery { prefix, after, .. } = self.query;
+        // The first name that can match. If `after` is in a subdirectory, that is its name.
+        let start = prefix.max(after).as_str();
+        let mut from = match start.strip_prefix(base) {
+            Some(rest) => rest
+                .split_inclusive('/')
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
+            None if start < base => String::new(),
+            None => return Ok(false),
+        };
         loop {
-            let names = self.next_sorted_name_batch(dir, base, &last)?;
+            let names = self.read_name_batch(dir, base, &from)?;
             let is_last_batch = names.len() < NAME_BATCH_SIZE;
             for name in names {
                 let key = format!("{base}{name}");
+                if !key.starts_with(prefix) {
+                    return Ok(false);
+                }
                 let found = match name.strip_suffix('/') {
+                    _ if !self.can_match_query(&key) => None,
                     Some(_) if self.query.use_delimiter => Some(None),
                     Some(folder) => match ignore_not_found(dir.open_dir(folder), &key)? {
                         Some(inner) if self.visit_dir(&inner, &key)? => return Ok(true),
                         _ => None,
                     },
-                    None => ignore_not_found(file_or_dir_metadata(dir, Path::new(&name)), &key)?
+                    None => ignore_not_found(dir.symlink_metadata(&name), &key)?
+                        .filter(|found| found.is_file())
                         .map(|found| Some(FileInfo::from_metadata(&found))),
                 };
                 if found.is_some() && self.page.entries.len() == self.query.max {
@@ -126,7 +145,8 @@ impl DirWalker<'_> {
                     return Ok(true);
                 }
                 self.page.entries.extend(found.map(|found| (key, found)));
-                last = name;
+                // The least string that is greater than the name.
+                from = name + "\0";
             }
             if is_last_batch {
                 return Ok(false);
@@ -134,13 +154,30 @@ impl DirWalker<'_> {
         }
     }
 
-    /// Scans `dir` and returns, in order, the next batch of names after `last` that may match the
-    /// query. Directory names end with a slash.
-    fn next_sorted_name_batch(
+    fn read_name_batch(&self, dir: &Dir, base: &str, from: &str) -> Result<Vec<String>, S3Error> {
+        let Some(metadata) = ignore_not_found(dir.dir_metadata(), base)? else {
+            return Ok(Vec::new());
+        };
+        let after = &self.query.after;
+        let query = BatchQuery {
+            base,
+            info: &FileInfo::from_metadata(&metadata),
+            now: Instant::now(),
+            from,
+            is_resumed: !after.is_empty() && after.starts_with(base),
+        };
+        self.cache
+            .read_batch(query, |count| self.scan_names(dir, base, from, count))
+    }
+
+    /// Scans `dir` and returns, in order, the first `count` names that are not less than `from`.
+    /// Directory names end with a slash.
+    fn scan_names(
         &self,
         dir: &Dir,
         base: &str,
-        last: &str,
+        from: &str,
+        count: usize,
     ) -> Result<Vec<String>, S3Error> {
         let mut batch = BinaryHeap::new();
         for entry in ignore_not_found(dir.entries(), base)?.into_iter().flatten() {
@@ -161,14 +198,14 @@ impl DirWalker<'_> {
                 continue;
             }
             // Symbolic links are omitted, as in WebDAV listings.
-            match ignore_not_found(entry.file_type(), &format!("{base}{name}"))? {
+            match ignore_not_found(entry.file_type(), base)? {
                 Some(kind) if kind.is_dir() => name.push('/'),
                 Some(kind) if kind.is_file() => {}
                 _ => continue,
             }
-            if *name > *last && self.can_match_query(&format!("{base}{name}")) {
+            if *name >= *from && (batch.len() < count || batch.peek() > Some(&name)) {
                 batch.push(name);
-                if batch.len() > NAME_BATCH_SIZE {
+                if batch.len() > count {
                     batch.pop();
                 }
             }
@@ -178,16 +215,13 @@ impl DirWalker<'_> {
 
     fn can_match_query(&self, key: &str) -> bool {
         let ListQuery {
-            prefix,
             after,
             use_delimiter,
             ..
         } = self.query;
         let contains_marker =
             key.ends_with('/') && after.starts_with(key) && !(*use_delimiter && after == key);
-        key.starts_with(prefix.as_str())
-            && (key > after.as_str() || contains_marker)
-            && key.len() <= MAX_KEY_LEN
+        (key > after.as_str() || contains_marker) && key.len() <= MAX_KEY_LEN
     }
 }
 
@@ -219,8 +253,9 @@ mod tests {
             max,
             ..query.clone()
         };
+        let cache = NameCache::default();
         loop {
-            let page = list_page(dir, &query).unwrap();
+            let page = list_page(dir, &cache, &query).unwrap();
             assert!(page.entries.len() <= max);
             keys.extend(page.entries.into_iter().map(|(key, _)| key));
             if !page.is_truncated {
@@ -284,6 +319,8 @@ mod tests {
             "dir/x dir/y.z dir/y/z dir0 e/e/e Ü"
         );
         assert_eq!(list_joined("", true, "dir/"), "dir0 e/ empty/ Ü");
+        assert_eq!(list_joined("dir/", false, "dir0"), "");
+        assert_eq!(list_joined("dir/", true, "a"), "dir/x dir/y.z dir/y/");
         for invalid_prefix in ["../", "dir//", "/", "a/", "x/y", "./", "dir/../"] {
             assert_eq!(
                 list_joined(invalid_prefix, false, ""),
@@ -294,22 +331,34 @@ mod tests {
     }
 
     #[test]
-    fn listing_batches_names_and_stops_when_canceled() {
-        let (_folder, dir) = create_tree(&["a/x/", "b/x/", "c/x/", "d/e"]);
+    fn pages_of_a_large_directory_reuse_its_names_until_it_changes() {
+        let (folder, dir) = create_tree(&[]);
+        for number in 0..NAME_BATCH_SIZE + 10 {
+            fs::write(folder.path().join(format!("{number:04}")), "").unwrap();
+        }
+        let cache = NameCache::default();
         let query = ListQuery {
-            max: 1,
+            after: "0000".into(),
+            max: 2,
             ..ListQuery::default()
         };
-        let walker = DirWalker {
-            query: &query,
-            page: ListPage::default(),
+        // A canceled listing fails as soon as it scans.
+        let canceled = ListQuery {
+            canceled: CancellationToken::new(),
+            ..query.clone()
         };
-        assert_eq!(
-            walker.next_sorted_name_batch(&dir, "", "").unwrap(),
-            ["a/", "b/", "c/", "d/"]
-        );
-        query.canceled.cancel();
-        assert!(list_page(&dir, &query).is_err());
+        canceled.canceled.cancel();
+        assert!(list_page(&dir, &cache, &canceled).is_err());
+        let is_cached = (0..1_000).any(|_| {
+            list_page(&dir, &cache, &query).unwrap();
+            list_page(&dir, &cache, &canceled).is_ok()
+        });
+        assert!(is_cached);
+        fs::write(folder.path().join("0001.new"), "").unwrap();
+        let page = list_page(&dir, &cache, &query).unwrap();
+        assert_eq!(page.entries[1].0, "0001.new");
+        let keys = collect_keys(&dir, &ListQuery::default(), 2 * NAME_BATCH_SIZE);
+        assert!(keys.len() == NAME_BATCH_SIZE + 11 && keys.is_sorted());
     }
 
     #[test]
@@ -351,6 +400,7 @@ mod tests {
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o0)).unwrap();
         let listed = list_page(
             &dir,
+            &NameCache::default(),
             &ListQuery {
                 max: 9,
                 ..ListQuery::default()
