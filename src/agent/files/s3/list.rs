@@ -6,7 +6,7 @@
 
 use std::{collections::BinaryHeap, io, path::Path, time::Instant};
 
-use cap_std::fs::Dir;
+use cap_std::fs::{Dir, DirEntry, FileType};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -97,6 +97,14 @@ fn ignore_not_found<T>(found: io::Result<T>, key: &str) -> Result<Option<T>, S3E
                 ..error.into()
             })
         }
+    }
+}
+
+/// Returns the type of an entry. Some file systems do not include it in the directory.
+fn read_file_type(entry: &DirEntry) -> io::Result<FileType> {
+    match entry.file_type()? {
+        kind if kind == FileType::unknown() => Ok(entry.metadata()?.file_type()),
+        kind => Ok(kind),
     }
 }
 
@@ -198,7 +206,7 @@ impl DirWalker<'_> {
                 continue;
             }
             // Symbolic links are omitted, as in WebDAV listings.
-            match ignore_not_found(entry.file_type(), base)? {
+            match ignore_not_found(read_file_type(&entry), base)? {
                 Some(kind) if kind.is_dir() => name.push('/'),
                 Some(kind) if kind.is_file() => {}
                 _ => continue,
