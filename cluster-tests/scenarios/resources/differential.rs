@@ -21,6 +21,7 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
+mod data_tools;
 mod databases;
 mod files;
 mod http;

@@ -625,7 +625,7 @@ impl FileInfo {
         #[cfg(not(unix))]
         let revision = (0, 0, 0);
         Self {
-            length: metadata.len(),
+            length: if metadata.is_dir() { 0 } else { metadata.len() },
             modified,
             is_dir: metadata.is_dir(),
             revision,
@@ -646,19 +646,17 @@ impl DavMetaData for FileInfo {
         self.is_dir
     }
 
-    /// Always includes a hyphen, because some S3 clients treat an ETag without one as an MD5
-    /// digest.
+    /// Has the form of a multipart upload's ETag, `HASH-PARTS`. Some S3 clients treat an ETag
+    /// without a hyphen as an MD5 digest, and others take the text before it as a checksum.
     fn etag(&self) -> Option<String> {
         let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         let (inode, changed_s, changed_ns) = self.revision;
-        let hash = digest(
-            &SHA256,
-            format!("{} {inode} {changed_s} {changed_ns}", since.as_nanos()).as_bytes(),
-        );
-        Some(format!(
-            "{:x}-{}",
+        let text = format!(
+            "{} {} {inode} {changed_s} {changed_ns}",
             self.length,
-            hex::encode(&hash.as_ref()[..8])
-        ))
+            since.as_nanos()
+        );
+        let hash = digest(&SHA256, text.as_bytes());
+        Some(format!("{}-1", hex::encode(&hash.as_ref()[..8])))
     }
 }

@@ -26,6 +26,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 use warren_protocols::s3::{self, PATH_PREFIX, REQUEST_ID, percent_encode_object_key};
 
+mod directories;
 mod error;
 mod key_path;
 mod list;

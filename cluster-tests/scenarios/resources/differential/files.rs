@@ -4,9 +4,12 @@
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io,
-    os::unix::{ffi::OsStrExt, fs::symlink},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirBuilderExt, MetadataExt, symlink},
+    },
     path::Path,
     time::{Duration, SystemTime},
 };
@@ -25,6 +28,8 @@ const OPERATIONS_PER_CASE: usize = 40;
 /// Generated modification times are earlier than this. Any later one is the time of a write, in
 /// either tree.
 const MAX_GENERATED_TIME_S: u64 = 1_600_000_000;
+/// Marks the local directories that an S3 upload has created.
+const IMPLICIT_DIR_MODE: u32 = 0o1700;
 const NAME_PARTS: [&str; 26] = [
     "a",
     "B",
@@ -92,22 +97,17 @@ enum FileOutcome {
     Unexpected(String),
 }
 
-#[test]
-fn file_operations_match_a_local_directory() {
+/// Starts a site with the writable folder `site/drop`.
+pub(super) fn start_site_with_folder() -> Site {
     let mut site = Site::builder().start();
     let folder = site.path("drop");
-    let model = site.path("model");
-    let config = site.path("agent.yaml");
     fs::create_dir(&folder).unwrap();
-    fs::write(
-        &config,
-        format!(
-            "folders: {{drop: {{path: '{}', writable: true}}}}",
-            folder.display()
-        ),
-    )
-    .unwrap();
-    site.add_agent("agent", &["--config", config.to_str().unwrap()]);
+    let config = format!(
+        "folders: {{drop: {{path: '{}', writable: true}}}}",
+        folder.display()
+    );
+    let config = site.write_file("agent.yaml", &config);
+    site.add_agent("agent", &["--config", &config]);
     site.wait_for_members(1);
     site.run_json(&[
         "resources",
@@ -118,6 +118,14 @@ fn file_operations_match_a_local_directory() {
         "--folder",
         "drop",
     ]);
+    site
+}
+
+#[test]
+fn file_operations_match_a_local_directory() {
+    let site = start_site_with_folder();
+    let folder = site.path("drop");
+    let model = site.path("model");
     let (_connect, address) = start_connect(&site, "site/drop");
     let mut client = FolderClient::new(WireClient::new(address));
 
@@ -289,7 +297,9 @@ fn apply_locally(
     let is_s3 = matches!(access, Access::S3 | Access::S3Multipart);
     let mut create_parents = |path: &Path| {
         let parent = path.parent().unwrap();
-        if is_s3 && !parent.exists() && fs::create_dir_all(parent).is_ok() {
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(IMPLICIT_DIR_MODE);
+        if is_s3 && !parent.exists() && builder.create(parent).is_ok() {
             run.excuse("files-s3-directories");
         }
     };
@@ -308,6 +318,9 @@ fn apply_locally(
         FileOperation::Delete if is_s3 && !path.is_file() => {
             run.excuse("files-s3-delete");
             Ok(())
+        }
+        FileOperation::Delete if is_s3 => {
+            fs::remove_file(&path).map(|()| remove_implicit_parents(&path))
         }
         FileOperation::Delete => remove(&path),
         FileOperation::SetTime(time) => set_time(&path, *time),
@@ -346,6 +359,15 @@ fn remove(path: &Path) -> io::Result<()> {
         fs::remove_dir_all(path)
     } else {
         fs::remove_file(path)
+    }
+}
+
+fn remove_implicit_parents(path: &Path) {
+    for parent in path.ancestors().skip(1) {
+        let is_implicit = parent.metadata().unwrap().mode() & 0o1777 == IMPLICIT_DIR_MODE;
+        if !is_implicit || fs::remove_dir(parent).is_err() {
+            break;
+        }
     }
 }
 

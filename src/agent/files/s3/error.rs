@@ -51,7 +51,8 @@ impl S3Error {
     }
 
     pub(super) fn precondition_failed() -> Self {
-        let message = "at least one of the specified preconditions failed";
+        // s3fs recognizes a replaced file by this spelling, which is Amazon's.
+        let message = "at least one of the specified pre-conditions failed";
         Self::new(
             StatusCode::PRECONDITION_FAILED,
             "PreconditionFailed",

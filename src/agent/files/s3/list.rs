@@ -13,6 +13,7 @@ use super::{
     super::{
         FileInfo, TEMP_PREFIX, is_reserved_temp_name, remove_temp_if_abandoned, unicode_names,
     },
+    directories,
     error::S3Error,
     key_path::MAX_KEY_LEN,
     name_cache::{BatchQuery, NAME_BATCH_SIZE, NameCache},
@@ -37,7 +38,7 @@ pub(super) struct ListQuery {
 /// One page of a listing.
 #[derive(Debug, Default)]
 pub(super) struct ListPage {
-    /// The keys in order. Common prefixes end with a slash and have no metadata.
+    /// The keys in order. Common prefixes have no metadata.
     pub(super) entries: Vec<(String, Option<FileInfo>)>,
     /// Whether more keys follow.
     pub(super) is_truncated: bool,
@@ -129,8 +130,19 @@ impl DirWalker<'_> {
             None if start < base => String::new(),
             None => return Ok(false),
         };
+        let Some(metadata) = ignore_not_found(dir.dir_metadata(), base)? else {
+            return Ok(false);
+        };
+        let info = FileInfo::from_metadata(&metadata);
         loop {
-            let names = self.read_name_batch(dir, base, &from)?;
+            let names = self.read_name_batch(dir, &info, base, &from)?;
+            // The marker precedes all entries. Clients see an empty directory only by its marker.
+            let has_marker = from.is_empty()
+                && base > after.as_str()
+                && (names.is_empty() || !directories::is_implicit(dir, Path::new(".")));
+            if has_marker && !self.add_entry(base.to_owned(), Some(info.clone())) {
+                return Ok(true);
+            }
             let is_last_batch = names.len() < NAME_BATCH_SIZE;
             for name in names {
                 let key = format!("{base}{name}");
@@ -148,11 +160,9 @@ impl DirWalker<'_> {
                         .filter(|found| found.is_file())
                         .map(|found| Some(FileInfo::from_metadata(&found))),
                 };
-                if found.is_some() && self.page.entries.len() == self.query.max {
-                    self.page.is_truncated = true;
+                if found.is_some_and(|found| !self.add_entry(key, found)) {
                     return Ok(true);
                 }
-                self.page.entries.extend(found.map(|found| (key, found)));
                 // The least string that is greater than the name.
                 from = name + "\0";
             }
@@ -162,14 +172,26 @@ impl DirWalker<'_> {
         }
     }
 
-    fn read_name_batch(&self, dir: &Dir, base: &str, from: &str) -> Result<Vec<String>, S3Error> {
-        let Some(metadata) = ignore_not_found(dir.dir_metadata(), base)? else {
-            return Ok(Vec::new());
-        };
+    /// Adds an entry to the page. Returns `false` if it does not fit.
+    fn add_entry(&mut self, key: String, info: Option<FileInfo>) -> bool {
+        self.page.is_truncated = self.page.entries.len() == self.query.max;
+        if !self.page.is_truncated {
+            self.page.entries.push((key, info));
+        }
+        !self.page.is_truncated
+    }
+
+    fn read_name_batch(
+        &self,
+        dir: &Dir,
+        info: &FileInfo,
+        base: &str,
+        from: &str,
+    ) -> Result<Vec<String>, S3Error> {
         let after = &self.query.after;
         let query = BatchQuery {
             base,
-            info: &FileInfo::from_metadata(&metadata),
+            info,
             now: Instant::now(),
             from,
             is_resumed: !after.is_empty() && after.starts_with(base),
@@ -290,12 +312,10 @@ mod tests {
             "e/e/e",
         ];
         let (_folder, dir) = create_tree(&files);
-        let order = [
-            "a", "dir-2/x", "dir.txt", "dir/x", "dir/y.z", "dir/y/z", "dir0", "e/e/e", "Ü",
-        ];
+        let order = "a dir-2/ dir-2/x dir.txt dir/ dir/x dir/y.z dir/y/ dir/y/z dir0 e/ e/e/ e/e/e empty/ Ü";
         for max in [1, 2, 3, 5, 100] {
             assert_eq!(
-                collect_keys(&dir, &ListQuery::default(), max),
+                collect_keys(&dir, &ListQuery::default(), max).join(" "),
                 order,
                 "{max}"
             );
@@ -316,19 +336,19 @@ mod tests {
             "a dir-2/ dir.txt dir/ dir0 e/ empty/ Ü"
         );
         assert_eq!(list_joined("dir", true, ""), "dir-2/ dir.txt dir/ dir0");
-        assert_eq!(list_joined("dir/", true, ""), "dir/x dir/y.z dir/y/");
-        assert_eq!(list_joined("dir/y", false, ""), "dir/y.z dir/y/z");
+        assert_eq!(list_joined("dir/", true, ""), "dir/ dir/x dir/y.z dir/y/");
+        assert_eq!(list_joined("dir/y", false, ""), "dir/y.z dir/y/ dir/y/z");
         assert_eq!(
             list_joined("", false, "dir/x"),
-            "dir/y.z dir/y/z dir0 e/e/e Ü"
+            "dir/y.z dir/y/ dir/y/z dir0 e/ e/e/ e/e/e empty/ Ü"
         );
         assert_eq!(
             list_joined("", false, "dir/"),
-            "dir/x dir/y.z dir/y/z dir0 e/e/e Ü"
+            "dir/x dir/y.z dir/y/ dir/y/z dir0 e/ e/e/ e/e/e empty/ Ü"
         );
         assert_eq!(list_joined("", true, "dir/"), "dir0 e/ empty/ Ü");
         assert_eq!(list_joined("dir/", false, "dir0"), "");
-        assert_eq!(list_joined("dir/", true, "a"), "dir/x dir/y.z dir/y/");
+        assert_eq!(list_joined("dir/", true, "a"), "dir/ dir/x dir/y.z dir/y/");
         for invalid_prefix in ["../", "dir//", "/", "a/", "x/y", "./", "dir/../"] {
             assert_eq!(
                 list_joined(invalid_prefix, false, ""),
@@ -376,7 +396,10 @@ mod tests {
             prefix: "\u{dc}/".into(),
             ..ListQuery::default()
         };
-        assert_eq!(collect_keys(&dir, &query, 1), ["\u{dc}/a", "\u{dc}/b"]);
+        assert_eq!(
+            collect_keys(&dir, &query, 1),
+            ["\u{dc}/", "\u{dc}/a", "\u{dc}/b"]
+        );
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! S3 operations on single objects: get, put, copy and delete.
 
-use std::{io, path::Path};
+use std::{
+    cmp::Reverse,
+    io,
+    path::{Path, PathBuf},
+};
 
 use cap_std::fs::Dir;
 use dav_server::body::Body as DavBody;
@@ -19,7 +23,7 @@ use super::{
         FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata,
         mark_as_error, sync_parent_dir, unicode_names,
     },
-    S3Request, S3Result, empty_response,
+    S3Request, S3Result, directories, empty_response,
     error::S3Error,
     key_path::{KeyPath, key_to_path},
     metadata::{ObjectMetadata, etag_of, quoted_etag},
@@ -71,6 +75,15 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
             header::CONTENT_TYPE,
             "application/x-directory",
         );
+        set_header(&mut response, header::CONTENT_LENGTH, "0");
+        set_header(&mut response, header::ETAG, &quoted_etag(&info));
+        if let Some(modified) = info.modified {
+            set_header(
+                &mut response,
+                header::LAST_MODIFIED,
+                &httpdate::fmt_http_date(modified),
+            );
+        }
         return Ok(response);
     }
     // The WebDAV handler would answer an unsatisfiable range with the whole file.
@@ -238,11 +251,10 @@ pub(super) async fn create_upload_temp_file(
         fs.locks.check_write(&path, WriteKind::Content)?;
         conditions.check(&fs.dir, &path)?;
         fs.limits.check_write(&fs.dir, 0)?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let created = parent.map_or(Ok(()), |parent| fs.dir.create_dir_all(parent));
-        created.and_then(|()| TempFile::create_for_upload(fs.dir, &path)).map_err(|error| {
+        let create = || TempFile::create_for_upload(fs.dir.clone(), &path);
+        directories::create_with_parents(&fs.dir, &path, create).map_err(|error| {
             match error.kind() {
-                io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
+                io::ErrorKind::NotADirectory | io::ErrorKind::NotFound | io::ErrorKind::IsADirectory => {
                     let message = format!(
                         "cannot create `{key}`: a directory with that name exists, or a parent path is a file"
                     );
@@ -283,15 +295,10 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
         if !body.read_to_end(0).await?.is_empty() {
             return Err(S3Error::directory_with_content());
         }
-        check_locks(fs, &path, WriteKind::Content).await?;
-        let limits = fs.limits;
-        fs.run_blocking_at(path, move |dir, path| {
-            limits
-                .check_write(dir, 0)
-                .and_then(|()| dir.create_dir_all(path))
-        })
-        .await?;
-        return Ok(empty_response(StatusCode::OK));
+        let info = put_marker(fs, path).await?;
+        let mut response = empty_response(StatusCode::OK);
+        set_header(&mut response, header::ETAG, &quoted_etag(&info));
+        return Ok(response);
     }
     let (file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
     let mut response = empty_response(StatusCode::OK);
@@ -301,6 +308,17 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
     let info = run_blocking(move || commit_upload(&fs, temp_file, metadata, &conditions)).await?;
     set_header(&mut response, header::ETAG, &quoted_etag(&info));
     Ok(response)
+}
+
+async fn put_marker(fs: &FolderFs, path: PathBuf) -> Result<FileInfo, S3Error> {
+    check_locks(fs, &path, WriteKind::Content).await?;
+    let limits = fs.limits;
+    let create = move |dir: &Dir, path: &Path| {
+        limits.check_write(dir, 0)?;
+        directories::create_marker(dir, path)?;
+        Ok(FileInfo::from_metadata(&dir.metadata(path)?))
+    };
+    Ok(fs.run_blocking_at(path, create).await?)
 }
 
 /// Fails if a WebDAV lock prevents the change.
@@ -320,8 +338,10 @@ pub(super) fn parse_copy_source(request: &S3Request) -> Result<KeyPath, S3Error>
     match source.split_once('/') {
         Some((bucket, key)) if bucket == request.bucket && version == "null" => {
             match key_to_path(key)? {
-                KeyPath { is_dir: true, .. } => Err(S3Error::no_such_key()),
-                file => Ok(file),
+                KeyPath { is_dir: true, .. } if !request.key.ends_with('/') => {
+                    Err(S3Error::no_such_key())
+                }
+                source => Ok(source),
             }
         }
         _ => Err(S3Error::not_implemented(format!(
@@ -366,6 +386,12 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
     let source = parse_copy_source(request)?;
     let conditions = Preconditions::from_headers(&request.headers)?;
     fs.check_writable()?;
+    if source.is_dir {
+        fs.run_blocking_at(source.path, |dir, path| dir.open_dir(path).map(drop))
+            .await?;
+        let info = put_marker(fs, key_to_path(&request.key)?.path).await?;
+        return Ok(xml_response(format_copy_result(&info)));
+    }
     // The source is opened first, so that a failed copy creates no directories.
     let headers = request.headers.clone();
     let open = move |dir: &Dir, path: &Path| {
@@ -384,16 +410,19 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
         io::copy(&mut from, &mut file)?;
         file.sync_all()?;
         let info = commit_upload(&owned_fs, temp_file, metadata, &conditions)?;
-        let result = XmlWriter::new("CopyObjectResult").with_element("ETag", quoted_etag(&info));
-        Ok(result
-            .with_element("LastModified", xml::format_timestamp(info.modified))
-            .finish())
+        Ok(format_copy_result(&info))
     });
     respond_with_keepalive(fs, copied).await
 }
 
-/// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in
-/// place.
+fn format_copy_result(info: &FileInfo) -> String {
+    XmlWriter::new("CopyObjectResult")
+        .with_element("ETag", quoted_etag(info))
+        .with_element("LastModified", xml::format_timestamp(info.modified))
+        .finish()
+}
+
+/// Deletes an object. As in S3, deleting a missing key succeeds.
 pub(super) async fn delete_object(
     fs: &FolderFs,
     key: &str,
@@ -412,13 +441,17 @@ pub(super) async fn delete_object(
         })
         .await??;
     }
+    let owned_fs = fs.clone();
     let remove = move |dir: &Dir, path: &Path| {
         use io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
         let removed = if is_dir {
-            dir.remove_dir(path)
+            directories::delete_marker(dir, path)
         } else {
             dir.remove_file(path)
         };
+        if removed.is_ok() {
+            directories::remove_empty_parents(&owned_fs, path);
+        }
         removed.or_else(|error| match error.kind() {
             NotFound | NotADirectory | IsADirectory | DirectoryNotEmpty => Ok(()),
             _ => Err(error),
@@ -429,13 +462,18 @@ pub(super) async fn delete_object(
 
 pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     fs.check_writable()?;
-    let (files, options) = xml::read_xml_records(body, "Object").await?;
+    let (mut files, options) = xml::read_xml_records(body, "Object").await?;
     if files.len() > MAX_DELETE_KEYS {
         return Err(S3Error::invalid_argument(format!(
             "too many objects in the delete request ({}, maximum {MAX_DELETE_KEYS})",
             files.len()
         )));
     }
+    // Markers go last, innermost first, because not every directory can be made implicit.
+    files.sort_by_key(|file| {
+        let marker = file.get("Key").filter(|key| key.ends_with('/'));
+        marker.map(|key| Reverse(key.len()))
+    });
     let is_quiet = options.get("Quiet").is_some_and(|quiet| quiet == "true");
     let mut result = XmlWriter::new("DeleteResult");
     let mut has_errors = false;

@@ -144,7 +144,56 @@ async fn empty_file_etag_does_not_look_like_md5() {
         "",
     )
     .await;
-    assert!(text.contains("<ETag>&quot;0-"), "{text}");
+    assert!(text.contains("-1&quot;</ETag>"), "{text}");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn directory_without_a_marker_is_removed_with_its_last_key() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join("site")).unwrap();
+    let config = folder_config(folder.path(), true);
+    for (method, key, source, expected) in [
+        ("PUT", "site/a/b/x", "", "site/ site/a/b/x"),
+        ("DELETE", "site/a/b/x", "", "site/"),
+        ("PUT", "site/a/x", "", "site/ site/a/x"),
+        ("PUT", "site/a/", "", "site/ site/a/ site/a/x"),
+        ("DELETE", "site/", "", "site/a/ site/a/x"),
+        ("DELETE", "site/a/x", "", "site/a/"),
+        ("PUT", "b/c/", "/drop/site/a/", "b/c/ site/a/"),
+        ("DELETE", "site/a/", "", "b/c/"),
+        ("PUT", "site", "", "b/c/ site"),
+    ] {
+        let handler = config.create_handler(Arc::default()).unwrap();
+        let path = format!("{PATH_PREFIX}/drop/{key}");
+        let copy = (!source.is_empty()).then_some(("x-amz-copy-source", source));
+        let (status, text) = send_request_to(handler, method, &path, copy.as_slice(), "").await;
+        assert!(status.is_success(), "{method} {key}: {text}");
+        let (_, text) = send_request(&config, "GET", &format!("{PATH_PREFIX}/drop"), "").await;
+        let keys = text
+            .split("<Key>")
+            .skip(1)
+            .filter_map(|rest| rest.split('<').next());
+        assert_eq!(
+            keys.collect::<Vec<_>>().join(" "),
+            expected,
+            "{method} {key}"
+        );
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn upload_recreates_a_parent_that_a_concurrent_delete_removes() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder_config(folder.path(), true).open_dir().unwrap();
+    let is_removed = std::cell::Cell::new(false);
+    let create = || {
+        is_removed.set(is_removed.get() || dir.remove_dir("a").is_ok());
+        dir.write("a/x", "")
+    };
+    super::directories::create_with_parents(&dir, "a/x".as_ref(), create).unwrap();
+    assert!(is_removed.get());
 }
 
 #[tokio::test]

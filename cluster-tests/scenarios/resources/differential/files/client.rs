@@ -150,7 +150,8 @@ impl FolderClient {
                 return unexpected(&response);
             }
             let text = response.text();
-            for entry in text.split("<Contents>").skip(1) {
+            let is_file = |entry: &&str| !element(entry, "Key").unwrap().ends_with('/');
+            for entry in text.split("<Contents>").skip(1).filter(is_file) {
                 let modified = element(entry, "LastModified").unwrap().parse().unwrap();
                 let file = describe(element(entry, "Size").unwrap(), modified);
                 listing.insert(last_segment(element(entry, "Key").unwrap()), Some(file));

@@ -1,0 +1,105 @@
+//! Gives directories the behavior of S3 prefixes.
+//!
+//! In S3, a prefix exists while any key starts with it. Clients keep an empty directory by creating
+//! a *marker*, which is an empty object whose key ends with a slash. Here, a directory counts as
+//! having a marker unless it is *implicit*: an upload created it as a missing parent, or its marker
+//! was deleted. Only an implicit directory is removed with its last entry, so the site's own
+//! directories stay.
+//!
+//! The flag is an extended attribute. On a file system without them, no directory is implicit.
+
+use std::{io, path::Path};
+
+use cap_std::fs::Dir;
+
+use super::super::{FolderFs, WriteKind, dead_properties::attribute};
+
+const IMPLICIT_ATTRIBUTE: &str = "user.warren.implicit";
+/// Maximum number of attempts to create an entry whose parents are being removed.
+const MAX_ATTEMPTS: usize = 8;
+
+pub(super) fn is_implicit(dir: &Dir, path: &Path) -> bool {
+    attribute::get(dir, path, IMPLICIT_ATTRIBUTE).is_ok_and(|value| !value.is_empty())
+}
+
+/// Calls `create`, which creates an entry next to `path`, and supplies any missing parents.
+pub(super) fn create_with_parents<T>(
+    dir: &Dir,
+    path: &Path,
+    create: impl Fn() -> io::Result<T>,
+) -> io::Result<T> {
+    let mut result = create();
+    for _ in 0..MAX_ATTEMPTS {
+        if !result
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        {
+            break;
+        }
+        result = create_parents(dir, path).and_then(|()| create());
+    }
+    result
+}
+
+pub(super) fn create_marker(dir: &Dir, path: &Path) -> io::Result<()> {
+    create_with_parents(dir, path, || {
+        if is_implicit(dir, path) {
+            attribute::set(dir, path, IMPLICIT_ATTRIBUTE, b"")?;
+        }
+        match dir.create_dir(path) {
+            Err(_) if dir.is_dir(path) => Ok(()),
+            result => result,
+        }
+    })
+}
+
+/// Removes an empty directory, or makes any other implicit.
+pub(super) fn delete_marker(dir: &Dir, path: &Path) -> io::Result<()> {
+    dir.remove_dir(path).or_else(|error| {
+        if error.kind() != io::ErrorKind::DirectoryNotEmpty {
+            return Err(error);
+        }
+        mark_implicit(dir, path);
+        // Its last entry may have been deleted in the meantime.
+        dir.remove_dir(path)
+    })
+}
+
+/// Removes the implicit directories that are empty now that `path` has been deleted.
+pub(super) fn remove_empty_parents(fs: &FolderFs, path: &Path) {
+    for parent in parents(path) {
+        let is_removed = is_implicit(&fs.dir, parent)
+            && fs.locks.check_write(parent, WriteKind::Entry).is_ok()
+            && fs.dir.remove_dir(parent).is_ok();
+        if !is_removed {
+            break;
+        }
+    }
+}
+
+fn create_parents(dir: &Dir, path: &Path) -> io::Result<()> {
+    let missing: Vec<_> = parents(path)
+        .take_while(|parent| !dir.exists(parent))
+        .collect();
+    for parent in missing.into_iter().rev() {
+        match dir.create_dir(parent) {
+            Ok(()) => mark_implicit(dir, parent),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn mark_implicit(dir: &Dir, path: &Path) {
+    if let Err(error) = attribute::set(dir, path, IMPLICIT_ATTRIBUTE, b"1") {
+        tracing::debug!(%error, "failed to mark a directory as implicit");
+    }
+}
+
+/// Returns the directories that contain `path`, innermost first, without the folder itself.
+fn parents(path: &Path) -> impl Iterator<Item = &Path> {
+    path.ancestors()
+        .skip(1)
+        .filter(|parent| !parent.as_os_str().is_empty())
+}
