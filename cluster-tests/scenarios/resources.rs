@@ -10,5 +10,6 @@ pub(crate) mod http_resources;
 mod http_resources_tls;
 mod http_unusual_messages;
 pub(crate) mod http_wire;
+mod mcp;
 mod rclone;
 mod s3;

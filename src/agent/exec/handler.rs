@@ -4,11 +4,12 @@
 use std::{convert::Infallible, fmt::Display, time::Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, combinators::UnsyncBoxBody};
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
     body::Incoming,
-    header::{self, HeaderValue},
+    header::{self, HeaderName, HeaderValue},
 };
 use serde_json::{Value, json, value::RawValue};
 use warren_core::{
@@ -16,7 +17,7 @@ use warren_core::{
     settings::{duplicate_keys::find_duplicate_key, text_file},
 };
 use warren_protocols::{
-    command_result_header::COMMAND_RESULT_HEADER,
+    command_result_header::{CANCEL_HEADER, CANCEL_KEY_HEADER, COMMAND_RESULT_HEADER},
     http::{CALLER_HEADER, ERROR_HEADER, error_header_value},
 };
 
@@ -25,6 +26,7 @@ use crate::{
     call_queue::{CallPermit, QueueError},
     command_spec::{CommandSpec, MCP_PATH, ParameterError, json_to_text},
     mcp,
+    mcp_stream::{ToolReply, event_stream_body},
     ndjson_output::{RunningCommand, access_log_result_header, insert_output},
     process::{Invocation, ProcessEvent, Termination, spawn_command},
     worker_pool::WorkerError,
@@ -37,6 +39,8 @@ const MAX_BUFFERED_OUTPUT: usize = 1 << 20;
 
 /// The media type of streamed output, with one JSON object per line.
 const NDJSON: &str = "application/x-ndjson";
+const EVENT_STREAM: &str = "text/event-stream";
+const MCP_SESSION_HEADER: HeaderName = HeaderName::from_static("mcp-session-id");
 const NOT_RUN: &str = "not run";
 
 pub(crate) type CommandResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
@@ -64,6 +68,15 @@ struct Call<'a> {
     /// The JSON text of the parameters. Parsing it would change numbers.
     values: &'a str,
     caller: &'a str,
+}
+
+/// One message from an MCP client.
+struct McpRequest {
+    text: String,
+    message: Value,
+    caller: String,
+    session: Option<HeaderValue>,
+    accepts_events: bool,
 }
 
 /// The result of a call to a persistent command.
@@ -97,11 +110,13 @@ pub(crate) async fn handle_request(
         .get(CALLER_HEADER)
         .and_then(|name| name.to_str().ok());
     let caller = caller.unwrap_or_default().to_owned();
-    let wants_stream = request
-        .headers()
-        .get(header::ACCEPT)
-        .and_then(|accepted| accepted.to_str().ok());
-    let wants_stream = wants_stream.is_some_and(|accepted| accepted.contains(NDJSON));
+    let accepts = |media_type| {
+        let mut lines = request.headers().get_all(header::ACCEPT).iter();
+        lines.any(|line| line.to_str().is_ok_and(|line| line.contains(media_type)))
+    };
+    let wants_stream = accepts(NDJSON);
+    let accepts_events = accepts(EVENT_STREAM);
+    let session = request.headers().get(MCP_SESSION_HEADER).cloned();
     let method = request.method().clone();
     let path = request.uri().path().trim_matches('/').to_owned();
     match (method, path.as_str()) {
@@ -120,7 +135,14 @@ pub(crate) async fn handle_request(
                 Err(response) => return response,
             };
             if path == MCP_PATH {
-                return handle_mcp(executor, set, commands, &text, &message, &caller).await;
+                let request = McpRequest {
+                    text,
+                    message,
+                    caller,
+                    session,
+                    accepts_events,
+                };
+                return handle_mcp(executor, set, commands, request).await;
             }
             let Some((name, command)) = path
                 .parse::<Name>()
@@ -158,14 +180,7 @@ pub(crate) async fn handle_request(
             }
             match call.spawn().await {
                 Ok(running) if wants_stream => {
-                    let mut response = Response::new(running.into_ndjson_body());
-                    response
-                        .headers_mut()
-                        .insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
-                    response
-                        .headers_mut()
-                        .insert(header::TRAILER, COMMAND_RESULT_HEADER.into());
-                    response
+                    streamed_response(NDJSON, running.into_ndjson_body())
                 }
                 Ok(running) => {
                     let finished = collect_output(running).await;
@@ -194,11 +209,9 @@ async fn handle_mcp(
     executor: &Executor,
     set: &Name,
     commands: &CommandSet,
-    text: &str,
-    message: &Value,
-    caller: &str,
+    request: McpRequest,
 ) -> CommandResponse {
-    let tool = match mcp::handle_message(message, commands) {
+    let tool = match mcp::handle_message(&request.message, commands) {
         mcp::McpAction::Respond(reply) => {
             let response = json_response(StatusCode::OK, &reply);
             return if reply.get("error").is_some() {
@@ -206,6 +219,18 @@ async fn handle_mcp(
             } else {
                 response
             };
+        }
+        mcp::McpAction::StartSession(reply) => {
+            let session = format!("{:032x}", rand::random::<u128>()).parse().ok();
+            return with_header(
+                MCP_SESSION_HEADER,
+                session,
+                json_response(StatusCode::OK, &reply),
+            );
+        }
+        mcp::McpAction::Cancel(id) => {
+            let response = json_response(StatusCode::ACCEPTED, &Value::Null);
+            return with_header(CANCEL_HEADER, request.cancel_key(&id), response);
         }
         mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
         mcp::McpAction::CallTool(tool) => tool,
@@ -218,15 +243,46 @@ async fn handle_mcp(
     else {
         return error_response(StatusCode::BAD_REQUEST, "unknown tool");
     };
-    let call = Call {
-        executor,
-        set,
-        name,
-        command,
-        values: mcp::tool_arguments(text),
-        caller,
-    };
-    let (result, header) = if command.is_persistent() {
+    let cancel_key = request.cancel_key(&tool.id);
+    let progress_token = tool.progress_token.clone();
+    let is_streamed = request.accepts_events && (cancel_key.is_some() || progress_token.is_some());
+    let executor = executor.clone();
+    let set = set.clone();
+    let name = name.clone();
+    let command = command.clone();
+    let mut call = Box::pin(async move {
+        let call = Call {
+            executor: &executor,
+            set: &set,
+            name: &name,
+            command: &command,
+            values: mcp::tool_arguments(&request.text),
+            caller: &request.caller,
+        };
+        call_tool(&call, &tool).await
+    });
+    if !is_streamed {
+        return tool_response(call.await);
+    }
+    // The gateway can add its context to an error only in a JSON response.
+    if let Some(refusal) = call.as_mut().now_or_never() {
+        return tool_response(refusal);
+    }
+    let response = streamed_response(EVENT_STREAM, event_stream_body(call, progress_token));
+    with_header(CANCEL_KEY_HEADER, cancel_key, response)
+}
+
+impl McpRequest {
+    /// Returns the key of the request `id` among all of the caller's requests.
+    fn cancel_key(&self, id: &Value) -> Option<HeaderValue> {
+        let session = self.session.as_ref()?.to_str().ok()?;
+        json!([session, id]).to_string().parse().ok()
+    }
+}
+
+async fn call_tool(call: &Call<'_>, tool: &mcp::ToolCall) -> ToolReply {
+    let name = call.name;
+    let (result, header) = if call.command.is_persistent() {
         let result = call.send_to_worker().await;
         let header = worker_access_log_header(name, &result);
         (
@@ -252,11 +308,19 @@ async fn handle_mcp(
         Ok(_) | Err(CallError::Worker(WorkerError::Reported(_)))
     );
     let (text, is_error) = result.unwrap_or_else(|error| (error.to_string(), true));
+    ToolReply {
+        message: tool.response(&text, is_error),
+        access_log_header: header,
+        is_agent_error,
+    }
+}
+
+fn tool_response(reply: ToolReply) -> CommandResponse {
     let response = with_headers(
-        header,
-        json_response(StatusCode::OK, &tool.response(&text, is_error)),
+        reply.access_log_header,
+        json_response(StatusCode::OK, &reply.message),
     );
-    if is_agent_error {
+    if reply.is_agent_error {
         mark_as_error(response)
     } else {
         response
@@ -285,6 +349,27 @@ fn worker_access_log_header(name: &Name, result: &Result<WorkerReply, CallError>
 fn with_headers(headers: HeaderMap, mut reply: CommandResponse) -> CommandResponse {
     reply.headers_mut().extend(headers);
     reply
+}
+
+fn with_header(
+    name: HeaderName,
+    value: Option<HeaderValue>,
+    mut reply: CommandResponse,
+) -> CommandResponse {
+    reply.headers_mut().extend(value.map(|value| (name, value)));
+    reply
+}
+
+/// Creates a response whose body ends with the command's result in a trailer.
+fn streamed_response(
+    media_type: &'static str,
+    body: UnsyncBoxBody<Bytes, Infallible>,
+) -> CommandResponse {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    headers.insert(header::TRAILER, COMMAND_RESULT_HEADER.into());
+    response
 }
 
 /// Returns the text and the value of a JSON body. An empty body is `null`.

@@ -20,6 +20,7 @@ mod call_queue;
 mod command_spec;
 mod handler;
 mod mcp;
+mod mcp_stream;
 mod ndjson_output;
 mod output_limit;
 mod process;

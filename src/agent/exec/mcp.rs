@@ -1,9 +1,12 @@
 //! Exposes commands as tools through the Model Context Protocol (Streamable HTTP transport,
 //! JSON-RPC 2.0).
 //!
-//! Each call is one request with a JSON response. The server keeps no sessions, so any agent can
-//! respond. Clients start with `initialize`, or with `server/discover` from protocol version
-//! 2026-07-28.
+//! Each call is one request. The server keeps no state, so any agent can respond. Clients start
+//! with `initialize`, or with `server/discover` from protocol version 2026-07-28.
+//!
+//! From that version on, a client cancels a call by closing its request. Before it, the client
+//! sends a notification with the request's ID. Those IDs are unique only within one client, so
+//! `initialize` gives each client a random session ID, which has no other use.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +32,10 @@ const TOOL_LIST_TTL_MS: u32 = 60_000;
 pub(crate) enum McpAction {
     /// Send this response.
     Respond(Value),
+    /// Send this response, with a new session ID.
+    StartSession(Value),
+    /// Cancel the session's request with this ID.
+    Cancel(Value),
     /// The message is a notification, which has no response.
     Acknowledge,
     /// Run the command, then respond with [`ToolCall::response`].
@@ -38,8 +45,10 @@ pub(crate) enum McpAction {
 /// A `tools/call` request.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ToolCall {
-    id: Value,
+    pub(crate) id: Value,
     pub(crate) name: String,
+    /// Set if the client wants progress notifications.
+    pub(crate) progress_token: Option<Value>,
 }
 
 /// Handles one JSON-RPC message.
@@ -52,25 +61,29 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
             "expected a single JSON-RPC request",
         ));
     };
-    if id.is_null() {
-        return McpAction::Acknowledge;
-    }
     let parameters = &message["params"];
+    if id.is_null() {
+        return match method {
+            "notifications/cancelled" => McpAction::Cancel(parameters["requestId"].clone()),
+            _ => McpAction::Acknowledge,
+        };
+    }
     let info = json!({ "name": "warren", "title": "Warren", "version": env!("CARGO_PKG_VERSION") });
     let result = match method {
         "initialize" => {
             let requested = parameters["protocolVersion"].as_str();
             let version = requested.filter(|version| SESSION_VERSIONS.contains(version));
-            json!({
+            let result = json!({
                 "protocolVersion": version.unwrap_or(LATEST_SESSION_VERSION),
                 "capabilities": { "tools": {} },
                 "serverInfo": info,
-            })
+            });
+            return McpAction::StartSession(result_response(&id, &result));
         }
         "server/discover" => json!({
             "supportedVersions": [STATELESS_VERSION],
             "capabilities": { "tools": {} },
-            "serverInfo": info,
+            "_meta": { "io.modelcontextprotocol/serverInfo": info },
             "resultType": "complete", "ttlMs": TOOL_LIST_TTL_MS, "cacheScope": "private",
         }),
         "ping" => json!({}),
@@ -83,11 +96,16 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
         }
         "tools/call" => {
             let name = parameters["name"].as_str().unwrap_or_default().to_owned();
+            let progress_token = parameters["_meta"].get("progressToken").cloned();
             return match name
                 .parse::<Name>()
                 .is_ok_and(|name| commands.contains_key(&name))
             {
-                true => McpAction::CallTool(ToolCall { id, name }),
+                true => McpAction::CallTool(ToolCall {
+                    id,
+                    name,
+                    progress_token,
+                }),
                 false => McpAction::Respond(error_response(
                     &id,
                     -32602,
@@ -103,7 +121,7 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
             ));
         }
     };
-    McpAction::Respond(json!({ "jsonrpc": "2.0", "id": id, "result": result }))
+    McpAction::Respond(result_response(&id, &result))
 }
 
 /// Returns the `arguments` of the `tools/call` request `json`, as they were written.
@@ -125,12 +143,22 @@ impl ToolCall {
     pub(crate) fn response(&self, text: &str, is_error: bool) -> Value {
         let content = json!([{ "type": "text", "text": text }]);
         let result = json!({ "content": content, "isError": is_error, "resultType": "complete" });
-        json!({ "jsonrpc": "2.0", "id": self.id, "result": result })
+        result_response(&self.id, &result)
     }
+}
+
+/// Builds a progress notification. A command's total is unknown, so it counts seconds.
+pub(crate) fn progress_notification(token: &Value, elapsed_s: u64) -> Value {
+    let parameters = json!({ "progressToken": token, "progress": elapsed_s });
+    json!({ "jsonrpc": "2.0", "method": "notifications/progress", "params": parameters })
 }
 
 fn describe_tool(name: &Name, command: &CommandSpec) -> Value {
     json!({ "name": name, "description": command.description, "inputSchema": command.parameter_schema() })
+}
+
+fn result_response(id: &Value, result: &Value) -> Value {
+    json!({ "jsonrpc": "2.0", "id": id, "result": result })
 }
 
 /// Builds a JSON-RPC error response.
@@ -158,7 +186,9 @@ mod tests {
     }
 
     fn call_result(method: &str, parameters: Value) -> Value {
-        let McpAction::Respond(mut response) = send(method, parameters) else {
+        let (McpAction::Respond(mut response) | McpAction::StartSession(mut response)) =
+            send(method, parameters)
+        else {
             panic!("{method} has no answer")
         };
         assert_eq!(response["id"], 7);
@@ -177,9 +207,11 @@ mod tests {
                 expected
             );
         }
+        let discovered = call_result("server/discover", json!({}));
+        assert_eq!(discovered["supportedVersions"], json!([STATELESS_VERSION]));
         assert_eq!(
-            call_result("server/discover", json!({}))["supportedVersions"],
-            json!([STATELESS_VERSION])
+            discovered["_meta"]["io.modelcontextprotocol/serverInfo"]["name"],
+            "warren"
         );
         let tool = &call_result("tools/list", json!({}))["tools"][0];
         assert_eq!(

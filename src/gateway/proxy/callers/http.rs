@@ -679,9 +679,12 @@ impl HttpConnection {
         });
         let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
-        let mut response = self
-            .forward_request(request, policy, self.access(authenticated))
-            .await;
+        let access = self.access(authenticated);
+        let command_access = policy.has_commands.then(|| access.clone());
+        let mut response = self.forward_request(request, policy, access).await;
+        if let Some(access) = command_access {
+            response = command_outcome::apply_cancel_headers(dispatcher, &access, response).await;
+        }
         if is_served_by_agent {
             response.headers_mut().remove(header::SET_COOKIE);
         }

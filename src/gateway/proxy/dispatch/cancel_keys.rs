@@ -1,4 +1,4 @@
-//! The keys by which database clients cancel queries of open sessions.
+//! The keys by which clients cancel database queries and command calls in open sessions.
 //!
 //! A cancellation arrives on a new connection, which a load balancer can send to any gateway. A
 //! gateway that does not know a key therefore asks its peers. An unknown key never reaches an
@@ -17,10 +17,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{io::AsyncReadExt, sync::Semaphore, time::timeout};
+use tokio_util::sync::CancellationToken;
 use warren_tunnel::{IncomingSession, OpenRequest, SessionStream, TunnelHandle};
 
 use super::{CallerSession, Dispatcher};
 use crate::{
+    access::Access,
     peering::{PeerGateway, format_resource_path, parse_resource_path},
     sessions::ResourceKey,
 };
@@ -45,18 +47,25 @@ pub(crate) struct CancelTarget {
     pub(crate) connection_id: u32,
 }
 
-/// The cancel keys of the database sessions that are open on this gateway.
+/// The cancel keys of the sessions that are open on this gateway.
 pub(super) struct CancelKeys {
     /// Indexed by cancel key and a serial number, because two sessions can have the same key.
-    targets: Mutex<BTreeMap<(Bytes, u64), CancelTarget>>,
+    targets: Mutex<BTreeMap<(Bytes, u64), CancelEntry>>,
     serial: AtomicU64,
     lookups: Semaphore,
+}
+
+struct CancelEntry {
+    target: CancelTarget,
+    /// Canceled when a lookup finds the entry. That is all it takes to cancel a call.
+    found: CancellationToken,
 }
 
 /// Unregisters a cancel key when it is dropped.
 pub(super) struct CancelKeyGuard {
     keys: Arc<CancelKeys>,
     entry: (Bytes, u64),
+    found: CancellationToken,
 }
 
 impl Dispatcher {
@@ -68,6 +77,31 @@ impl Dispatcher {
         target: CancelTarget,
     ) {
         session.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
+    }
+
+    /// Registers a command call. The future resolves when [`Self::cancel_call`] is called with the
+    /// same caller, resource and key, at any gateway. Returns `None` if the key is too long.
+    pub(crate) fn register_call(
+        &self,
+        access: &Access,
+        key: &[u8],
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let target = CancelTarget {
+            resource_key: access.request.key.clone(),
+            caller: access.caller_name(),
+            connection_id: 0,
+        };
+        let guard = self
+            .inner
+            .cancel_keys
+            .insert(scope_call_key(access, key)?, target);
+        Some(guard.wait_until_found())
+    }
+
+    pub(crate) async fn cancel_call(&self, access: &Access, key: &[u8]) {
+        if let Some(key) = scope_call_key(access, key) {
+            self.find_cancel_target(&key).await;
+        }
     }
 
     /// Finds the open session with this key, at this gateway or at a peer.
@@ -113,6 +147,14 @@ impl Dispatcher {
         }
         session.close_gracefully().await;
     }
+}
+
+/// Keeps a call's key apart from those of other callers, other resources and database sessions.
+fn scope_call_key(access: &Access, key: &[u8]) -> Option<Bytes> {
+    let ResourceKey { group, resource } = &access.request.key;
+    let scope = format!("call/{group}/{resource}/{}\0", access.caller_name());
+    let key = [scope.as_bytes(), key].concat();
+    (key.len() as u64 <= MAX_MESSAGE_BYTES).then(|| key.into())
 }
 
 async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarget> {
@@ -166,10 +208,16 @@ impl CancelKeys {
 
     fn insert(self: &Arc<Self>, key: Bytes, target: CancelTarget) -> CancelKeyGuard {
         let entry = (key, self.serial.fetch_add(1, Relaxed));
-        self.targets.lock().insert(entry.clone(), target);
+        let found = CancellationToken::new();
+        let value = CancelEntry {
+            target,
+            found: found.clone(),
+        };
+        self.targets.lock().insert(entry.clone(), value);
         CancelKeyGuard {
             keys: self.clone(),
             entry,
+            found,
         }
     }
 
@@ -178,8 +226,15 @@ impl CancelKeys {
     fn get(&self, key: &Bytes) -> Option<CancelTarget> {
         let targets = self.targets.lock();
         let mut matches = targets.range((key.clone(), 0)..=(key.clone(), u64::MAX));
-        let (_, target) = matches.next()?;
-        matches.next().is_none().then(|| target.clone())
+        let (_, entry) = matches.next().filter(|_| matches.next().is_none())?;
+        entry.found.cancel();
+        Some(entry.target.clone())
+    }
+}
+
+impl CancelKeyGuard {
+    async fn wait_until_found(self) {
+        self.found.cancelled().await;
     }
 }
 

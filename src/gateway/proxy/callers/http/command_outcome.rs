@@ -1,11 +1,17 @@
-//! Handles command responses: returns the session ID to the caller, and records the command's
-//! result.
+//! Handles command responses: returns the session ID to the caller, records the command's result,
+//! and cancels calls.
 
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::{
+    body::Body,
+    http::{HeaderMap, HeaderValue, Response, header},
+};
+use futures_util::StreamExt;
 use warren_protocols::{
-    command_result_header::COMMAND_RESULT_HEADER,
+    command_result_header::{CANCEL_HEADER, CANCEL_KEY_HEADER, COMMAND_RESULT_HEADER},
     http::{SESSION_HEADER, error_header_value},
 };
+
+use crate::{access::Access, dispatch::Dispatcher};
 
 /// Maximum length of a command result in a session record, in bytes.
 const MAX_RESULT_LEN: usize = 128;
@@ -25,6 +31,25 @@ pub(super) fn record_command_result(response: &mut HeaderMap, session: &str, sum
     response.remove(COMMAND_RESULT_HEADER);
     response.remove(header::TRAILER);
     response.insert(SESSION_HEADER, error_header_value(session));
+}
+
+/// Cancels the call that a response names, or lets the response's own call be canceled. That ends
+/// its body, and the agent then terminates the command as if the caller had disconnected.
+pub(super) async fn apply_cancel_headers(
+    dispatcher: &Dispatcher,
+    access: &Access,
+    mut response: Response<Body>,
+) -> Response<Body> {
+    if let Some(key) = response.headers_mut().remove(CANCEL_HEADER) {
+        dispatcher.cancel_call(access, key.as_bytes()).await;
+    }
+    let key = response.headers_mut().remove(CANCEL_KEY_HEADER);
+    match key.and_then(|key| dispatcher.register_call(access, key.as_bytes())) {
+        Some(canceled) => {
+            response.map(|body| Body::from_stream(body.into_data_stream().take_until(canceled)))
+        }
+        None => response,
+    }
 }
 
 /// Returns the command's name and exit status from a response's headers or trailers.
