@@ -11,9 +11,13 @@
 //! Applications reject a foreign `Host` or `Origin`, and put their own origin in redirects, so
 //! [`OriginRewriter`] rewrites both directions. Each request is load balanced separately. If its
 //! agent fails and [`is_retryable`] allows it, the request is retried on another.
+//!
+//! A session can carry several requests. The agent closes it cleanly instead of responding only if
+//! the request can be sent again, whatever its method. Any other failure resets the session.
 
 use hyper::{
     HeaderMap, Method, StatusCode, Version,
+    body::Body,
     header::{self, HeaderName},
     http::{HeaderValue, request},
 };
@@ -25,6 +29,7 @@ mod cookie_isolation;
 mod credentialed_request;
 mod expect_continue;
 mod origin_rewrite;
+mod replay_body;
 mod request_rewrite;
 mod untrusted_headers;
 
@@ -37,6 +42,7 @@ pub use credentialed_request::{
 };
 pub use expect_continue::{DeferredBody, defer_body_until_continue, expects_continue};
 pub use origin_rewrite::{Origin, OriginRewriter};
+pub use replay_body::{BodyRecorder, RecordedBody, ReplayedBody, is_replayable, record_body};
 pub use request_rewrite::ForwardedCaller;
 pub use untrusted_headers::{
     find_method_override, is_refused_method, remove_header_all_spellings, remove_untrusted_headers,
@@ -54,6 +60,9 @@ pub const CALLER_HEADER: HeaderName = HeaderName::from_static("warren-caller");
 pub const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
 /// Holds the message of an error from Warren, because the response to `HEAD` has no body.
 pub const ERROR_HEADER: HeaderName = HeaderName::from_static("warren-error");
+/// Maximum size of a request body on a reused connection, in bytes. It fits in a TCP receive
+/// window, so a live host acknowledges it even while the application is not reading.
+const MAX_REUSE_BODY_LEN: u64 = 64 << 10;
 
 /// Returns whether this status from a folder or a command is a failure that is logged and
 /// explained. Others, such as 404 and 412, are part of normal operation.
@@ -86,26 +95,59 @@ pub fn error_header_value(message: &str) -> HeaderValue {
 pub struct HttpPreface {
     /// Whether the application must be reached over HTTP/2, as gRPC requires.
     pub is_http2: bool,
-    /// Whether the request may use a pooled connection. See [`may_use_pooled_connection`].
-    pub may_retry: bool,
+    pub reuse: ConnectionReuse,
 }
 
 impl HttpPreface {
     pub fn to_bytes(self) -> [u8; 3] {
-        [
-            b'H',
-            if self.is_http2 { b'2' } else { b'1' },
-            if self.may_retry { b'r' } else { b'-' },
-        ]
+        let reuse = match self.reuse {
+            ConnectionReuse::Always => b'a',
+            ConnectionReuse::IfRecent => b'r',
+            ConnectionReuse::Never => b'-',
+        };
+        [b'H', if self.is_http2 { b'2' } else { b'1' }, reuse]
     }
 
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        match bytes {
-            [b'H', version @ (b'1' | b'2'), repeat @ (b'r' | b'-')] => Some(Self {
-                is_http2: *version == b'2',
-                may_retry: *repeat == b'r',
-            }),
-            _ => None,
+        let [b'H', version @ (b'1' | b'2'), reuse] = bytes else {
+            return None;
+        };
+        let reuse = match reuse {
+            b'a' => ConnectionReuse::Always,
+            b'r' => ConnectionReuse::IfRecent,
+            b'-' => ConnectionReuse::Never,
+            _ => return None,
+        };
+        Some(Self {
+            is_http2: *version == b'2',
+            reuse,
+        })
+    }
+}
+
+/// When an HTTP/1.1 request may use an idle connection, which the server can close at any moment
+/// (RFC 9112, section 9.5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionReuse {
+    /// The request is sent again if the connection fails. Its method must be safe, because a
+    /// repeated `DELETE` would turn a failure into a 404.
+    Always,
+    /// The request is sent only once, so the server's idle timeout must not be near.
+    IfRecent,
+    /// The request is an upgrade, or its body is large or of unknown length.
+    Never,
+}
+
+impl ConnectionReuse {
+    pub fn for_request(head: &request::Parts, body: &impl Body) -> Self {
+        let length = body.size_hint().upper();
+        let is_short = body.is_end_stream() || length.is_some_and(|len| len <= MAX_REUSE_BODY_LEN);
+        if !is_short || head.headers.contains_key(header::UPGRADE) {
+            Self::Never
+        } else if head.method.is_safe() && body.is_end_stream() {
+            Self::Always
+        } else {
+            Self::IfRecent
         }
     }
 }
@@ -121,12 +163,6 @@ pub fn is_retryable(head: &request::Parts) -> bool {
         Method::DELETE,
     ];
     is_idempotent.contains(&head.method) && !head.headers.contains_key(header::UPGRADE)
-}
-
-/// Returns whether a request without a body may use a pooled connection, which might be closing. It
-/// is then sent again, so it must be safe: a repeated `DELETE` would turn a failure into a 404.
-pub fn may_use_pooled_connection(head: &request::Parts) -> bool {
-    head.method.is_safe() && is_retryable(head)
 }
 
 /// Returns whether this is a gRPC call, which needs HTTP/2 trailers. `TE: trailers` does not show
@@ -238,17 +274,19 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::Full;
     use hyper::Request;
 
     use super::*;
 
     #[test]
     fn preface_round_trips() {
-        for (is_http2, may_retry) in [(false, false), (false, true), (true, false), (true, true)] {
-            let preface = HttpPreface {
-                is_http2,
-                may_retry,
-            };
+        for (is_http2, reuse) in [
+            (false, ConnectionReuse::Always),
+            (false, ConnectionReuse::IfRecent),
+            (true, ConnectionReuse::Never),
+        ] {
+            let preface = HttpPreface { is_http2, reuse };
             assert_eq!(HttpPreface::parse(&preface.to_bytes()), Some(preface));
         }
         assert!(
@@ -278,18 +316,22 @@ mod tests {
                 .any(|method| retryable(method, false))
         );
         assert!(!retryable("GET", true));
-        for (method, expected) in [
-            ("GET", true),
-            ("HEAD", true),
-            ("PUT", false),
-            ("DELETE", false),
+    }
+
+    #[test]
+    fn connection_reuse_depends_on_method_and_body_length() {
+        for (method, length, expected) in [
+            ("GET", 0, ConnectionReuse::Always),
+            ("GET", 1, ConnectionReuse::IfRecent),
+            ("DELETE", 0, ConnectionReuse::IfRecent),
+            ("POST", 64 << 10, ConnectionReuse::IfRecent),
+            ("POST", 65 << 10, ConnectionReuse::Never),
         ] {
-            let (head, ()) = Request::builder()
-                .method(method)
-                .body(())
-                .unwrap()
-                .into_parts();
-            assert_eq!(may_use_pooled_connection(&head), expected, "{method}");
+            let body = Full::new(bytes::Bytes::from(vec![0; length]));
+            let request = Request::builder().method(method).body(body).unwrap();
+            let (head, body) = request.into_parts();
+            let reuse = ConnectionReuse::for_request(&head, &body);
+            assert_eq!(reuse, expected, "{method} with {length} bytes");
         }
     }
 

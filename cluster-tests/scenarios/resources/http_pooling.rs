@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::SocketAddr,
+    net::{Shutdown, SocketAddr},
     process::Command,
     sync::{Arc, Barrier, Mutex},
     thread,
@@ -126,6 +126,56 @@ fn pooled_connections_follow_a_dns_failover() {
             "followed the name while the old host was up: {has_moved}; after it died: {responses:#?}"
         );
     });
+}
+
+#[test]
+fn posts_share_connections_and_arrive_once() {
+    let bodies = Arc::new(Mutex::new(Vec::new()));
+    let latest = Arc::new(Mutex::new(None));
+    let received = bodies.clone();
+    let socket = latest.clone();
+    let application = serve(([127, 0, 0, 1], 0), move |mut request, stream| {
+        request.read_body(stream)?;
+        received.lock().unwrap().push(request.text());
+        *socket.lock().unwrap() = Some(stream.get_ref().try_clone()?);
+        let reply = match request.word(1) {
+            "/crash" => return stream.get_ref().shutdown(Shutdown::Both).map(|()| false),
+            "/header" => request.header("connection").unwrap_or_default().to_owned(),
+            _ => stream.get_ref().peer_addr()?.to_string(),
+        };
+        ok(&reply).write(stream).map(|()| true)
+    });
+    let site = Site::with_agents(1);
+    let mut sent = Vec::new();
+    let mut post = |address: SocketAddr, path: &str| {
+        let body = sent.len().to_string();
+        let request = WireMessage::request("POST", path).with_body(&body);
+        sent.push(body);
+        let response = WireClient::new(address).send(&request);
+        let expected = if path == "/crash" { 502 } else { 200 };
+        assert_eq!(response.status(), expected, "{path}: {}", response.text());
+        response.text()
+    };
+
+    for fault in ["close", "crash"] {
+        let address = site.create_resource_with(fault, application, &["--http", "on"]);
+        eventually("two requests share a connection", TIMEOUT, || {
+            (post(address, "/") == post(address, "/")).then_some(())
+        });
+        if fault == "close" {
+            let idle = latest.lock().unwrap().take().unwrap();
+            idle.shutdown(Shutdown::Both).unwrap();
+        } else {
+            // The gateway pools this session, and the agent declines its next request.
+            post(address, "/crash");
+        }
+        post(address, "/");
+    }
+
+    let flags = ["--http", "on", "--max-sessions", "10"];
+    let unpooled = site.create_resource_with("unpooled", application, &flags);
+    assert_eq!(post(unpooled, "/header"), "close");
+    assert_eq!(*bodies.lock().unwrap(), sent);
 }
 
 #[test]

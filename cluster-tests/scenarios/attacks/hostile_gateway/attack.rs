@@ -5,7 +5,12 @@ use hyper::{Request, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_protocols::{http::HttpPreface, mysql, postgres::Startup, sqlserver::LoginRequest};
+use warren_protocols::{
+    http::{ConnectionReuse, HttpPreface},
+    mysql,
+    postgres::Startup,
+    sqlserver::LoginRequest,
+};
 use warren_tunnel::{PendingOpen, SessionStream};
 
 use super::{
@@ -22,7 +27,7 @@ use super::{
 /// `may_repeat` allows the agent to use a pooled connection.
 const HTTP1: HttpPreface = HttpPreface {
     is_http2: false,
-    may_retry: true,
+    reuse: ConnectionReuse::Always,
 };
 
 /// Returns a config document with the resources of the given cases.

@@ -16,7 +16,11 @@ use warren_core::{
     secret_policy::{PolicyRefusal, Recipient},
 };
 use warren_net::tls::{self, CertVerification, SocketStream, TargetTlsError, TlsFailure};
-use warren_protocols::{http::HttpPreface, site_account::LoginError, stream::TargetStream};
+use warren_protocols::{
+    http::{ConnectionReuse, HttpPreface},
+    site_account::LoginError,
+    stream::TargetStream,
+};
 use warren_secrets::{Secret, SecretStore};
 
 use super::{CheckFailure, DialFailure, TargetDialer, logins::LoginFailure};
@@ -24,6 +28,7 @@ use crate::sessions::local_services::{LocalServiceError, LocalServices};
 use connection::{TcpPeer, TlsInfo, UpstreamConnection};
 use credentials::ResourceSecrets;
 use oauth::AccessTokenCache;
+use passive_close::TimeWaitBudget;
 use pool::{ConnectionKey, ConnectionPool};
 use response_counters::ResponseCounters;
 use rotation::CredentialRotations;
@@ -33,8 +38,8 @@ mod connection;
 mod credentials;
 mod ntlm;
 mod oauth;
+mod passive_close;
 mod pool;
-mod replay_body;
 mod response_counters;
 mod rotation;
 mod session_proxy;
@@ -48,6 +53,7 @@ pub(crate) struct ApplicationClient {
     secrets: SecretStore,
     pub(crate) services: LocalServices,
     pool: ConnectionPool,
+    time_wait: TimeWaitBudget,
     tokens: AccessTokenCache,
     rotations: CredentialRotations,
 }
@@ -101,6 +107,7 @@ impl ApplicationClient {
             secrets,
             services,
             pool,
+            time_wait: TimeWaitBudget::default(),
             tokens,
             rotations: CredentialRotations::default(),
         }
@@ -126,17 +133,13 @@ impl ApplicationClient {
             Some(application) => self.read_secrets(application).await?,
             None => ResourceSecrets::default(),
         };
-        // A pooled connection might be closing, so only retryable requests use one. gRPC is the
-        // exception: its servers keep connections open, and one per call would be expensive.
-        let may_reuse = preface.may_retry || preface.is_http2;
-        let pooled = match upstream.application().filter(|_| may_reuse) {
+        let pooled = match upstream.application() {
             Some(application) => {
-                self.take_pooled(&application.key, &secrets, time_limit)
+                self.take_pooled(&application.key, &secrets, preface.reuse, time_limit)
                     .await
             }
             None => None,
         };
-        let is_pooled = pooled.is_some();
         let connection = match pooled {
             Some(connection) => connection,
             None => {
@@ -156,12 +159,10 @@ impl ApplicationClient {
             )
             .await?;
         }
-        let may_retry = preface.may_retry && is_pooled;
         Ok(HttpSessionProxy {
             applications: self.clone(),
             upstream,
             is_http2: preface.is_http2,
-            may_retry,
             secrets,
             time_limit,
             is_current,
@@ -178,11 +179,12 @@ impl ApplicationClient {
         &self,
         key: &ConnectionKey,
         secrets: &ResourceSecrets,
+        reuse: ConnectionReuse,
         time_limit: Duration,
     ) -> Option<UpstreamConnection> {
         let mut connection = self
             .pool
-            .take(key)
+            .take(key, reuse)
             .filter(|idle| idle.tls_info().secrets == secrets.tls)?;
         let unchecked = connection.reuse(time_limit);
         self.is_current_address(key, unchecked)
@@ -282,11 +284,13 @@ impl ApplicationClient {
                     peer: stream.tls_peer(),
                     secrets: secrets.tls.clone(),
                 };
-                let peer = TcpPeer::new(stream.socket()).map_err(|error| {
-                    DialFailure::from_connect_error(&application.key.target, error)
-                })?;
+                let failure =
+                    |error| DialFailure::from_connect_error(&application.key.target, error);
+                let peer = TcpPeer::new(stream.socket()).map_err(failure)?;
+                let passive_close = self.time_wait.admit(stream.socket()).map_err(failure)?;
                 let connection =
-                    UpstreamConnection::handshake(stream, application.key.is_http2).await;
+                    UpstreamConnection::handshake(stream, application.key.is_http2, passive_close)
+                        .await;
                 let connection = connection
                     .map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
                 return Ok(connection.with_peer(peer, tls));
@@ -295,7 +299,7 @@ impl ApplicationClient {
             Upstream::Commands(name) => LocalService::Commands(name.as_str()),
         };
         let stream = self.services.connect(service, time_limit).await?;
-        let connection = UpstreamConnection::handshake(stream, false).await;
+        let connection = UpstreamConnection::handshake(stream, false, None).await;
         connection.map_err(|error| {
             LoginFailure::NotAvailable(format!("failed to open {upstream}: {error}"))
         })
@@ -477,7 +481,7 @@ async fn send_request(
     time_limit: Duration,
 ) -> Result<(), LoginFailure> {
     let exchange = async {
-        let mut connection = UpstreamConnection::handshake(stream, false).await?;
+        let mut connection = UpstreamConnection::handshake(stream, false, None).await?;
         let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
         let response = connection.send(Request::from_parts(head, body)).await?;
         Ok::<_, hyper::Error>(response.status().as_u16())

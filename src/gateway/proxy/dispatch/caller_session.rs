@@ -473,11 +473,6 @@ impl CallerSession {
 }
 
 impl RequestSession {
-    /// Returns the ID of the session's record.
-    pub(crate) fn id(&self) -> u64 {
-        self.recorder.id()
-    }
-
     pub(crate) fn recorder(&self) -> &SessionRecorder {
         &self.recorder
     }

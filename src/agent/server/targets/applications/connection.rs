@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use warren_net::tls::TlsPeer;
 use warren_protocols::http::{MAX_HEADERS, defer_body_until_continue, expects_continue};
 
-use super::credentials::TlsSecrets;
+use super::{credentials::TlsSecrets, passive_close::PassiveClose};
 
 pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
@@ -41,21 +41,25 @@ const MAX_BUFFER_LEN: usize = 64 << 10;
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// How long a connection is reused before the target's name is resolved again.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after a response a connection is not expected to time out. Servers' idle timeouts are
+/// rarely below a second.
+const RECENT_USE_WINDOW: Duration = Duration::from_millis(500);
 /// The kernel starts to count `TCP_USER_TIMEOUT` at the first retransmission, which may take this
 /// long.
 const RETRANSMISSION_MARGIN: Duration = Duration::from_secs(1);
 /// The HTTP/2 receive window, in bytes.
 const HTTP2_WINDOW: u32 = 4 << 20;
 
-/// Discards writes after the application has closed the connection, so that an early response, such
-/// as a 413 during an upload, can still be read.
+/// The stream that hyper uses. It discards writes after the application has closed the connection,
+/// so that an early response, such as a 413 during an upload, can still be read.
 #[derive(Debug)]
-struct EarlyResponseStream<S> {
+struct UpstreamStream<S> {
     stream: S,
     is_write_closed: bool,
     /// Set once the connection has switched protocols (HTTP upgrade). After that, writes are never
-    /// discarded.
+    /// discarded, and `passive_close` does not apply.
     is_upgraded: Arc<AtomicBool>,
+    passive_close: Option<PassiveClose>,
 }
 
 #[derive(Debug)]
@@ -63,6 +67,9 @@ pub(super) struct UpstreamConnection {
     sender: RequestSender,
     is_upgraded: Arc<AtomicBool>,
     opened_at: Instant,
+    /// When the latest response began. The server's idle timer can start long before the agent has
+    /// read all of it.
+    responded_at: Option<Instant>,
     tls_info: Arc<TlsInfo>,
     /// `None` for a folder or command set.
     peer: Option<TcpPeer>,
@@ -89,6 +96,16 @@ impl TcpPeer {
             address: stream.peer_addr()?.ip(),
             resolved_at: Instant::now(),
         })
+    }
+
+    /// Returns whether anything has arrived that hyper has not seen yet, such as a FIN. Always
+    /// false except on Linux.
+    fn has_pending_input(&self) -> bool {
+        #[cfg(target_os = "linux")]
+        return !(self.socket.peek(&mut [std::mem::MaybeUninit::uninit()]))
+            .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        #[cfg(not(target_os = "linux"))]
+        false
     }
 
     /// Sets how long sent data may stay unacknowledged (RFC 9293, section 3.8.3). Only Linux
@@ -124,15 +141,43 @@ impl UpstreamConnection {
         self.opened_at.elapsed() > MAX_AGE
     }
 
+    /// Returns whether the connection has carried a request.
+    pub(super) const fn is_used(&self) -> bool {
+        self.responded_at.is_some()
+    }
+
+    pub(super) fn is_recently_used(&self) -> bool {
+        self.responded_at
+            .is_some_and(|at| at.elapsed() < RECENT_USE_WINDOW)
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        match &self.sender {
+            RequestSender::Http1(sender) => sender.is_closed(),
+            RequestSender::Http2(sender) => sender.is_closed(),
+        }
+    }
+
+    /// Like [`Self::is_closed`] for an idle HTTP/1.1 connection, but also checks the socket.
+    pub(super) fn is_closing(&self) -> bool {
+        self.peer.as_ref().is_some_and(TcpPeer::has_pending_input) || self.is_closed()
+    }
+
     /// Performs the HTTP handshake. The connection stays open until it is dropped or the
     /// application closes it.
     pub(super) async fn handshake(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         is_http2: bool,
+        passive_close: Option<PassiveClose>,
     ) -> hyper::Result<Self> {
         let is_upgraded = Arc::new(AtomicBool::new(false));
+        let io = TokioIo::new(UpstreamStream {
+            stream,
+            is_write_closed: false,
+            is_upgraded: is_upgraded.clone(),
+            passive_close,
+        });
         let sender = if is_http2 {
-            let io = TokioIo::new(stream);
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
                 .timer(TokioTimer::new())
@@ -142,11 +187,6 @@ impl UpstreamConnection {
             tokio::spawn(async move { drop(connection.await) });
             RequestSender::Http2(sender)
         } else {
-            let io = TokioIo::new(EarlyResponseStream {
-                stream,
-                is_write_closed: false,
-                is_upgraded: is_upgraded.clone(),
-            });
             let mut builder = http1::Builder::new();
             // Some embedded devices match header names case-sensitively.
             builder.preserve_header_case(true).title_case_headers(true);
@@ -165,6 +205,7 @@ impl UpstreamConnection {
             sender,
             is_upgraded,
             opened_at: Instant::now(),
+            responded_at: None,
             tls_info: Arc::default(),
             peer: None,
             ack_timeout: None,
@@ -179,14 +220,14 @@ impl UpstreamConnection {
         }
     }
 
-    /// Prepares an idle connection for another request. The host must acknowledge that request
-    /// within `dial_timeout`, as it would have to accept a new connection.
-    ///
     /// Returns the peer's address, unless the connection is to a service inside the agent.
     pub(super) fn peer_address(&self) -> Option<IpAddr> {
         self.peer.as_ref().map(|peer| peer.address)
     }
 
+    /// Prepares an idle connection for another request. The host must acknowledge that request
+    /// within `dial_timeout`, as it would have to accept a new connection.
+    ///
     /// Returns the peer's address if it is time to check that the target still resolves to it. If
     /// it does not, the connection must be dropped.
     pub(super) fn reuse(&mut self, dial_timeout: Duration) -> Option<IpAddr> {
@@ -235,6 +276,7 @@ impl UpstreamConnection {
             Some(response) => response,
             None => sending.await,
         }?;
+        self.responded_at = Some(Instant::now());
         self.is_upgraded.store(
             response.status() == StatusCode::SWITCHING_PROTOCOLS,
             Relaxed,
@@ -258,7 +300,7 @@ impl UpstreamConnection {
     }
 }
 
-impl<S> EarlyResponseStream<S> {
+impl<S> UpstreamStream<S> {
     fn may_discard_writes(&self) -> bool {
         !self.is_upgraded.load(Relaxed)
     }
@@ -286,7 +328,17 @@ impl<S> EarlyResponseStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
+impl<S> Drop for UpstreamStream<S> {
+    fn drop(&mut self) {
+        if let Some(close) = &self.passive_close
+            && !self.is_upgraded.load(Relaxed)
+        {
+            close.reset_on_close();
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for UpstreamStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -296,7 +348,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for UpstreamStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -333,8 +385,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let stream = Pin::new(&mut this.stream);
+        match &mut this.passive_close {
+            Some(close) if !this.is_upgraded.load(Relaxed) => {
+                close.poll_server_close(stream, cx).map(Ok)
+            }
+            _ => stream.poll_shutdown(cx),
+        }
     }
 }
 
@@ -347,6 +406,26 @@ mod tests {
     };
 
     use super::*;
+    use crate::targets::applications::passive_close::TimeWaitBudget;
+
+    #[tokio::test]
+    async fn connection_above_the_time_wait_budget_ends_without_a_fin() {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let budget = TimeWaitBudget::default();
+        for (is_over_budget, expected) in [(false, Ok(0)), (true, Err(ErrorKind::ConnectionReset))]
+        {
+            let stream = TcpStream::connect(address).await.unwrap();
+            let mut passive_close = budget.admit(&stream).unwrap();
+            while is_over_budget && passive_close.is_none() {
+                passive_close = budget.admit(&stream).unwrap();
+            }
+            drop(UpstreamConnection::handshake(stream, false, passive_close).await);
+            let (mut server, _) = listener.accept().await.unwrap();
+            let end = server.read(&mut [0]).await;
+            assert_eq!(end.map_err(|error| error.kind()), expected);
+        }
+    }
 
     /// Web servers do this when an upload is too large.
     #[tokio::test]
@@ -364,10 +443,13 @@ mod tests {
             }
         });
         for _ in 0..100 {
-            let mut connection =
-                UpstreamConnection::handshake(TcpStream::connect(address).await.unwrap(), false)
-                    .await
-                    .unwrap();
+            let mut connection = UpstreamConnection::handshake(
+                TcpStream::connect(address).await.unwrap(),
+                false,
+                None,
+            )
+            .await
+            .unwrap();
             let body = Full::new(Bytes::from(vec![7; 8 << 20]))
                 .map_err(|never| match never {})
                 .boxed_unsync();

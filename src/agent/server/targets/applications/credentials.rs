@@ -274,7 +274,7 @@ impl ApplicationClient {
             &purpose,
             SecretChannel::for_connection(peer.as_ref(), target.host()),
         )?;
-        let connection = UpstreamConnection::handshake(stream, false)
+        let connection = UpstreamConnection::handshake(stream, false, None)
             .await
             .map_err(|error| login_failure(target, &error.to_string()))?;
         let fetched = oauth::fetch_token(connection, account, &secret, client_secret).await;

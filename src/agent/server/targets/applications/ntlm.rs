@@ -146,7 +146,9 @@ mod tests {
             heads
         });
         (
-            UpstreamConnection::handshake(socket, false).await.unwrap(),
+            UpstreamConnection::handshake(socket, false, None)
+                .await
+                .unwrap(),
             served,
         )
     }

@@ -12,6 +12,7 @@ use warren_core::{
     config::{HttpCredentials, HttpTls},
     net::destination::Target,
 };
+use warren_protocols::http::ConnectionReuse;
 
 use super::UpstreamConnection;
 use crate::targets::DialRules;
@@ -20,6 +21,8 @@ use crate::targets::DialRules;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of idle connections per key.
 const MAX_IDLE_PER_KEY: usize = 64;
+/// How long [`ConnectionReuse::IfRecent`] requests get new connections after an early close.
+const EARLY_CLOSE_PENALTY: Duration = Duration::from_secs(300);
 
 /// Idle connections that later sessions can reuse. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -49,20 +52,54 @@ pub(super) struct ConnectionKey {
 struct IdleConnections {
     /// Each connection with the time of its last use, oldest first.
     connections: HashMap<ConnectionKey, Vec<(Instant, UpstreamConnection)>>,
+    /// When each server last closed a recently used connection without `Connection: close`.
+    early_closes: HashMap<ConnectionKey, Instant>,
     /// Whether a task is running that closes expired connections.
     has_sweeper: bool,
 }
 
 impl ConnectionPool {
-    pub(super) fn take(&self, key: &ConnectionKey) -> Option<UpstreamConnection> {
-        let mut idle = self.0.lock();
-        let connections = idle.connections.get_mut(key)?;
-        while let Some((last_used, connection)) = connections.pop() {
-            if last_used.elapsed() < IDLE_TIMEOUT && connection.is_ready() {
-                return Some(connection);
-            }
+    /// Takes the most recently used connection, and returns it if it may carry the request.
+    pub(super) fn take(
+        &self,
+        key: &ConnectionKey,
+        reuse: ConnectionReuse,
+    ) -> Option<UpstreamConnection> {
+        let (last_used, connection) = self.0.lock().connections.get_mut(key)?.pop()?;
+        (last_used.elapsed() < IDLE_TIMEOUT && self.may_reuse(key, &connection, reuse))
+            .then_some(connection)
+    }
+
+    /// Returns whether a connection that has been used may carry another request.
+    pub(super) fn may_reuse(
+        &self,
+        key: &ConnectionKey,
+        connection: &UpstreamConnection,
+        reuse: ConnectionReuse,
+    ) -> bool {
+        // An HTTP/2 server announces with GOAWAY that it is closing.
+        if key.is_http2 || reuse == ConnectionReuse::Always {
+            return !connection.is_closed();
         }
-        None
+        if reuse == ConnectionReuse::Never || !connection.is_recently_used() {
+            return false;
+        }
+        if connection.is_closing() {
+            self.record_early_close(key);
+            return false;
+        }
+        let closed_at = self.0.lock().early_closes.get(key).copied();
+        closed_at.is_none_or(|at| at.elapsed() > EARLY_CLOSE_PENALTY)
+    }
+
+    /// Records that the server has closed a recently used connection without notice. Its next close
+    /// could cross a request that cannot be sent again.
+    pub(super) fn record_early_close(&self, key: &ConnectionKey) {
+        let closes = &mut self.0.lock().early_closes;
+        closes.retain(|_, at| at.elapsed() <= EARLY_CLOSE_PENALTY);
+        if closes.insert(key.clone(), Instant::now()).is_none() {
+            tracing::debug!(target = %key.target, "application closed a connection early, limiting reuse");
+        }
     }
 
     pub(super) fn put(&self, key: ConnectionKey, connection: UpstreamConnection) {

@@ -24,9 +24,9 @@ use tokio::{
 use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
 use warren_net::{log_sampling::failed_session_sampler, sampled, tls::TlsFailure};
 use warren_protocols::http::{
-    CALLER_HEADER, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER, UnsafeRequest,
-    UpstreamRoute, error_header_value, has_unsupported_transfer_coding, is_service_failure,
-    may_use_pooled_connection, remove_header_all_spellings, sanitize_credentialed_request,
+    CALLER_HEADER, ConnectionReuse, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER,
+    UnsafeRequest, UpstreamRoute, error_header_value, has_unsupported_transfer_coding,
+    is_service_failure, remove_header_all_spellings, sanitize_credentialed_request,
     uses_connection_bound_auth,
 };
 use warren_tunnel::{
@@ -55,8 +55,6 @@ pub(crate) struct HttpSessionProxy {
     pub(super) applications: ApplicationClient,
     pub(super) upstream: Upstream,
     pub(super) is_http2: bool,
-    /// Whether the first request is retried if its pooled connection turns out to be closed.
-    pub(super) may_retry: bool,
     /// The secrets for the first request. Later requests reload them.
     pub(super) secrets: ResourceSecrets,
     pub(super) time_limit: Duration,
@@ -74,10 +72,10 @@ pub(crate) struct HttpSessionProxy {
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// The error for a session whose resource, secrets or target address have changed since it opened.
-/// The gateway retries the request on a new session.
+/// The error for a session whose resource, secrets or target address have changed since it opened,
+/// or that cannot reconnect. The request is unsent or safe, so the gateway may send it again.
 #[derive(Debug, Error)]
-#[error("the resource's config or its target has changed")]
+#[error("the resource's config has changed, or its target is no longer reachable")]
 struct StaleSession;
 
 /// Why the application did not respond to a request.
@@ -190,6 +188,10 @@ impl HttpSessionProxy {
             }
             // hyper calls the errors of a response body and of the service "user" errors.
             let cause = std::error::Error::source(&error).filter(|_| error.is_user());
+            if cause.is_some_and(<dyn std::error::Error>::is::<StaleSession>) {
+                session.close_gracefully().await;
+                return SpliceOutcome::Finished;
+            }
             let detail = match cause.and_then(|cause| cause.downcast_ref::<hyper::Error>()) {
                 Some(cause) => {
                     format!(
@@ -238,12 +240,9 @@ impl HttpSessionProxy {
             rewriter.readdress_request(&mut head, self.is_http2);
         }
         let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
-        let (secrets, retryable) = match is_first {
-            true => (self.secrets.clone(), self.may_retry),
-            false => (
-                self.reload_secrets().await?,
-                may_use_pooled_connection(&head),
-            ),
+        let secrets = match is_first {
+            true => self.secrets.clone(),
+            false => self.reload_secrets().await?,
         };
         if let Some(audit) = &self.audit {
             audit.record_request(head.method.as_str(), head.uri.path());
@@ -252,18 +251,17 @@ impl HttpSessionProxy {
             .upstream
             .application()
             .is_some_and(|app| app.http.has_ntlm());
-        let mut must_close = has_ntlm || uses_connection_bound_auth(&head.headers);
-        let retryable = retryable && body.is_end_stream();
+        self.state.lock().must_close |=
+            has_ntlm || !self.may_pool || uses_connection_bound_auth(&head.headers);
+        // The gateway keeps no copy of a session's first body.
+        let may_resend = !is_first || (head.method.is_safe() && body.is_end_stream());
         let application = self.upstream.application();
         let result =
             match application.map_or(Ok(()), |app| secrets.check_request(&app.key.target, &head)) {
-                Ok(()) => {
-                    self.send_with_rotation(head, body, &secrets, retryable)
-                        .await
-                }
+                Ok(()) => self.send_with_rotation(head, body, &secrets).await,
                 Err(refusal) => Err(refusal.into()),
             };
-        must_close |= self.state.lock().must_close;
+        let mut must_close = self.state.lock().must_close;
         let mut response = match result {
             Ok(mut response) => {
                 if self.upstream.application().is_none() && is_service_failure(response.status()) {
@@ -292,7 +290,7 @@ impl HttpSessionProxy {
                 }
                 response.map(BodyExt::boxed_unsync)
             }
-            Err(RequestError::Stale(stale)) => return Err(stale),
+            Err(RequestError::Stale(stale)) if may_resend => return Err(stale),
             Err(error) => {
                 sampled!(in sampler, info, %session, target = %self.upstream, %error, "request failed");
                 error.to_response(&self.upstream)
@@ -361,15 +359,15 @@ impl HttpSessionProxy {
         Ok(secrets)
     }
 
-    /// Sends the request. If `may_retry` is set and the connection fails, retries once on a new
+    /// Sends the request. If it is safe and a reused connection fails, retries once on a new
     /// connection.
     async fn send_with_retry(
         &self,
         mut head: request::Parts,
         body: Body,
         secrets: &ResourceSecrets,
-        may_retry: bool,
     ) -> Result<Response<Incoming>, RequestError> {
+        let reuse = ConnectionReuse::for_request(&head, &body);
         let prepared = match self.credentialed_route() {
             Some(route) => {
                 let length = if body.is_end_stream() {
@@ -384,11 +382,10 @@ impl HttpSessionProxy {
         let authority = prepared
             .as_ref()
             .map(|prepared| prepared.authority.as_str());
+        let mut connection = self.take_connection(reuse, secrets).await?;
+        let may_retry = reuse == ConnectionReuse::Always && connection.is_used();
         let retry_head = may_retry.then(|| head.clone());
-        let connection = self.state.lock().connection.take();
-        let mut connection = connection.ok_or_else(|| {
-            RequestError::Upstream("the upstream connection is closed".to_owned())
-        })?;
+        let was_recently_used = connection.is_recently_used();
         self.state.lock().must_close |= prepared
             .as_ref()
             .is_some_and(|prepared| prepared.closes_connection);
@@ -405,15 +402,14 @@ impl HttpSessionProxy {
         };
         if let Some(application) = self.upstream.application().filter(|_| was_closed) {
             self.applications.pool.clear(&application.key);
+            if was_recently_used {
+                self.applications.pool.record_early_close(&application.key);
+            }
         }
         let (response, connection) = match retry_head.filter(|_| was_closed) {
             None => (result?, connection),
             Some(head) => {
-                // A new session can try other targets and agents, and reports why they failed.
-                let reconnected =
-                    self.applications
-                        .connect_upstream(&self.upstream, secrets, self.time_limit);
-                let mut connection = reconnected.await.map_err(|_| StaleSession)?;
+                let mut connection = self.reconnect(secrets).await?;
                 let empty = Empty::new()
                     .map_err(|never: Infallible| match never {})
                     .boxed_unsync();
@@ -438,6 +434,37 @@ impl HttpSessionProxy {
         }
         self.state.lock().connection = Some(connection);
         Ok(response)
+    }
+
+    /// Takes the session's connection, or replaces it if it may not carry the request.
+    async fn take_connection(
+        &self,
+        reuse: ConnectionReuse,
+        secrets: &ResourceSecrets,
+    ) -> Result<UpstreamConnection, RequestError> {
+        let connection = self.state.lock().connection.take();
+        let connection = connection.ok_or_else(|| {
+            RequestError::Upstream("the upstream connection is closed".to_owned())
+        })?;
+        let pool = &self.applications.pool;
+        let may_reuse = |app: &Application| pool.may_reuse(&app.key, &connection, reuse);
+        if !connection.is_used() || self.upstream.application().is_none_or(may_reuse) {
+            return Ok(connection);
+        }
+        // The server may handle only one connection at a time.
+        drop(connection);
+        Ok(self.reconnect(secrets).await?)
+    }
+
+    async fn reconnect(
+        &self,
+        secrets: &ResourceSecrets,
+    ) -> Result<UpstreamConnection, StaleSession> {
+        // A new session can try other targets and agents, and reports why they failed.
+        self.applications
+            .connect_upstream(&self.upstream, secrets, self.time_limit)
+            .await
+            .map_err(|_| StaleSession)
     }
 
     /// Returns how requests are addressed to the application if the resource uses any secrets, and
@@ -494,6 +521,11 @@ impl HttpSessionProxy {
             if let Some(value) = value {
                 head.headers.insert(name, value.clone());
             }
+        }
+        if self.state.lock().must_close && !self.is_http2 {
+            // The server then closes first. An upgrade keeps its own `Connection` header.
+            let close = HeaderValue::from_static("close");
+            head.headers.entry(header::CONNECTION).or_insert(close);
         }
         let sent = connection.send(Request::from_parts(head, body)).await;
         let mut response = sent.map_err(|error| RequestError::Upstream(describe_error(&error)))?;

@@ -24,9 +24,9 @@ use warren_core::{
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
-        ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER,
+        ConnectionReuse, ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER,
         defer_body_until_continue, error_header_value, expects_continue, is_retryable,
-        is_service_failure, is_upgrade_request, may_use_pooled_connection, requires_http2,
+        is_service_failure, is_upgrade_request, record_body, requires_http2,
     },
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
@@ -89,6 +89,30 @@ enum UpstreamError {
     },
 }
 
+/// How far a request got before its session failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestProgress {
+    /// A pooled session has closed without accepting the request.
+    Declined,
+    /// The application may have received the request.
+    Sent,
+    /// The response head has arrived, or the agent reports that the response broke off.
+    Answered,
+}
+
+impl RequestProgress {
+    fn from_result(result: &hyper::Result<Response<Incoming>>) -> Self {
+        // The agent's reset can overtake the head of a truncated response.
+        let is_target_reset = |error: &hyper::Error| {
+            session_error(error).is_some_and(|reset| reset.reason == ResetReason::TargetReset)
+        };
+        match result {
+            Err(error) if !is_target_reset(error) => Self::Sent,
+            _ => Self::Answered,
+        }
+    }
+}
+
 impl HttpConnection {
     pub(super) async fn forward_request(
         &self,
@@ -101,7 +125,7 @@ impl HttpConnection {
         let mut summary = request_summary(&head.method, &head.uri);
         let preface = HttpPreface {
             is_http2: requires_http2(&head),
-            may_retry: may_use_pooled_connection(&head) && body.is_end_stream(),
+            reuse: ConnectionReuse::for_request(&head, &body),
         };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
         let name = access.caller_name();
@@ -229,41 +253,55 @@ impl HttpConnection {
         )
     }
 
-    /// Sends the request, and retries if it is idempotent and its session is lost.
+    /// Sends the request. Retries if a pooled session declines it, or if it is idempotent and its
+    /// session is lost.
     async fn send_with_retries(
         &self,
         head: request::Parts,
-        body: Body,
+        mut body: Body,
         access: &Access,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        let may_reuse = preface.may_retry
+        let may_reuse = preface.reuse != ConnectionReuse::Never
             && !preface.is_http2
             && self.frontend.session_pool.has_sessions(access);
         let mut routed = may_reuse
             .then(|| self.services().dispatcher.route_request(access))
             .flatten();
-        // If the pooled session has closed, the request falls back to a new one.
-        if let Some(result) = self.send_on_pooled(&head, access, &mut routed).await {
-            return result;
-        }
+        let mut pooled = self.take_pooled(access, &mut routed);
         let is_idempotent = is_retryable(&head) && body.is_end_stream();
-        let mut body = Some(body);
         let mut retries_left = if is_idempotent { MAX_RETRIES } else { 0 };
         loop {
-            let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
-            let mut has_response = false;
-            let purpose = SessionPurpose::Request {
-                preface: Bytes::copy_from_slice(&preface.to_bytes()),
-                is_idempotent,
-                routed: routed.take(),
+            let request = Request::from_parts(head.clone(), std::mem::take(&mut body));
+            let mut progress = RequestProgress::Sent;
+            let outcome = if let Some((session, guard)) = pooled.take() {
+                let (head, first) = request.into_parts();
+                let (first, recorder) = record_body(first);
+                let request = Request::from_parts(head, Body::new(first));
+                let outcome = self
+                    .send_on_pooled(request, access, session, guard, &mut progress)
+                    .await;
+                if progress == RequestProgress::Declined
+                    && let Some(replayed) = recorder.replay()
+                {
+                    body = Body::new(replayed);
+                    continue;
+                }
+                outcome
+            } else {
+                let purpose = SessionPurpose::Request {
+                    preface: Bytes::copy_from_slice(&preface.to_bytes()),
+                    is_idempotent,
+                    routed: routed.take(),
+                };
+                self.send_on_new_session(request, access, preface, purpose, &mut progress)
+                    .await
             };
-            match self
-                .send_on_new_session(request, access, preface, purpose, &mut has_response)
-                .await
-            {
+            match outcome {
                 // The application has executed the request, and only the response body was lost.
-                outcome if has_response && !head.method.is_safe() => return outcome,
+                outcome if progress == RequestProgress::Answered && !head.method.is_safe() => {
+                    return outcome;
+                }
                 Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
                     debug!(session = %context.session, detail, "retrying request");
                     retries_left -= 1;
@@ -273,14 +311,12 @@ impl HttpConnection {
         }
     }
 
-    /// Sends the request on an idle session from the pool. Returns `None` if the session fails, or
-    /// if the pool has none to the agent in `routed`, which is then left there.
-    async fn send_on_pooled(
+    /// Takes an idle session to the agent in `routed`. If there is none, `routed` is kept.
+    fn take_pooled(
         &self,
-        head: &request::Parts,
         access: &Access,
         routed: &mut Option<Box<ChosenAgent>>,
-    ) -> Option<Result<UpstreamResponse, UpstreamError>> {
+    ) -> Option<(PooledSession, RequestSession)> {
         let take = |route| {
             let session = self.frontend.session_pool.take(access, route)?;
             let reuse_info = session.reuse_info.clone();
@@ -290,15 +326,26 @@ impl HttpConnection {
             .services()
             .dispatcher
             .reuse_session(access, routed.take()?, take);
-        let (mut session, guard) = reused.map_err(|chosen| *routed = Some(chosen)).ok()?;
-        let mut request = Request::from_parts(head.clone(), Body::empty());
+        reused.map_err(|chosen| *routed = Some(chosen)).ok()
+    }
+
+    /// Sends the request on a session from the pool.
+    async fn send_on_pooled(
+        &self,
+        mut request: Request<Body>,
+        access: &Access,
+        mut session: PooledSession,
+        guard: RequestSession,
+        progress: &mut RequestProgress,
+    ) -> Result<UpstreamResponse, UpstreamError> {
         guard.set_request(request_summary(request.method(), request.uri()));
         request.headers_mut().insert(
             SESSION_HEADER,
             error_header_value(&guard.recorder().public_id()),
         );
         let exchange = async {
-            session.sender.ready().await?;
+            let ready = session.sender.ready().await;
+            ready.inspect_err(|_| *progress = RequestProgress::Declined)?;
             // An idle session may just have been closed, so only a response says something about
             // the target.
             let classify = |result: &hyper::Result<_>, after| {
@@ -306,36 +353,34 @@ impl HttpConnection {
             };
             let result =
                 observe_response(&guard, session.sender.send_request(request), classify).await;
+            *progress = match &result {
+                // hyper has not written the request, or the agent has closed the session cleanly.
+                Err(error) if error.is_canceled() || error.is_incomplete_message() => {
+                    RequestProgress::Declined
+                }
+                result => RequestProgress::from_result(result),
+            };
             self.buffer_or_stream_response(result, session, access)
                 .await
         };
         let read = tokio::select! {
             read = exchange => read,
-            denial = access.revoked() => return Some(Err(self.end_denied(guard, denial))),
+            denial = access.revoked() => return Err(self.end_denied(guard, denial)),
         };
         match read {
-            Ok(response) => Some(Ok(UpstreamResponse { response, guard })),
-            Err(error) => {
-                let detail = describe_error(&error);
-                debug!(
-                    session = guard.id(),
-                    detail, "pooled session closed before the target responded"
-                );
-                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail);
-                None
-            }
+            Ok(response) => Ok(UpstreamResponse { response, guard }),
+            Err(error) => Err(self.end_lost(guard, &error)),
         }
     }
 
-    /// Sends the request on a new session. Sets `has_response` once the response head has arrived,
-    /// or the agent reports that the response broke off.
+    /// Sends the request on a new session.
     async fn send_on_new_session(
         &self,
         request: Request<Body>,
         access: &Access,
         preface: HttpPreface,
         purpose: SessionPurpose,
-        has_response: &mut bool,
+        progress: &mut RequestProgress,
     ) -> Result<UpstreamResponse, UpstreamError> {
         let stream = PendingStream::default();
         let summary = request_summary(request.method(), request.uri());
@@ -359,12 +404,7 @@ impl HttpConnection {
         drop(stream);
         let exchange = async {
             let result = observe_response(&guard, response_future, classify_result).await;
-            // The agent's reset can overtake the head of a truncated response.
-            *has_response = match &result {
-                Ok(_) => true,
-                Err(error) => session_error(error)
-                    .is_some_and(|reset| reset.reason == ResetReason::TargetReset),
-            };
+            *progress = RequestProgress::from_result(&result);
             match sender {
                 Some(sender) => {
                     let reuse_info = guard.reusable().clone();
@@ -388,29 +428,32 @@ impl HttpConnection {
         };
         match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
-            Err(error) => {
-                let agent = guard.recorder().agent_label();
-                let (hop, detail) = match session_error(&error) {
-                    Some(reset) if reset.reason == ResetReason::TargetReset => (
-                        FailureHop::Agent,
-                        format!("{agent} aborted the response: {}", reset.detail),
-                    ),
-                    _ => {
-                        let cause = describe_error(&error);
-                        let detail = format!(
-                            "lost the session through {agent} before the response arrived: {cause}"
-                        );
-                        (FailureHop::Gateway, detail)
-                    }
-                };
-                let context = Box::new(self.failure_context(hop, "no_response", &guard));
-                guard.end(
-                    SessionOutcome::Reset(ResetReason::TargetReset),
-                    detail.clone(),
-                );
-                Err(UpstreamError::Lost { context, detail })
-            }
+            Err(error) => Err(self.end_lost(guard, &error)),
         }
+    }
+
+    /// Records that the session failed before the response arrived.
+    fn end_lost(&self, guard: RequestSession, error: &hyper::Error) -> UpstreamError {
+        let agent = guard.recorder().agent_label();
+        let (hop, detail) = match session_error(error) {
+            Some(reset) if reset.reason == ResetReason::TargetReset => (
+                FailureHop::Agent,
+                format!("{agent} aborted the response: {}", reset.detail),
+            ),
+            _ => {
+                let cause = describe_error(error);
+                let detail = format!(
+                    "lost the session through {agent} before the response arrived: {cause}"
+                );
+                (FailureHop::Gateway, detail)
+            }
+        };
+        let context = Box::new(self.failure_context(hop, "no_response", &guard));
+        guard.end(
+            SessionOutcome::Reset(ResetReason::TargetReset),
+            detail.clone(),
+        );
+        UpstreamError::Lost { context, detail }
     }
 
     /// Records that the caller lost access before the response arrived.

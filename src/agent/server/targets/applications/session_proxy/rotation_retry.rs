@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use hyper::{Response, StatusCode, body::Incoming, header, http::request};
 use warren_core::{config::HttpCredentials, net::destination::Target};
 use warren_net::sampled;
+use warren_protocols::http::{is_replayable, record_body};
 use warren_secrets::Secret;
 
 use super::{HttpSessionProxy, RequestError};
@@ -16,7 +17,6 @@ use crate::{
     metrics,
     targets::applications::{
         ResourceSecrets, login_failure,
-        replay_body::{is_small, record_body},
         rotation::{CredentialPlan, PlanOutcome},
     },
 };
@@ -33,7 +33,6 @@ impl HttpSessionProxy {
         head: request::Parts,
         body: Incoming,
         secrets: &ResourceSecrets,
-        may_retry: bool,
     ) -> Result<Response<Incoming>, RequestError> {
         let application = self.upstream.application();
         // An OAuth client secret goes to the token endpoint instead.
@@ -44,7 +43,7 @@ impl HttpSessionProxy {
             (application, credentials, &secrets.credential)
         else {
             return self
-                .send_with_retry(head, body.boxed_unsync(), secrets, may_retry)
+                .send_with_retry(head, body.boxed_unsync(), secrets)
                 .await;
         };
         let target = &application.key.target;
@@ -55,7 +54,7 @@ impl HttpSessionProxy {
         );
         let url = has_password.then(|| hash_method_and_url(&head));
         let plan = self
-            .plan_credentials(target, current, is_small(&body))
+            .plan_credentials(target, current, is_replayable(&body))
             .await?;
         let with_value = |value: &Secret| ResourceSecrets {
             tls: secrets.tls.clone(),
@@ -64,12 +63,7 @@ impl HttpSessionProxy {
 
         let (body, recorder) = record_body(body);
         let mut result = self
-            .send_with_retry(
-                head.clone(),
-                body.boxed_unsync(),
-                &with_value(&plan.first),
-                may_retry,
-            )
+            .send_with_retry(head.clone(), body.boxed_unsync(), &with_value(&plan.first))
             .await;
         let mut outcome = classify(
             &result,
@@ -93,7 +87,7 @@ impl HttpSessionProxy {
                     .await?;
                 self.state.lock().connection = Some(connection);
                 result = self
-                    .send_with_retry(head, body.boxed_unsync(), &secrets, false)
+                    .send_with_retry(head, body.boxed_unsync(), &secrets)
                     .await;
                 outcome = classify(
                     &result,

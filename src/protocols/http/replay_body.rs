@@ -18,15 +18,15 @@ const MAX_REPLAY_CHUNKS: usize = 64;
 
 /// Streams a body without delay, and keeps references to its first chunks for a [`BodyRecorder`].
 #[derive(Debug)]
-pub(super) struct RecordedBody<B>(Arc<Mutex<Recording<B>>>);
+pub struct RecordedBody<B>(Arc<Mutex<Recording<B>>>);
 
 /// Can take a body away from its [`RecordedBody`]. Dropping it releases the recorded chunks.
 #[derive(Debug)]
-pub(super) struct BodyRecorder<B>(Arc<Mutex<Recording<B>>>);
+pub struct BodyRecorder<B>(Arc<Mutex<Recording<B>>>);
 
 /// The recorded chunks of a body, followed by the rest of it.
 #[derive(Debug)]
-pub(super) struct ReplayedBody<B> {
+pub struct ReplayedBody<B> {
     chunks: VecDeque<Bytes>,
     rest: Option<B>,
 }
@@ -41,7 +41,8 @@ struct Recording<B> {
     waker: Option<Waker>,
 }
 
-pub(super) fn record_body<B>(source: B) -> (RecordedBody<B>, BodyRecorder<B>) {
+/// Returns a body that streams `source`, and the recorder that can replay it.
+pub fn record_body<B>(source: B) -> (RecordedBody<B>, BodyRecorder<B>) {
     let recording = Arc::new(Mutex::new(Recording {
         source: Some(source),
         chunks: Some(VecDeque::new()),
@@ -51,7 +52,7 @@ pub(super) fn record_body<B>(source: B) -> (RecordedBody<B>, BodyRecorder<B>) {
 }
 
 /// Returns whether the body is known to be small enough for a replay.
-pub(super) fn is_small(body: &impl Body) -> bool {
+pub fn is_replayable(body: &impl Body) -> bool {
     body.size_hint()
         .upper()
         .is_some_and(|len| len <= MAX_REPLAY_LEN as u64)
@@ -60,7 +61,7 @@ pub(super) fn is_small(body: &impl Body) -> bool {
 impl<B> BodyRecorder<B> {
     /// Ends the [`RecordedBody`] and returns the whole body again, unless too much of it has been
     /// sent.
-    pub(super) fn replay(self) -> Option<ReplayedBody<B>> {
+    pub fn replay(self) -> Option<ReplayedBody<B>> {
         let mut recording = self.0.lock();
         if let Some(waker) = recording.waker.take() {
             waker.wake();
