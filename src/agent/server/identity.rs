@@ -408,6 +408,10 @@ impl DataDir {
         )?)
     }
 
+    pub(crate) fn root(&self) -> &Path {
+        &self.0
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }

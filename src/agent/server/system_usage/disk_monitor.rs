@@ -1,6 +1,9 @@
 //! Reports a data directory that cannot be written, and catches up on the skipped writes afterward.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tokio::{
     task::spawn_blocking,
@@ -12,12 +15,17 @@ use warren_core::{
 };
 use warren_net::conditions::ProcessConditions;
 
+use super::DiskSpace;
 use crate::{
     audit_log::AuditLog,
     identity::{AgentIdentity, DataDir},
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between test writes while the disk works and has room. Each one costs a journal commit.
+const HEALTHY_WRITE_INTERVAL: Duration = Duration::from_secs(60);
+/// With less free space than this, every probe writes.
+const LOW_SPACE_BYTES: u64 = 64 << 20;
 
 /// The task that owns [`ConditionKind::DiskUnwritable`] and [`ConditionKind::AuditLogIncomplete`].
 #[derive(Debug, Clone)]
@@ -32,10 +40,12 @@ pub(crate) struct DiskMonitor {
 impl DiskMonitor {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let probes = async {
+            let mut written_at = None;
             loop {
                 let monitor = self.clone();
                 // The task fails only while the runtime shuts down.
-                drop(spawn_blocking(move || monitor.probe()).await);
+                let probed = spawn_blocking(move || monitor.probe(written_at)).await;
+                written_at = probed.unwrap_or_default();
                 // This writes the marker for a gap, if the disk allows it again.
                 let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush())
                     .await
@@ -55,9 +65,16 @@ impl DiskMonitor {
         }
     }
 
-    fn probe(&self) {
-        let error = match self.data_dir.check_writable() {
-            Ok(()) => {
+    /// Takes and returns the time of the last test write, or `None` if the last probe failed.
+    fn probe(&self, written_at: Option<Instant>) -> Option<Instant> {
+        let space = DiskSpace::of(self.data_dir.root());
+        let is_low = space.is_some_and(|space| space.available_bytes < LOW_SPACE_BYTES);
+        let written = match written_at {
+            Some(at) if !is_low && at.elapsed() < HEALTHY_WRITE_INTERVAL => Ok(at),
+            _ => self.data_dir.check_writable().map(|()| Instant::now()),
+        };
+        let error = match &written {
+            Ok(_) => {
                 let saved = self
                     .identity
                     .save_certificate()
@@ -68,5 +85,6 @@ impl DiskMonitor {
         };
         self.conditions
             .set(ConditionKind::DiskUnwritable, error.as_deref());
+        written.ok().filter(|_| error.is_none())
     }
 }
