@@ -352,7 +352,8 @@ config_section! {
     /// Timers of tunnels.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct TunnelTimeouts {
-        /// How often the gateway verifies that a tunnel can carry session data.
+        /// How often the gateway verifies that a tunnel can carry session data. A tunnel without
+        /// sessions is verified half as often.
         #[key(default = "10s", range = "100ms"..="10m")]
         pub echo_interval: Duration,
         /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`

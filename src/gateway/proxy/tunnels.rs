@@ -468,17 +468,24 @@ impl AgentTunnelsInner {
         let mut echoes = interval_at(Instant::now() + self.echo_interval, self.echo_interval);
         echoes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut misses = 0;
+        let mut is_skipped = false;
         loop {
             echoes.tick().await;
             if tunnel.hello.slot == replica::RESUME_SLOT {
                 tunnel.handle.close_if_idle();
             }
-            match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
-                Ok(_) => misses = 0,
-                Err(_) if status.borrow().closed.is_some() => return tunnel.handle.closed().await,
-                Err(error) => {
-                    misses += 1;
-                    warn!(agent = %identity.agent, tunnel = tunnel.id, misses, error = &error as &dyn Error, "tunnel echo check failed");
+            // An unused tunnel skips every other check, to save uplink traffic.
+            is_skipped = !is_skipped && misses == 0 && !tunnel.handle.stats().has_resource_session;
+            if !is_skipped {
+                match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
+                    Ok(_) => misses = 0,
+                    Err(_) if status.borrow().closed.is_some() => {
+                        return tunnel.handle.closed().await;
+                    }
+                    Err(error) => {
+                        misses += 1;
+                        warn!(agent = %identity.agent, tunnel = tunnel.id, misses, error = &error as &dyn Error, "tunnel echo check failed");
+                    }
                 }
             }
             // Keeps the metrics current.

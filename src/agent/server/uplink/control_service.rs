@@ -53,8 +53,10 @@ use crate::{
 
 /// Minimum interval between snapshots. Changes within it are coalesced, except for a new config.
 const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which a snapshot with a fresh self-report is sent even if nothing has changed.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a snapshot is built even if no change has been announced.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which an agent with quorum sends a snapshot in which only its gauges have changed.
+const GAUGE_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for a proposal. It leaves ample time for a leader election.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of log lines in one response.
@@ -259,10 +261,8 @@ impl ControlContext {
             || watch::channel(Vec::new()).1,
             GatewayList::watch_urls_in_use,
         );
-        let mut heartbeat = interval_at(
-            tokio::time::Instant::now() + HEARTBEAT_INTERVAL,
-            HEARTBEAT_INTERVAL,
-        );
+        let mut poll = interval_at(tokio::time::Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
+        let mut filter = SnapshotFilter::default();
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a
             // backlog.
@@ -275,7 +275,9 @@ impl ControlContext {
             self.conditions.mark_unchanged();
             let mut snapshot = convert::snapshot_to_proto(&view, self.self_report());
             self.health.borrow().add_to_snapshot(&view, &mut snapshot);
-            permit.send(Ok(snapshot));
+            if filter.admit(&snapshot, Instant::now()) {
+                permit.send(Ok(snapshot));
+            }
             let revision = view.replicated_config.revision();
             drop(view);
             // Send the first change immediately, and coalesce the ones that follow closely.
@@ -289,11 +291,52 @@ impl ControlContext {
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
                 Ok(()) = urls.changed() => sleep_until(next).await,
-                _ = heartbeat.tick() => {}
+                _ = poll.tick() => {}
                 () = snapshots.closed() => return,
             }
         }
     }
+}
+
+/// Holds back the snapshots of an idle agent, to save uplink traffic.
+#[derive(Debug, Default)]
+struct SnapshotFilter {
+    /// The last snapshot that was sent, without its gauges, and when it was sent.
+    last: Option<(v1::GroupSnapshot, Instant)>,
+}
+
+impl SnapshotFilter {
+    /// Returns whether to send `snapshot`.
+    fn admit(&mut self, snapshot: &v1::GroupSnapshot, now: Instant) -> bool {
+        let next = without_gauges(snapshot.clone());
+        let is_repeat = |(last, at): &(_, Instant)| *last == next && now < *at + GAUGE_INTERVAL;
+        if snapshot.quorum && self.last.as_ref().is_some_and(is_repeat) {
+            return false;
+        }
+        self.last = Some((next, now));
+        true
+    }
+}
+
+/// Clears the values that differ in every snapshot. The health of each usage metric stays.
+fn without_gauges(mut snapshot: v1::GroupSnapshot) -> v1::GroupSnapshot {
+    if let Some(report) = &mut snapshot.self_ {
+        report.uptime_s = 0;
+        report.time_ms = 0;
+        report.resident_bytes = 0;
+        report.tcp_stats.clear();
+        let usages = [
+            &mut report.cpu,
+            &mut report.memory,
+            &mut report.files,
+            &mut report.disk,
+        ];
+        for usage in usages.into_iter().flatten() {
+            usage.used = 0;
+            usage.limit = 0;
+        }
+    }
+    snapshot
 }
 
 /// The Control service of one tunnel.

@@ -82,6 +82,7 @@ pub struct TunnelStats {
     pub sessions: usize,
     /// Sessions whose open is not acknowledged yet. Included in `sessions`.
     pub pending_opens: usize,
+    pub has_resource_session: bool,
     /// Sessions of the whole bundle that are waiting for a tunnel.
     pub parked: usize,
     /// Bytes received, including WebSocket and frame headers but not TLS overhead.
@@ -341,6 +342,7 @@ impl TunnelHandle {
             rtt: tunnel.and_then(Tunnel::rtt),
             sessions: tunnel.map_or(0, Tunnel::session_count),
             pending_opens: tunnel.map_or(0, Tunnel::pending_opens),
+            has_resource_session: tunnel.is_some_and(Tunnel::has_resource_session),
             parked,
             bytes_in,
             bytes_out,

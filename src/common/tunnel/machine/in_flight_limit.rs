@@ -64,6 +64,11 @@ impl InFlightLimit {
         usize::try_from(self.limit.saturating_sub(self.sent - self.confirmed)).unwrap_or(usize::MAX)
     }
 
+    /// Whether pongs have confirmed everything that was sent.
+    pub(super) fn is_empty(&self) -> bool {
+        self.sent == self.confirmed
+    }
+
     /// Whether enough data has been sent since the last ping to need another.
     pub(super) fn needs_ping(&self) -> bool {
         self.sent - self.pinged >= self.limit / PINGS_PER_LIMIT

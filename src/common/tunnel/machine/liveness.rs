@@ -7,6 +7,9 @@
 //! ```
 //! Any frame counts as a sign of life, but only a pong measures the RTT. Pings have their own
 //! timer, so traffic neither delays nor replaces them.
+//!
+//! One ping and its pong show both sides that the tunnel works. While the gateway's pings arrive,
+//! an agent without bulk data in flight therefore sends its own only to measure the RTT.
 
 use std::{
     collections::VecDeque,
@@ -21,6 +24,11 @@ pub(super) const MAX_OUTSTANDING_PINGS: usize = 8;
 /// How long a minimum RTT sample stays valid, since network paths change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(60);
 
+/// Time between the pings of a side that defers to the peer's.
+const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
+/// How many pings a side sends before it defers. The first RTT samples are often too high.
+const INITIAL_PINGS: u64 = 5;
+
 #[derive(Debug)]
 pub(super) struct Keepalive {
     ping_interval: Duration,
@@ -30,6 +38,7 @@ pub(super) struct Keepalive {
     /// When a frame last ended a silence that had made the peer suspect.
     recovered_at: Option<Instant>,
     next_ping: Option<Instant>,
+    last_ping: Instant,
     /// A ping is waiting to be sent. A blocked connection never queues more than one.
     ping_due: bool,
     next_nonce: u64,
@@ -49,6 +58,7 @@ impl Keepalive {
             last_received: now,
             recovered_at: None,
             next_ping: None,
+            last_ping: now,
             ping_due: false,
             next_nonce: 1,
             outstanding: VecDeque::new(),
@@ -80,6 +90,16 @@ impl Keepalive {
     pub(super) fn is_receiving_backlog(&self) -> bool {
         self.recovered_at
             .is_some_and(|at| self.last_received < at + self.ping_interval)
+    }
+
+    /// Postpones the next ping until the peer's next one is overdue. A ping that is needed for the
+    /// RTT shares a packet with the pong.
+    pub(super) fn defer_to_peer_ping(&mut self, now: Instant) {
+        if self.next_nonce <= INITIAL_PINGS {
+            return;
+        }
+        self.next_ping = Some(now + self.ping_interval + self.ping_interval / 4);
+        self.ping_due |= now >= self.last_ping + RTT_SAMPLE_INTERVAL;
     }
 
     /// Returns the RTT sample, or `None` if the nonce matches no outstanding ping.
@@ -149,6 +169,7 @@ impl Keepalive {
         }
         let nonce = self.next_nonce;
         self.next_nonce += 1;
+        self.last_ping = now;
         if self.outstanding.len() == MAX_OUTSTANDING_PINGS {
             self.outstanding.pop_front();
         }

@@ -128,7 +128,12 @@ impl Tunnel {
                         .push_back(TunnelEvent::RetirementRequested { session, detail });
                 }
             }
-            Frame::Ping { nonce } => self.lanes.push_pong(nonce),
+            Frame::Ping { nonce } => {
+                self.lanes.push_pong(nonce);
+                if self.role == TunnelRole::Agent && self.in_flight.is_empty() {
+                    self.keepalive.defer_to_peer_ping(now);
+                }
+            }
             Frame::Pong { nonce, clock_us } => {
                 if let Some(rtt) = self
                     .keepalive

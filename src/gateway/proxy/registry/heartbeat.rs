@@ -1,6 +1,6 @@
 //! Recognizes the reports that change nothing but an agent's gauges.
 //!
-//! Each agent reports every few seconds, to every gateway that it has a tunnel to. Status shows the
+//! Each agent reports periodically, to every gateway that it has a tunnel to. Status shows the
 //! new values, but no task has to visit the group for them.
 
 use warren_api::{convert::Snapshot, v1::SelfReport};

@@ -126,7 +126,7 @@ async fn watch_sends_initial_snapshot_and_changes() {
             }
         }
     };
-    timeout(HEARTBEAT_INTERVAL / 5, changed)
+    timeout(POLL_INTERVAL / 5, changed)
         .await
         .expect("the change must be sent before the periodic snapshot");
     tokio::time::resume();
@@ -203,4 +203,31 @@ async fn agent_revoked_by_trust_update_cannot_join() {
     assert!(refused.to_string().contains("was revoked"), "{refused}");
     revoked_member.shutdown().await;
     member.shutdown().await;
+}
+
+#[test]
+fn snapshot_with_only_new_gauges_is_held_back() {
+    let start = Instant::now();
+    let mut filter = SnapshotFilter::default();
+    for (uptime_s, term, quorum, is_sent) in [
+        (0, 1, true, true),
+        (5, 1, true, false),
+        (10, 2, true, true),
+        (35, 2, true, false),
+        (40, 2, true, true),
+        (45, 2, false, true),
+        (50, 2, false, true),
+    ] {
+        let snapshot = v1::GroupSnapshot {
+            term,
+            quorum,
+            self_: Some(v1::SelfReport {
+                uptime_s,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let now = start + Duration::from_secs(uptime_s);
+        assert_eq!(filter.admit(&snapshot, now), is_sent, "at {uptime_s} s");
+    }
 }

@@ -25,6 +25,28 @@ fn pings_keep_an_idle_tunnel_alive() {
 }
 
 #[test]
+fn agent_pings_rarely_while_the_gateway_pings() {
+    let mut pair = MachinePair::new();
+    let mut now = pair.now;
+    let mut count_pings = |seconds: u64, is_gateway_pinging: bool| {
+        let mut frames = Vec::new();
+        for nonce in 0..seconds {
+            now += SECOND;
+            if is_gateway_pinging && nonce % 2 == 0 {
+                pair.agent.inject(&Frame::Ping { nonce }, now);
+            }
+            pair.agent.tunnel.handle_timeout(now);
+            frames.extend(pair.agent.next_batch(now));
+        }
+        frames.retain(|frame| matches!(frame, Frame::Ping { .. }));
+        frames.len()
+    };
+    assert_eq!(count_pings(10, true), 4, "the initial RTT samples");
+    assert_eq!(count_pings(50, true), 2);
+    assert_eq!(count_pings(2, false), 1);
+}
+
+#[test]
 fn silent_tunnel_turns_suspect_then_closes() {
     let mut pair = MachinePair::new();
     pair.open(1);
