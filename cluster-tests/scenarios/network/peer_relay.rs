@@ -1,6 +1,9 @@
 //! Agents that cannot reach each other's peer port, and exchange their traffic through the gateway.
 
-use std::{net::TcpListener, time::Duration};
+use std::{
+    net::TcpListener,
+    time::{Duration, Instant},
+};
 
 use serde_json::Value;
 use warren_testkit::{
@@ -8,12 +11,14 @@ use warren_testkit::{
     eventually,
     faults::{
         netns::{self, Host, Lan},
-        relay::CloseMode,
+        relay::{CloseMode, Direction},
     },
     http, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(40);
+/// What three idle agents may send through the relay, in bytes per second. LAN timers take 20,000.
+const MAX_IDLE_UPLINK_RATE: f64 = 5_000.0;
 
 /// Starts an agent with the default peer settings, and does not wait for it.
 fn launch(
@@ -94,6 +99,23 @@ fn wait_for_path(site: &mut Site, path: &str) {
     );
 }
 
+/// Returns the bytes per second that the agents send over `uplink` during a few heartbeats.
+fn measure_rate(uplink: &Relay) -> f64 {
+    let connections = uplink.connections();
+    let sent = || -> u64 {
+        let counts = connections.iter();
+        counts
+            .map(|one| one.bytes_forwarded(Direction::ToGateway))
+            .sum()
+    };
+    let start = Instant::now();
+    let before = sent();
+    assert_holds("a tunnel stays open", Duration::from_secs(3), || {
+        connections.iter().any(|one| one.is_open())
+    });
+    (sent() - before) as f64 / start.elapsed().as_secs_f64()
+}
+
 fn write_config(site: &Site, resource: &str) {
     let target = target::echo().to_string();
     let create = [
@@ -144,6 +166,9 @@ fn agents_that_reach_only_the_gateway_form_a_group_and_survive_the_leader() {
             Value::Array(Vec::new())
         );
         assert_eq!(total(&mut site, "warren_agent_sessions", ""), 0.0);
+        eventually("the idle group is quiet", TIMEOUT, || {
+            (measure_rate(&uplink) < MAX_IDLE_UPLINK_RATE).then_some(())
+        });
 
         // The quorum now depends on an agent that takes no sessions.
         let leader = site.leader_index();

@@ -169,10 +169,14 @@ impl ElectionTimer {
         }))
     }
 
-    pub(crate) fn record_heartbeat(&self, now: Instant) {
-        *self.0.lock() = TimerInstants {
-            heartbeat: Some(now),
-            reset: now,
+    /// Records that the leader counts as heard from until `until`, which is in the future if it has
+    /// announced a pause. A delayed heartbeat does not shorten that.
+    pub(crate) fn record_heartbeat(&self, until: Instant) {
+        let mut instants = self.0.lock();
+        let until = instants.heartbeat.map_or(until, |last| last.max(until));
+        *instants = TimerInstants {
+            heartbeat: Some(until),
+            reset: until,
         };
     }
 

@@ -77,6 +77,11 @@ pub trait PeerDialer: Debug + Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// Returns whether requests to `peer` go through the relay, and so use the site's uplink.
+    fn is_relayed(&self, _peer: AgentId) -> bool {
+        false
+    }
+
     /// Returns this agent's current certificate, in DER.
     fn certificate(&self) -> Bytes {
         Bytes::new()

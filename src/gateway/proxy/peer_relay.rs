@@ -40,7 +40,7 @@ const MAX_STREAMS: usize = 32_768;
 const MAX_STREAMS_PER_AGENT: usize = 128;
 /// How long an agent or a peer gateway has to accept a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// A stream is closed after a whole interval without data. Agents send keepalives every second.
+/// A stream is closed after a whole interval without data. Agents ping each other more often.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum time between two requests on a member's tunnel.
 const MEMBER_REQUEST_INTERVAL: Duration = Duration::from_millis(5);

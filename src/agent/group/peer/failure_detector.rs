@@ -55,6 +55,11 @@ impl FailureDetector {
         }
     }
 
+    /// Records that the peer was not pinged until `now`, so that its silence does not count.
+    pub(crate) fn record_pause(&mut self, now: Instant) {
+        self.silent_since = now;
+    }
+
     pub(crate) fn record_miss(&mut self, now: Instant) {
         self.responses = 0;
         self.misses = self.misses.saturating_add(1);

@@ -42,8 +42,14 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             .copied()
             .filter(|peer| *peer != member.me())
             .collect();
+        // Relayed pings use the site's uplink. They pause unless Raft has noticed a failure.
+        let has_quorum = member.has_quorum();
+        let may_pause = |peer| has_quorum && member.pool.is_relayed_and_responding(peer);
         // Each peer has at most one ping in flight, so the group's size bounds the number of tasks.
-        for peer in member.peers.claim_peers_to_ping(&others, Instant::now()) {
+        for peer in member
+            .peers
+            .claim_peers_to_ping(&others, may_pause, Instant::now())
+        {
             let Some(node) = nodes.get(&peer).cloned() else {
                 continue;
             };

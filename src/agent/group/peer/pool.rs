@@ -121,6 +121,12 @@ impl PeerPool {
             .unwrap_or_default()
     }
 
+    /// Returns whether `peer` is reached through the relay, and responded to the latest RPC.
+    pub(crate) fn is_relayed_and_responding(&self, peer: AgentId) -> bool {
+        let has_failed = |pooled: &PooledPeer| pooled.failures > 0;
+        self.dialer.is_relayed(peer) && !self.peers.lock().get(&peer).is_some_and(has_failed)
+    }
+
     pub(crate) fn dialer(&self) -> &dyn PeerDialer {
         &*self.dialer
     }

@@ -40,7 +40,7 @@ use crate::{
     },
     raft::{
         leader_transfer,
-        network::{InstallSnapshotHeader, SNAPSHOT_CHUNK_BYTES},
+        network::{InstallSnapshotHeader, PAUSE_LEASE, PAUSE_METADATA_KEY, SNAPSHOT_CHUNK_BYTES},
         pre_vote::live_leader,
         types::{LogId, RaftNode, RaftSnapshot, Types, Vote},
     },
@@ -474,7 +474,13 @@ impl Peer for PeerService {
             .await?;
         let response = response.map_err(raft_stopped_status)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            self.member.election_timer.record_heartbeat(Instant::now());
+            let pause = match request.metadata().contains_key(PAUSE_METADATA_KEY) {
+                true => PAUSE_LEASE,
+                false => Duration::ZERO,
+            };
+            self.member
+                .election_timer
+                .record_heartbeat(Instant::now() + pause);
         }
         raft_reply(&response)
     }

@@ -18,9 +18,12 @@ use crate::peer::failure_detector::{FailureDetector, combine_with_peer_reports};
 /// A peer counts as reachable for this long after the last contact.
 const REACHABLE_WINDOW: Duration = Duration::from_secs(2);
 
-/// A running peer pings this member at least this often, so a longer silence suggests that it has
-/// exited.
+/// A running peer with a direct path pings this member at least this often, so a longer silence
+/// suggests that it has exited.
 const EXIT_SILENCE: Duration = Duration::from_secs(1);
+
+/// The longest time between two pings to a peer whose report does not change.
+const MAX_PING_PAUSE: Duration = Duration::from_secs(6);
 
 /// The health and latest report of each peer.
 #[derive(Debug, Default)]
@@ -29,7 +32,7 @@ pub(crate) struct PeerTable(Mutex<BTreeMap<AgentId, PeerRecord>>);
 #[derive(Debug)]
 struct PeerRecord {
     detector: FailureDetector,
-    /// When the peer last responded to a ping or sent one.
+    /// When the peer last responded to a ping or sent one, or a pause in its pings was renewed.
     last_contact: Option<Instant>,
     /// When the peer last sent a ping.
     last_incoming: Option<Instant>,
@@ -37,10 +40,12 @@ struct PeerRecord {
     /// The peer's port has refused a connection since the last contact.
     refused: bool,
     ping_in_flight: bool,
+    /// When the latest ping was answered, if the peer was up and repeated its previous report.
+    steady_at: Option<Instant>,
 }
 
 /// What a peer reports about itself in response to a ping.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PeerReport {
     /// The members that the peer can reach.
     pub(crate) reachable_peers: BTreeSet<AgentId>,
@@ -77,15 +82,26 @@ impl PeerTable {
     /// Returns the peers in `others` that have no ping in flight, and marks them as being pinged.
     /// The caller must ping each one and record a response or a miss. Peers that are not in
     /// `others` are removed from the table.
+    ///
+    /// A steady peer for which `may_pause` returns true is skipped for up to [`MAX_PING_PAUSE`],
+    /// and counts as reachable meanwhile.
     pub(crate) fn claim_peers_to_ping(
         &self,
         others: &BTreeSet<AgentId>,
+        may_pause: impl Fn(AgentId) -> bool,
         now: Instant,
     ) -> Vec<AgentId> {
         let mut table = self.0.lock();
         table.retain(|peer, _| others.contains(peer));
         let due = others.iter().filter(|peer| {
             let record = table.entry(**peer).or_insert_with(|| PeerRecord::new(now));
+            let is_steady = record.steady_at.is_some_and(|at| now < at + MAX_PING_PAUSE);
+            if is_steady && may_pause(**peer) {
+                record.last_contact = Some(now);
+                record.detector.record_pause(now);
+                return false;
+            }
+            record.steady_at = None;
             !std::mem::replace(&mut record.ping_in_flight, true)
         });
         due.copied().collect()
@@ -95,6 +111,8 @@ impl PeerTable {
         if let Some(record) = self.0.lock().get_mut(&peer) {
             record.detector.record_response(now);
             record.last_contact = Some(now);
+            let is_steady = record.detector.health() == HealthState::Up && record.report == report;
+            record.steady_at = is_steady.then_some(now);
             record.report = report;
             record.refused = false;
             record.ping_in_flight = false;
@@ -249,6 +267,7 @@ impl PeerRecord {
             report: PeerReport::default(),
             refused: false,
             ping_in_flight: false,
+            steady_at: None,
         }
     }
 }
@@ -263,7 +282,7 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let [b, c] = [2, 3].map(AgentId::from_random);
-        table.claim_peers_to_ping(&agents(&[2, 3]), start);
+        table.claim_peers_to_ping(&agents(&[2, 3]), |_| false, start);
         table.record_connection_refused(c);
         assert_eq!(
             table.exited_peers(at(5_000)),
@@ -293,6 +312,34 @@ mod tests {
         );
     }
 
+    #[test]
+    fn pings_pause_only_while_the_peer_is_steady() {
+        let table = PeerTable::default();
+        let mut now = Instant::now();
+        let peer = AgentId::from_random(2);
+        // Runs `ticks` rounds, and returns `p` for each ping and `.` for each skipped one.
+        let mut run = |ticks: usize, may_pause: bool, applied: u64| -> String {
+            let round = |_| {
+                now += Duration::from_millis(500);
+                let due = table.claim_peers_to_ping(&agents(&[2]), |_| may_pause, now);
+                if due.is_empty() {
+                    assert_eq!(table.reachable_peers(now), [peer]);
+                    return '.';
+                }
+                let report = PeerReport {
+                    applied,
+                    ..PeerReport::default()
+                };
+                table.record_ping_response(peer, report, now);
+                'p'
+            };
+            (0..ticks).map(round).collect()
+        };
+        assert_eq!(run(15, true, 1), "pp...........p.");
+        assert_eq!(run(2, false, 1), "pp");
+        assert_eq!(run(14, true, 2), "...........pp.", "the report has changed");
+    }
+
     fn agents(numbers: &[u64]) -> BTreeSet<AgentId> {
         numbers
             .iter()
@@ -305,9 +352,14 @@ mod tests {
         let table = PeerTable::default();
         let mut now = Instant::now();
         let [b, c] = [2, 3].map(AgentId::from_random);
-        assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now).len(), 2);
         assert_eq!(
-            table.claim_peers_to_ping(&agents(&[2, 3]), now),
+            table
+                .claim_peers_to_ping(&agents(&[2, 3]), |_| false, now)
+                .len(),
+            2
+        );
+        assert_eq!(
+            table.claim_peers_to_ping(&agents(&[2, 3]), |_| false, now),
             [],
             "each peer has a ping in flight"
         );
@@ -348,7 +400,7 @@ mod tests {
             (HealthState::Down, "unreachable from all peers")
         );
         // A peer that left the group is dropped from the table.
-        table.claim_peers_to_ping(&agents(&[2]), now);
+        table.claim_peers_to_ping(&agents(&[2]), |_| false, now);
         assert!(!table.health().contains_key(&c));
         table.record_ping_response(
             b,

@@ -1,5 +1,9 @@
 //! The client side of Raft's RPCs: implements openraft's network traits over pooled gRPC
 //! connections.
+//!
+//! Heartbeats through the gateway's relay use the site's uplink, and openraft has one interval for
+//! all peers. A heartbeat to a relayed peer therefore announces a pause, for which the peer extends
+//! the leader's lease. Until the pause ends, repeats of that heartbeat are answered locally.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +21,7 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Status};
+use tonic::{Request, Status, metadata::MetadataValue};
 use warren_api::v1;
 use warren_core::id::AgentId;
 
@@ -37,6 +41,13 @@ pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// Delay before an unreachable peer is retried. Shorter than every election timeout, so that a
 /// returning member hears from the leader before it campaigns.
 const RETRY_INTERVAL: Duration = Duration::from_millis(150);
+
+/// The gRPC metadata key with which a leader announces a pause.
+pub(crate) const PAUSE_METADATA_KEY: &str = "warren-heartbeat-pause";
+/// Time between two heartbeats to a relayed peer.
+const HEARTBEAT_PAUSE: Duration = Duration::from_secs(2);
+/// How much an announced pause extends the leader's lease. It allows for a late heartbeat.
+pub(crate) const PAUSE_LEASE: Duration = HEARTBEAT_PAUSE.saturating_add(Duration::from_millis(500));
 
 /// Timeout for a `RequestVote` RPC, which includes a disk sync. It can be generous, because votes
 /// are requested in parallel and a majority is enough.
@@ -65,6 +76,15 @@ pub(crate) struct RaftConnection {
     node: RaftNode,
     /// Index of the last entry that the peer has acknowledged on this connection.
     acknowledged: Option<u64>,
+    pause: Option<HeartbeatPause>,
+}
+
+/// A pause that the peer has acknowledged.
+#[derive(Debug)]
+struct HeartbeatPause {
+    /// The payload that announced it. Any other, such as one with a new commit index, is sent.
+    heartbeat: Bytes,
+    until: Instant,
 }
 
 /// The header that precedes a snapshot's data.
@@ -92,6 +112,7 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
             id: target,
             node: node.clone(),
             acknowledged: None,
+            pause: None,
         }
     }
 }
@@ -102,7 +123,11 @@ impl RaftNetwork<Types> for RaftConnection {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RaftRpcError<NoApiError>> {
-        let payload = encode(&rpc)?;
+        let payload = Bytes::from(encode(&rpc)?);
+        if self.is_paused(&payload) {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        self.pause = None;
         if payload.len() > MAX_MESSAGE_BYTES * 9 / 10 && rpc.entries.len() > 1 {
             return Err(PayloadTooLarge::new_entries_hint(rpc.entries.len() as u64 / 2).into());
         }
@@ -112,9 +137,16 @@ impl RaftNetwork<Types> for RaftConnection {
         let rpc_timeout = peer
             .map_or(Duration::ZERO, |peer| self.pool.append_timeout(peer))
             .max(option.hard_ttl());
+        let may_pause =
+            !has_entries && peer.is_some_and(|peer| self.pool.dialer().is_relayed(peer));
         let started = Instant::now();
         let response = self
-            .send_rpc(RPCTypes::AppendEntries, payload, rpc_timeout)
+            .send_rpc(
+                RPCTypes::AppendEntries,
+                payload.clone(),
+                rpc_timeout,
+                may_pause,
+            )
             .await;
         let elapsed = started.elapsed();
         // The request carries the timeout, so the peer may report it slightly before it expires
@@ -131,6 +163,10 @@ impl RaftNetwork<Types> for RaftConnection {
                     .last()
                     .map(|entry| entry.log_id.index)
                     .or(previous);
+                self.pause = may_pause.then(|| HeartbeatPause {
+                    heartbeat: payload,
+                    until: started + HEARTBEAT_PAUSE,
+                });
             }
             // openraft then searches for the last common entry, and replicates from there.
             Ok(AppendEntriesResponse::Conflict) if previous <= self.acknowledged => {
@@ -153,7 +189,8 @@ impl RaftNetwork<Types> for RaftConnection {
         _: RPCOption,
     ) -> Result<VoteResponse<u64>, RaftRpcError<NoApiError>> {
         let payload = encode(&rpc)?;
-        self.send_rpc(RPCTypes::Vote, payload, VOTE_TIMEOUT).await
+        self.send_rpc(RPCTypes::Vote, payload.into(), VOTE_TIMEOUT, false)
+            .await
     }
 
     async fn full_snapshot(
@@ -194,6 +231,12 @@ impl RaftNetwork<Types> for RaftConnection {
 }
 
 impl RaftConnection {
+    fn is_paused(&self, payload: &[u8]) -> bool {
+        let covers =
+            |pause: &HeartbeatPause| pause.heartbeat == payload && Instant::now() < pause.until;
+        self.pause.as_ref().is_some_and(covers) && self.peer_if_allowed().is_ok()
+    }
+
     fn peer_if_allowed(&self) -> Result<AgentId, Status> {
         // Raft does not notice that it is blocked on the disk. A leader that cannot write must stop
         // sending heartbeats, so that the others elect one that can.
@@ -257,8 +300,9 @@ impl RaftConnection {
     async fn send_rpc<T: DeserializeOwned + RaftResponse>(
         &self,
         action: RPCTypes,
-        payload: Vec<u8>,
+        payload: Bytes,
         rpc_timeout: Duration,
+        announces_pause: bool,
     ) -> Result<T, RaftRpcError<NoApiError>> {
         // Reporting every failure as `Unreachable` makes openraft back off instead of retrying
         // immediately.
@@ -267,10 +311,14 @@ impl RaftConnection {
         let mut client = self.pool.client(peer, &self.node.address);
         let message = v1::RaftMessage {
             envelope: self.envelope(peer),
-            payload: payload.into(),
+            payload,
         };
         let mut request = Request::new(message);
         request.set_timeout(rpc_timeout);
+        if announces_pause {
+            let value = MetadataValue::from_static("1");
+            request.metadata_mut().insert(PAUSE_METADATA_KEY, value);
+        }
         let result = timeout(rpc_timeout, async {
             match action {
                 RPCTypes::Vote => client.vote(request).await,

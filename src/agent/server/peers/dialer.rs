@@ -135,6 +135,10 @@ impl PeerDialer for TlsPeerDialer {
         self.paths.relay_delay(peer)
     }
 
+    fn is_relayed(&self, peer: AgentId) -> bool {
+        self.paths.relayed_peers().contains(&peer)
+    }
+
     fn certificate(&self) -> Bytes {
         self.certificate.leaf().to_vec().into()
     }

@@ -51,12 +51,14 @@ const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const HEDGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the response to the copy of a request.
 const HEDGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// A request on a relay connection that has been silent for this long also sends an HTTP/2 ping. It
+/// exceeds the time between relayed heartbeats.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(2_500);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the background task checks for work that no event announces.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A link is in use for this long after a request. Members ping each other more often.
-const IN_USE_WINDOW: Duration = Duration::from_secs(3);
+const IN_USE_WINDOW: Duration = Duration::from_secs(9);
 /// A link that has carried no request for this long is closed. It exceeds the delay between join
 /// attempts.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -360,8 +362,7 @@ impl PeerLink {
         builder
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true);
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT);
         let (sender, connection) = builder
             .handshake::<_, Body>(TokioIo::new(stream))
             .await

@@ -100,6 +100,11 @@ impl PeerDialer for SimDialer {
         }
     }
 
+    fn is_relayed(&self, _: AgentId) -> bool {
+        let links = self.relayed.0.lock();
+        links.iter().any(|(from, _)| *from == self.host)
+    }
+
     fn channel(&self, _: AgentId, address: &str) -> Channel {
         let address = address.to_owned();
         let host = self.host.clone();
