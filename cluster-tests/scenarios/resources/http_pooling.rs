@@ -129,6 +129,23 @@ fn pooled_connections_follow_a_dns_failover() {
 }
 
 #[test]
+fn post_to_a_frozen_agent_does_not_wait_for_its_session_to_resume() {
+    let application = serve(([127, 0, 0, 1], 0), |mut request, stream| {
+        request.read_body(stream)?;
+        ok("").write(stream).map(|()| true)
+    });
+    let site = Site::with_real_timers(1);
+    let address = site.create_resource_with("app", application, &["--http", "on"]);
+    let post = || WireClient::new(address).send(&WireMessage::request("POST", "/").with_body("x"));
+    assert_eq!(post().status(), 200);
+    site.agents[0].process.freeze();
+    let text = post().text();
+    // The second error is that of a new session, in case the pooled one has expired.
+    let errors = ["did not accept the request in time", "did not respond"];
+    assert!(errors.iter().any(|error| text.contains(error)), "{text}");
+}
+
+#[test]
 fn posts_share_connections_and_arrive_once() {
     let bodies = Arc::new(Mutex::new(Vec::new()));
     let latest = Arc::new(Mutex::new(None));

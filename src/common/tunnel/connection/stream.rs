@@ -601,6 +601,14 @@ pub struct SessionResetter {
 }
 
 impl SessionResetter {
+    /// Resets the session if the peer has not read all of its data, and has stopped responding.
+    pub fn reset_if_stalled(&self, detail: &str) {
+        let is_stalled = self.shared.state.lock().bundle.is_stalled(self.session);
+        if is_stalled {
+            self.reset(ResetReason::TunnelLost, detail);
+        }
+    }
+
     /// Like [`SessionStream::reset`], and wakes the tasks that use the stream. Does nothing once it
     /// has been dropped.
     pub fn reset(&self, reason: ResetReason, detail: &str) {

@@ -142,6 +142,7 @@ impl Dispatcher {
             route,
             session_id: session.id(),
             meter: session.meter(),
+            resetter: session.resetter(),
         };
         stream.attach_session(session);
         Ok(RequestSession {

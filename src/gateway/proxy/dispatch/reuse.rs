@@ -4,13 +4,14 @@
 //! agent, the request uses it instead of opening a new one.
 
 use std::{
+    convert::Infallible,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use warren_core::{group::state::Revision, id::AgentId};
 use warren_net::handover::Generation;
-use warren_tunnel::{OpenResult, SessionMeter};
+use warren_tunnel::{OpenResult, SessionMeter, SessionResetter};
 
 use super::{Dispatcher, RequestSession, ResponseObserver, SessionSlot, sticky_routing_key};
 use crate::{
@@ -47,9 +48,20 @@ pub(crate) struct ReusableSession {
     /// The session's ID in the agent's tunnels.
     pub(crate) session_id: u64,
     pub(crate) meter: Arc<SessionMeter>,
+    pub(super) resetter: SessionResetter,
 }
 
 impl Dispatcher {
+    /// Gives a request on a reused session the deadline that opening a session has. Otherwise, it
+    /// would wait until the resume timeout if its agent is frozen. Never returns.
+    pub(crate) async fn enforce_open_timeout(&self, request: &RequestSession) -> Infallible {
+        let limits = &self.inner.limits;
+        tokio::time::sleep(limits.open_timeout + limits.response_grace).await;
+        let resetter = &request.reusable.resetter;
+        resetter.reset_if_stalled("the agent did not accept the request in time");
+        std::future::pending().await
+    }
+
     /// Chooses the agent for a request that may reuse a session. Returns `None` if opening a new
     /// session should choose instead. The choice must be used either way, or the agent would lose
     /// its turn.

@@ -185,6 +185,12 @@ impl Bundle {
         }
     }
 
+    /// Whether the session has unacknowledged data, and no tunnel on which the peer responds.
+    pub fn is_stalled(&self, id: u64) -> bool {
+        let tunnel = self.tunnel_of(id).and_then(|key| self.tunnels.get(&key));
+        self.unacknowledged(id) > 0 && tunnel.is_none_or(|one| one.liveness() != Liveness::Alive)
+    }
+
     /// See [`Tunnel::preface_len`].
     pub fn preface_len(&self, id: u64) -> u16 {
         match self

@@ -365,6 +365,7 @@ impl HttpConnection {
         };
         let read = tokio::select! {
             read = exchange => read,
+            never = self.services().dispatcher.enforce_open_timeout(&guard) => match never {},
             denial = access.revoked() => return Err(self.end_denied(guard, denial)),
         };
         match read {
