@@ -32,6 +32,8 @@ pub struct TcpInfo {
     pub segments_retransmitted: u32,
     /// Bytes that the peer has acknowledged.
     pub bytes_acked: u64,
+    /// Bytes that have been written, and that the peer has not acknowledged.
+    pub bytes_queued: u32,
 }
 
 impl TcpEndpoints {

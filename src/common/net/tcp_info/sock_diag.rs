@@ -27,6 +27,8 @@ const HEADER_SIZE: usize = 16;
 const REQUEST_SIZE: u32 = 72;
 /// The size of `inet_diag_msg`, which the attributes follow.
 const MESSAGE_SIZE: usize = 72;
+/// The offset of `idiag_wqueue` in `inet_diag_msg`.
+const WRITE_QUEUE_OFFSET: usize = 60;
 
 pub(super) fn query(endpoints: &TcpEndpoints) -> io::Result<TcpInfo> {
     let protocol = Some(Protocol::from(NETLINK_SOCK_DIAG));
@@ -94,6 +96,7 @@ fn decode_reply(reply: &[u8]) -> Option<TcpInfo> {
         rtt: Duration::from_micros(u32_at(68)?.into()),
         segments_retransmitted: u32_at(100)?,
         bytes_acked: u64::from_ne_bytes(field(info, 120)?),
+        bytes_queued: u32::from_ne_bytes(field(reply, HEADER_SIZE + WRITE_QUEUE_OFFSET)?),
         segments_sent: u32_at(156)?,
     })
 }

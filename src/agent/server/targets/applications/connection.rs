@@ -408,6 +408,7 @@ mod tests {
     use super::*;
     use crate::targets::applications::passive_close::TimeWaitBudget;
 
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn connection_above_the_time_wait_budget_ends_without_a_fin() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
@@ -425,6 +426,22 @@ mod tests {
             let end = server.read(&mut [0]).await;
             assert_eq!(end.map_err(|error| error.kind()), expected);
         }
+    }
+
+    #[tokio::test]
+    async fn connection_above_the_time_wait_budget_delivers_its_upload() {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap());
+        let stream = stream.await.unwrap();
+        let budget = TimeWaitBudget::default();
+        let passive_close = std::iter::repeat_with(|| budget.admit(&stream).unwrap());
+        let passive_close = passive_close.flatten().next().unwrap();
+        stream.writable().await.unwrap();
+        let written = std::iter::from_fn(|| stream.try_write(&[0; 1 << 16]).ok()).sum::<usize>();
+        passive_close.reset_on_close();
+        drop((stream, passive_close));
+        let (mut server, _) = listener.accept().await.unwrap();
+        assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), written);
     }
 
     /// Web servers do this when an upload is too large.

@@ -3,7 +3,8 @@
 //! The side that closes a TCP connection first holds its port in TIME-WAIT for a minute or two (RFC
 //! 9293, section 3.6.1). Some requests cannot share a connection, so pooling alone does not limit
 //! how many ports that takes. Above a safe rate of new connections, the agent therefore never sends
-//! the first FIN. It gives the server time to close, and then resets the connection.
+//! the first FIN. It gives the server time to close, and then resets the connection, unless that
+//! would discard the end of an upload.
 
 use std::{
     io,
@@ -21,6 +22,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 use warren_core::limits::keyed_rate_limit::RateLimit;
+use warren_net::tcp_info::TcpEndpoints;
 
 /// Connections per second that the agent may close first. They hold at most 6,000 ports, of 16,384
 /// on Windows and 28,232 on Linux.
@@ -37,6 +39,8 @@ pub(super) struct TimeWaitBudget(Arc<Mutex<RateLimit<()>>>);
 pub(super) struct PassiveClose {
     /// A second handle for setting options.
     socket: Socket,
+    endpoints: Option<TcpEndpoints>,
+    has_server_closed: bool,
     /// Set once the agent is waiting for the server to close.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -56,6 +60,8 @@ impl TimeWaitBudget {
         }
         Ok(Some(PassiveClose {
             socket: SockRef::from(stream).try_clone()?,
+            endpoints: TcpEndpoints::of(stream),
+            has_server_closed: false,
             deadline: None,
         }))
     }
@@ -68,7 +74,10 @@ impl PassiveClose {
         stream: Pin<&mut impl AsyncRead>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        if stream.poll_read(cx, &mut ReadBuf::new(&mut [0])).is_ready() {
+        let mut byte = [0];
+        let mut input = ReadBuf::new(&mut byte);
+        if stream.poll_read(cx, &mut input).is_ready() {
+            self.has_server_closed = input.filled().is_empty();
             return Poll::Ready(());
         }
         self.deadline
@@ -77,9 +86,14 @@ impl PassiveClose {
             .poll(cx)
     }
 
-    /// Makes closing the socket send a reset. This is needed even after the end of a TLS stream,
-    /// because the server's FIN may not have arrived yet.
+    /// Makes closing the socket send a reset, if the server has closed or is known to have received
+    /// everything. This is needed even after the end of a TLS stream, because the server's FIN may
+    /// not have arrived yet.
     pub(super) fn reset_on_close(&self) {
+        let is_delivered = |ends: TcpEndpoints| ends.info().is_ok_and(|tcp| tcp.bytes_queued == 0);
+        if !self.has_server_closed && !self.endpoints.is_some_and(is_delivered) {
+            return;
+        }
         if let Err(error) = self.socket.set_linger(Some(Duration::ZERO)) {
             tracing::debug!(%error, "failed to set SO_LINGER on application socket");
         }
