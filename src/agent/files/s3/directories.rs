@@ -4,7 +4,7 @@
 //! a *marker*, which is an empty object whose key ends with a slash. Here, a directory counts as
 //! having a marker unless it is *implicit*: an upload created it as a missing parent, or its marker
 //! was deleted. Only an implicit directory is removed with its last entry, so the site's own
-//! directories stay.
+//! directories stay until a client deletes their marker.
 //!
 //! The flag is an extended attribute. On a file system without them, no directory is implicit.
 
