@@ -353,7 +353,7 @@ config_section! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct TunnelTimeouts {
         /// How often the gateway verifies that a tunnel can carry session data. A tunnel without
-        /// sessions is verified half as often.
+        /// sessions is verified a third as often.
         #[key(default = "10s", range = "100ms"..="10m")]
         pub echo_interval: Duration,
         /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`

@@ -54,6 +54,8 @@ mod link_tests;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for each periodic echo check.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many consecutive checks a tunnel without sessions skips, to save uplink traffic.
+const MAX_SKIPPED_ECHOES: u32 = 2;
 /// A tunnel is closed after this many consecutive failed echo checks, even if it still answers
 /// pings.
 const MAX_ECHO_FAILURES: u32 = 2;
@@ -468,15 +470,17 @@ impl AgentTunnelsInner {
         let mut echoes = interval_at(Instant::now() + self.echo_interval, self.echo_interval);
         echoes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut misses = 0;
-        let mut is_skipped = false;
+        let mut skipped = 0;
         loop {
             echoes.tick().await;
             if tunnel.hello.slot == replica::RESUME_SLOT {
                 tunnel.handle.close_if_idle();
             }
-            // An unused tunnel skips every other check, to save uplink traffic.
-            is_skipped = !is_skipped && misses == 0 && !tunnel.handle.stats().has_resource_session;
-            if !is_skipped {
+            let is_unused = misses == 0 && !tunnel.handle.stats().has_resource_session;
+            if is_unused && skipped < MAX_SKIPPED_ECHOES {
+                skipped += 1;
+            } else {
+                skipped = 0;
                 match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
                     Ok(_) => misses = 0,
                     Err(_) if status.borrow().closed.is_some() => {
