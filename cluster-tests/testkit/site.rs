@@ -16,7 +16,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{LaunchEnv, Process, Relay, eventually, faults::netns, rpc::RpcClient, warren};
+use crate::{
+    LaunchEnv, Process, Relay, eventually, faults::netns, poll_until, rpc::RpcClient, warren,
+};
 
 /// Longer than a process needs to drain and exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
@@ -497,19 +499,20 @@ impl Site {
     /// Waits until the group shows `count` active members that are all voters and know the same
     /// revision.
     pub fn wait_for_members(&self, count: usize) {
-        eventually(
-            &format!("{count} active members"),
-            Duration::from_secs(60),
-            || {
-                let status = self.run(&["groups", "status", GROUP]).try_json()?;
-                let members = status["members"].as_array()?;
-                let is_ready = |member: &&Value| {
-                    member["status"] == "active"
-                        && (member["role"] == "voter" || member["role"] == "leader")
-                        && member["revision"] == status["revision"]
-                };
-                (members.iter().filter(is_ready).count() == count).then_some(())
-            },
+        let ready = poll_until(Duration::from_secs(60), || {
+            let status = self.run(&["groups", "status", GROUP]).try_json()?;
+            let members = status["members"].as_array()?;
+            let is_ready = |member: &&Value| {
+                member["status"] == "active"
+                    && (member["role"] == "voter" || member["role"] == "leader")
+                    && member["revision"] == status["revision"]
+            };
+            (members.iter().filter(is_ready).count() == count).then_some(())
+        });
+        assert!(
+            ready.is_some(),
+            "the group does not have {count} active members: {}",
+            self.status()
         );
     }
 

@@ -24,11 +24,19 @@ fn group_of_two_heals_after_a_clone_is_gone() {
             .contains("updating member address")
             .then_some(())
     });
+    // The gateway flags the identity only if it has seen the clone.
+    clone.process.wait_ready();
     write_config(&site, "with-clone");
     clone.process.kill();
     site.agents[follower].process.thaw();
 
     write_config(&site, "after-clone");
+    let id = &site.agents[follower].id;
+    eventually("the gateway flags the identity", TIMEOUT, || {
+        let agent = site.run(&["agents", "show", id]).try_json()?;
+        (!agent["clone_detect_time"].is_null()).then_some(())
+    });
+    site.run(&["agents", "clear-clone", id]).assert_success();
     site.wait_for_members(2);
     caller::open_echo(echo).unwrap();
     assert_no_panic(&site);
