@@ -404,10 +404,10 @@ groups:
         expr: |
           sum by (group) (
             (
-              warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|internal"}
+              warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|corrupt_data|internal"}
               unless warren_gateway_sessions_total offset 10m and on (group, job, instance, generation) warren_gateway_tunnels offset 10m
             )
-            or increase(warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|internal"}[10m])
+            or increase(warren_gateway_sessions_total{result=~"tunnel_lost|peer_restarted|unknown|overflow|corrupt_data|internal"}[10m])
           ) > 0
         labels: {severity: warning}
         annotations:
