@@ -67,7 +67,7 @@ pub struct BlockCodec {
     /// Whether the agent has allowed compressed blocks.
     is_started: bool,
     scanner: ContentScanner,
-    backoff: Backoff,
+    skip_schedule: SkipSchedule,
     expected: Expected,
     /// The received part of a header or of a compressed payload.
     partial: BytesMut,
@@ -83,7 +83,7 @@ enum Expected {
 
 /// Skips ever more data while it is incompressible.
 #[derive(Debug, Default)]
-struct Backoff {
+struct SkipSchedule {
     /// The bytes that were skipped after the last failed attempt.
     period: usize,
     remaining: usize,
@@ -97,7 +97,7 @@ impl BlockCodec {
             role,
             is_started: false,
             scanner: ContentScanner::default(),
-            backoff: Backoff::default(),
+            skip_schedule: SkipSchedule::default(),
             expected: Expected::Header,
             partial: BytesMut::new(),
         }
@@ -194,7 +194,7 @@ impl BlockCodec {
 
     /// Appends a compressed block and returns `true`, unless that is not worthwhile.
     fn try_compress(&mut self, data: &[u8], out: &mut Vec<u8>) -> bool {
-        if data.len() < MIN_COMPRESSED_LEN || self.backoff.skips(data.len()) {
+        if data.len() < MIN_COMPRESSED_LEN || self.skip_schedule.skips(data.len()) {
             return false;
         }
         let start = out.len();
@@ -205,12 +205,12 @@ impl BlockCodec {
         let compressed = COMPRESSOR.with_borrow_mut(|zstd| zstd.compress_to_buffer(data, payload));
         let Ok(len) = compressed else {
             out.truncate(start);
-            self.backoff.record_failure(data.len());
+            self.skip_schedule.record_failure(data.len());
             return false;
         };
         header.copy_from_slice(&encode_header(ZSTD, len));
         out.truncate(start + HEADER_LEN + len);
-        self.backoff = Backoff::default();
+        self.skip_schedule = SkipSchedule::default();
         true
     }
 
@@ -237,7 +237,7 @@ impl BlockCodec {
     }
 }
 
-impl Backoff {
+impl SkipSchedule {
     fn skips(&mut self, len: usize) -> bool {
         let skips = self.remaining > 0;
         self.remaining = self.remaining.saturating_sub(len);

@@ -186,7 +186,7 @@ fn incompressible_data_is_skipped_for_a_while() {
     let data = noise(3 << 20);
     let (wire_len, _) = transfer(&mut agent, &mut gateway, &data, MAX_BLOCK_LEN);
     assert!(wire_len < data.len() + 200);
-    assert_eq!(agent.backoff.period, MAX_BACKOFF_LEN);
+    assert_eq!(agent.skip_schedule.period, MAX_BACKOFF_LEN);
     let (_, compressed) = transfer(&mut agent, &mut gateway, &rows(2 << 20), MAX_BLOCK_LEN);
     assert!(compressed.len() >= 1 << 20);
 }
