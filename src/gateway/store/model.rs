@@ -125,12 +125,6 @@ impl GroupRecord {
             None => self.name.to_string(),
         }
     }
-
-    pub fn belongs_to(&self, customer: CustomerId) -> bool {
-        self.customer
-            .as_ref()
-            .is_some_and(|owner| owner.id == customer)
-    }
 }
 
 /// An enrolled agent.

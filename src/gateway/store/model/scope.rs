@@ -1,7 +1,7 @@
 //! Scopes, which limit users and callers to a customer or a group.
 
 use serde::{Deserialize, Serialize};
-use warren_core::id::{CustomerId, GroupId, Name, Tenant};
+use warren_core::id::{GroupId, Name, Tenant};
 
 use super::{CustomerRef, GroupRecord};
 
@@ -33,14 +33,6 @@ pub enum ScopeLevel {
 }
 
 impl Scope {
-    pub fn contains_customer(&self, id: CustomerId) -> bool {
-        match self {
-            Self::All => true,
-            Self::Customer(own) => own.id == id,
-            Self::Group(_) => false,
-        }
-    }
-
     pub fn contains_group(&self, group: &GroupRecord) -> bool {
         self.contains(&Self::from(group))
     }
@@ -129,6 +121,8 @@ impl From<&GroupRecord> for Scope {
 
 #[cfg(test)]
 mod tests {
+    use warren_core::id::CustomerId;
+
     use super::*;
 
     fn customer(number: u64, name: &str) -> CustomerRef {
