@@ -143,7 +143,8 @@ impl GroupEntry {
     pub(crate) fn set_expected_agents(&self, expected: u32) {
         let before = std::mem::replace(&mut self.health.lock().facts.expected_agents, expected);
         if before != expected {
-            self.mark_changed();
+            // The agents get the number with their trust update.
+            self.notify_changed();
         }
     }
 
