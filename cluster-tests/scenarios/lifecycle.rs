@@ -10,4 +10,5 @@ mod pods;
 mod retirement;
 mod scale_down;
 mod scale_up;
+mod updates;
 mod upgrade_baseline;

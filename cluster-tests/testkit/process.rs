@@ -180,6 +180,11 @@ impl Process {
             .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
+    /// Treats the process as after [`Self::upgrade`], because it may start a hot restart by itself.
+    pub fn expect_successors(&self) {
+        self.has_successors.store(true, SeqCst);
+    }
+
     /// Like [`Self::upgrade`], but sends SIGUSR2 and does not wait.
     pub fn request_upgrade(&self) {
         self.has_successors.store(true, SeqCst);

@@ -448,7 +448,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Gateway {{ $labels.instance }} is degraded ({{ $labels.condition }})
-          description: The gateway still serves sessions, but has a problem with its store, its data directory or its setup file.
+          description: The gateway still serves sessions, but needs attention.
           runbook: Request `/readyz` on the metrics address to see the cause and the fix.
           docs: docs/reference/alerts.md#warrengatewaydegraded
 

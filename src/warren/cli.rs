@@ -10,7 +10,7 @@ use crate::{
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
         site::{doctor, recover, site_key},
-        version,
+        updates, version,
     },
     demo::DemoArgs,
     install::AgentServiceCommand,
@@ -58,7 +58,7 @@ Exit codes:
 /// on port 443 and form a group that shares one configuration. The gateway exposes each private
 /// target on a host and port, and load balances sessions across the healthy agents.
 #[derive(Debug, Parser)]
-#[command(name = "warren", version, after_long_help = EXAMPLES, propagate_version = true, arg_required_else_help = true)]
+#[command(name = "warren", version = warren_core::release::version(), after_long_help = EXAMPLES, propagate_version = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
     /// Output format
     #[arg(
@@ -114,6 +114,8 @@ pub(crate) enum CliCommand {
     Groups(ApiCommand<groups::GroupsCommand>),
     /// Manage enrolled agents: list, drain, revoke and more
     Agents(ApiCommand<agents::AgentsCommand>),
+    /// Update the agents of sites that have opted in
+    Updates(ApiCommand<updates::UpdatesCommand>),
     /// Manage resources (the private services that agents expose)
     Resources(ApiCommand<resources::ResourcesCommand>),
     /// Manage registration tokens for enrolling agents

@@ -19,6 +19,7 @@ pub(crate) mod resources;
 pub(crate) mod secrets;
 pub(crate) mod sessions;
 pub(crate) mod site;
+pub(crate) mod updates;
 pub(crate) mod version;
 
 /// The subcommands of one admin API service, together with the connection options.

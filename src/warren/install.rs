@@ -50,6 +50,7 @@ use detect::HostState;
 use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceManagerKind, ServiceSelector};
 use host_ops::Machine;
 use paths::InstallPaths;
+pub(crate) use paths::PACKAGED_BINARY_PATH;
 use plan::InstallPlan;
 
 pub(crate) use flags::AgentServiceCommand;

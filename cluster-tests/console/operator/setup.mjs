@@ -31,7 +31,7 @@ export async function addAgents() {
   const [download] = await Promise.all([page.waitForEvent('download'), click(dialog, 'Download site key')]);
   const siteKey = readFileSync(await download.path(), 'utf8').trim();
   let command;
-  const starts = { Docker: 'docker run', Helm: 'helm upgrade', Windows: '.\\warren.exe', Linux: 'warren agent' };
+  const starts = { Docker: 'docker run', Helm: 'helm upgrade', Windows: '.\\warren.exe', Linux: 'install_warren' };
   for (const [name, start] of Object.entries(starts)) {
     await dialog.getByRole('tab', { name }).click();
     command = await dialog.getByRole('tabpanel').locator('pre').textContent();

@@ -264,6 +264,13 @@ impl Control for LightAgent {
         unsupported()
     }
 
+    async fn install_release(
+        &self,
+        _: Request<tonic::Streaming<v1::InstallReleaseRequest>>,
+    ) -> RpcResult<v1::InstallReleaseResponse> {
+        unsupported()
+    }
+
     async fn log(&self, _: Request<v1::LogRequest>) -> RpcResult<v1::LogResponse> {
         unsupported()
     }

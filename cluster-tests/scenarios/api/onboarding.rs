@@ -1,7 +1,7 @@
 //! Runs the install commands that come with a registration token, and follows the new group's
 //! status.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{env::consts::ARCH, fs, path::Path, process::Command, time::Duration};
 
 use serde_json::{Value, json};
 use warren_testkit::{
@@ -17,8 +17,6 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Needs quotes in a shell.
-const DOWNLOAD_URL: &str = "https://downloads.example/it's&here";
 
 /// Uses a child process, because a concurrent fork could inherit the open file and cause ETXTBSY.
 fn write_script(path: &Path, script: &str) {
@@ -65,6 +63,51 @@ fn create_token(site: &Site, mut request: Value) -> Value {
     .unwrap()
 }
 
+fn linux_command(created: &Value) -> String {
+    let command = created["install"]["linux"]["command"].as_str();
+    command.unwrap().to_owned()
+}
+
+/// Runs a command as the site's admin would, except that it downloads to the site's directory.
+fn run_install_command(site: &Site, machine: &FakeMachine<'_>, command: &str) -> CliOutput {
+    let downloads = site.path("downloads");
+    fs::create_dir_all(&downloads).unwrap();
+    let command = command.replace("/usr/local/bin", downloads.to_str().unwrap());
+    let mut shell = Command::new("sh");
+    shell.env_clear().env("PATH", &machine.path);
+    shell.env("FAKE_ROOT", &machine.root);
+    shell.env("WARREN_EGRESS_ALLOW", "*");
+    let output = shell.args(["-c", &command]).output().unwrap();
+    assert_eq!(fs::read_dir(downloads).unwrap().count(), 0);
+    output.into()
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn gateway_offers_its_own_binary_to_a_command_that_has_not_expired() {
+    require(&[Requirement::Program("curl")]);
+    let site = Site::builder().start();
+    let machine = FakeMachine::new(&site);
+    let command = linux_command(&create_token(&site, json!({})));
+    let help = run_install_command(&site, &machine, &format!("{command} --help")).assert_success();
+    assert!(help.stdout.contains("warren agent install"), "{help:?}");
+
+    let key = command.split("/v1/downloads/").nth(1).unwrap();
+    let expiry = key.split('.').nth(1).unwrap();
+    let extended = command.replace(expiry, &format!("9{expiry}"));
+    let refused = run_install_command(&site, &machine, &extended);
+    assert!(refused.stderr.contains("403"), "{refused:?}");
+    let expiring = linux_command(&create_token(&site, json!({ "ttl": "1s" })));
+    let url = expiring
+        .split([' ', '"'])
+        .find(|word| word.contains("/v1/downloads/"));
+    let head = format!("curl -fsSkI {}", url.unwrap());
+    eventually("the download key expires", TIMEOUT, || {
+        let output = run_install_command(&site, &machine, &head);
+        output.stderr.contains("403").then_some(())
+    });
+}
+
 fn wait_for_reason(site: &Site, reason: &str) -> Value {
     eventually(reason, TIMEOUT, || {
         Some(site.status()).filter(|status| status["reason"] == reason)
@@ -78,7 +121,7 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     require(&[Requirement::Program("curl")]);
     let front = ports::reserve();
     let metrics = ports::reserve();
-    let install = json!({ "gateway_url": format!("wss://{front}"), "download_url": DOWNLOAD_URL, "version": "1.2.3" });
+    let install = json!({ "gateway_url": format!("wss://{front}"), "version": "1.2.3" });
     let site = Site::builder()
         .gateway_args(GATEWAY_FLAGS)
         .gateway_config(&json!({ "install": install }).to_string())
@@ -87,12 +130,10 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     let config = terminating_config(&site, "HAProxy", front, &[site.listen_addr()]);
     let _balancer = LoadBalancer::start(Program::Haproxy, &site.path("haproxy"), &config, front);
     let request = json!({ "agent_display_name": "Rack 4", "agent_external_id": "i-1", "agent_labels": { "zone": "dmz" } });
-    let created = create_token(&site, request);
 
-    // The archive's binary adds what a test machine needs: its root, free ports and the balancer's
+    // The release's binary adds what a test machine needs: its root, free ports and the balancer's
     // certificate.
     let machine = FakeMachine::new(&site);
-    let name = format!("warren-1.2.3-{}-unknown-linux-musl", std::env::consts::ARCH);
     let settings = site.path("extra.yaml");
     let extra = json!({ "peer_listen": "127.0.0.1:0", "metrics": metrics, "extra_ca": [site.path("lb.crt")], "labels": ["zone=lan"] });
     fs::write(&settings, extra.to_string()).unwrap();
@@ -101,25 +142,17 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
         warren_binary().display(),
         settings.display()
     );
-    write_script(&site.path(&name).join("warren"), &binary);
-    let download = format!(
-        r#"[ "$6" = "{DOWNLOAD_URL}/{name}.tar.gz" ] && tar -czf "$5" -C '{}' {name}"#,
-        site.path("").display()
-    );
-    write_script(&site.path("commands/curl"), &download);
-    let mut shell = Command::new("sh");
-    shell
-        .env_clear()
-        .env("PATH", &machine.path)
-        .env("FAKE_ROOT", &machine.root);
-    shell.env("WARREN_EGRESS_ALLOW", "*");
-    let output = shell
-        .args([
-            "-c",
-            created["install"]["linux"]["command"].as_str().unwrap(),
-        ])
-        .output();
-    CliOutput::from(output.unwrap()).assert_success();
+    let release = site.path(&format!("gateway/data/releases/warren-1.2.3-linux-{ARCH}"));
+    write_script(&release, &binary);
+    fs::write(release.with_added_extension("minisig"), "").unwrap();
+    let command = linux_command(&create_token(&site, request));
+    let marker = site.path("it-ran");
+    write_script(&release, &format!("touch '{}'", marker.display()));
+    let altered = run_install_command(&site, &machine, &command);
+    assert!(altered.stderr.contains("did NOT match"), "{altered:?}");
+    assert!(altered.code != 0 && !marker.exists());
+    write_script(&release, &binary);
+    run_install_command(&site, &machine, &command).assert_success();
 
     let agent = wait_for_reason(&site, "single_agent")["members"][0].clone();
     assert_eq!(

@@ -18,7 +18,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    group::{epoch_grant::RaftReport, signed_config::SignedConfig, state::GroupState},
+    group::{
+        epoch_grant::RaftReport,
+        signed_config::SignedConfig,
+        state::{FeatureLevel, GroupState},
+    },
     id::AgentId,
 };
 
@@ -194,6 +198,15 @@ impl ElectionTimer {
 }
 
 impl LocalMember {
+    /// Returns the highest feature level to which this member lets the group rise.
+    pub(crate) fn offered_level(&self) -> FeatureLevel {
+        if self.options.may_roll_back.load(Relaxed) {
+            self.state().level
+        } else {
+            self.tuning.level
+        }
+    }
+
     pub(crate) fn me(&self) -> AgentId {
         self.options.me
     }

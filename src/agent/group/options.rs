@@ -1,6 +1,12 @@
 //! A member's settings and timing profiles, and the interfaces that the agent implements for it.
 
-use std::{fmt::Debug, path::PathBuf, str::FromStr, time::Duration};
+use std::{
+    fmt::Debug,
+    path::PathBuf,
+    str::FromStr,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -28,6 +34,9 @@ pub struct Options {
     /// another agent.
     pub data_dir: PathBuf,
     pub profile: RaftProfile,
+    /// Set while the agent may still go back to its previous version. The group's feature level does
+    /// not rise meanwhile.
+    pub may_roll_back: Arc<AtomicBool>,
 }
 
 /// Settings that only tests change.

@@ -37,6 +37,7 @@ use crate::{
     sessions::{SessionHandler, bandwidth::BandwidthTask},
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
     targets::probes::HealthChecker,
+    update::UpdateTask,
     uplink::{ConnectedTunnels, Uplink, UplinkStatus},
 };
 use log_buffer::LogBuffer;
@@ -100,6 +101,7 @@ struct BackgroundTasks {
     renewal: RenewalTask,
     vault_client: VaultClient,
     pause: PauseTask,
+    update: UpdateTask,
     /// The config from which the audit log records changes.
     initial_config: Arc<SignedConfig>,
 }
@@ -285,6 +287,7 @@ impl Agent {
                     .run_health_checks(background.health_checker, dialing.clone())
                     .boxed(),
             ),
+            as_owner(&dialing, background.update.run(dialing.clone()).boxed()),
             as_owner(&dialing, background.membership.run(dialing.clone()).boxed()),
             as_owner(
                 &dialing,

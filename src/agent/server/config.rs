@@ -168,6 +168,8 @@ config_section! {
         /// The address on which the metrics server actually listens. The agent refuses to connect
         /// to it as a target.
         pub metrics_bound: Option<SocketAddr>,
+        /// Why this installation cannot take managed updates. The binary sets it.
+        pub update_obstacle: Option<&'static str>,
         /// The number of tunnels up to which the agent adds one for each URL that it learns.
         pub(crate) max_tunnels: usize,
         source: ConfigSource,
@@ -230,6 +232,9 @@ config_section! {
         /// Log filter, such as `warn` or `info,warren_agent=debug`.
         #[key(name = "log.filter", default = "info")]
         pub log_filter: String,
+        /// Public keys of the vendor's releases. If set, the agent accepts
+        /// [managed updates](../guides/updates.md) that one of them has signed.
+        pub release_keys: Vec<crate::ReleaseKey>,
         /// Allow operators to read the agent's log through the gateway.
         #[key(default = true)]
         pub remote_logs: bool,

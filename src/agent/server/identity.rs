@@ -11,6 +11,7 @@
 //! | `lock` | Nothing; the running agent locks it | On the first start |
 //! | `agent.process` | Nothing; its lock names the process that `warren agent upgrade` signals | On the first start |
 //! | `upgrade.json` | The result of the latest hot restart | After each attempt |
+//! | `agent.releases` | A directory with the binary of the latest managed update | On each update |
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
 //! | `agent.pause` | The pauses that the agent knows | When one begins or ends |

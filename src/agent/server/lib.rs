@@ -36,6 +36,7 @@ mod targets;
 #[cfg(test)]
 mod testing;
 mod time;
+mod update;
 mod uplink;
 
 pub use agent::log_buffer::LogBuffer;
@@ -53,9 +54,7 @@ pub use identity::uninstall_guard::contains_only_agent_files;
 pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
 pub use membership::pause::{PauseRequest, PauseState};
 pub use membership::recover::{RecoverError, StoppedAgent};
+pub use update::{ReleaseKey, RestartRequest, admit_release_start, find_current_release};
 pub use uplink::gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};
 pub use uplink::{REVOKED_MESSAGE, UplinkStatus};
 pub use warren_files::forget_folder;
-
-/// The version that the agent reports to peers and gateways.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");

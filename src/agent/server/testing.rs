@@ -112,9 +112,10 @@ impl TestSite {
             me: identity.ids.agent,
             name: format!("a{agent}"),
             peer_address: address.clone(),
-            version: crate::VERSION.into(),
+            version: warren_core::release::version().into(),
             data_dir: self.path(&format!("agent-{agent}-{group}")),
             profile: RaftProfile::Lan,
+            may_roll_back: Default::default(),
         };
         let dialer = TlsPeerDialer::new(
             &identity,

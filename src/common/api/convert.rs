@@ -22,6 +22,7 @@ mod raft_report;
 mod resources;
 mod secret_metadata;
 mod tcp_stats;
+mod update_report;
 mod usage;
 
 pub use conditions::{
@@ -31,6 +32,7 @@ pub use group_view_snapshot::{MAX_MEMBERS, Snapshot, snapshot_from_proto, snapsh
 pub use resources::{auth, resource_type};
 pub use secret_metadata::secret_policy_to_proto;
 pub use tcp_stats::tcp_stats_to_proto;
+pub use update_report::{attempt_report_from_proto, update_state_to_proto};
 pub use usage::{set_usage, usage_from_proto, usage_to_proto};
 
 /// Why a protobuf message is invalid.

@@ -59,6 +59,7 @@ api_enums!(
     ResourceType,
     Severity,
     TokenState,
+    UpdateState,
     UsageKind,
     UserRole
 );

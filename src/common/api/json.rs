@@ -108,6 +108,7 @@ serializable!(
     TestReceiverResponse,
     TestResourceResponse,
     TestWebhookResponse,
+    UpdateStatus,
     Webhook,
     WebhookSecret,
     WhoamiResponse

@@ -349,6 +349,88 @@ impl Auth {
         }
     }
 }
+/// How far the update of an agent has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum UpdateState {
+    Unspecified = 0,
+    /// The agent is receiving the binary, or is running it on trial.
+    InProgress = 1,
+    /// The agent runs the version, and has stayed healthy.
+    Installed = 2,
+    /// The binary did not arrive, or the site stopped the agent during its trial. Another attempt follows.
+    Interrupted = 3,
+    /// The agent did not run the binary, for example because its signature is invalid or the disk is full.
+    Refused = 4,
+    /// The agent ran the binary, and went back to its previous version or never reported again.
+    RolledBack = 5,
+}
+impl UpdateState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "UPDATE_STATE_UNSPECIFIED",
+            Self::InProgress => "UPDATE_STATE_IN_PROGRESS",
+            Self::Installed => "UPDATE_STATE_INSTALLED",
+            Self::Interrupted => "UPDATE_STATE_INTERRUPTED",
+            Self::Refused => "UPDATE_STATE_REFUSED",
+            Self::RolledBack => "UPDATE_STATE_ROLLED_BACK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "UPDATE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "UPDATE_STATE_IN_PROGRESS" => Some(Self::InProgress),
+            "UPDATE_STATE_INSTALLED" => Some(Self::Installed),
+            "UPDATE_STATE_INTERRUPTED" => Some(Self::Interrupted),
+            "UPDATE_STATE_REFUSED" => Some(Self::Refused),
+            "UPDATE_STATE_ROLLED_BACK" => Some(Self::RolledBack),
+            _ => None,
+        }
+    }
+}
+/// All fields but `data` are set only in the first message.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InstallReleaseRequest {
+    /// Random ID of this attempt.
+    #[prost(fixed64, tag = "1")]
+    pub attempt: u64,
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// The binary's signature file, in minisign's format.
+    #[prost(string, tag = "3")]
+    pub signature: ::prost::alloc::string::String,
+    /// The length of the binary, in bytes.
+    #[prost(uint64, tag = "4")]
+    pub size: u64,
+    /// The next part of the binary.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub data: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InstallReleaseResponse {}
+/// Whether an agent takes updates, and what has become of the latest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateReport {
+    /// Why the agent takes no updates. Empty if it does.
+    #[prost(string, tag = "1")]
+    pub disabled_reason: ::prost::alloc::string::String,
+    /// The ID of the latest attempt, or 0.
+    #[prost(fixed64, tag = "2")]
+    pub attempt: u64,
+    #[prost(enumeration = "UpdateState", tag = "3")]
+    pub state: i32,
+    /// Why the attempt failed.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// The version that the agent runs.
+    #[prost(string, tag = "5")]
+    pub version: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -498,6 +580,9 @@ pub struct SelfReport {
     /// The URLs that the agent has dialed for its verified tunnels, to all gateways (at most 8).
     #[prost(string, repeated, tag = "80")]
     pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if the agent does not support managed updates.
+    #[prost(message, optional, tag = "90")]
+    pub update: ::core::option::Option<UpdateReport>,
 }
 /// Why a target failed its latest health check or session on an agent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -993,6 +1078,33 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Log"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sends a release binary. Returns once the agent has accepted or refused it. `SelfReport.update` has the outcome.
+        pub async fn install_release(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::InstallReleaseRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<super::InstallReleaseResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Control/InstallRelease",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "InstallRelease"));
+            self.inner.client_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1064,6 +1176,14 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::LogRequest>,
         ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>;
+        /// Sends a release binary. Returns once the agent has accepted or refused it. `SelfReport.update` has the outcome.
+        async fn install_release(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::InstallReleaseRequest>>,
+        ) -> std::result::Result<
+            tonic::Response<super::InstallReleaseResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -1494,6 +1614,53 @@ pub mod control_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Control/InstallRelease" => {
+                    #[allow(non_camel_case_types)]
+                    struct InstallReleaseSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::ClientStreamingService<super::InstallReleaseRequest>
+                    for InstallReleaseSvc<T> {
+                        type Response = super::InstallReleaseResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::InstallReleaseRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::install_release(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InstallReleaseSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3709,7 +3876,8 @@ pub struct Resource {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
+    /// The HOST:PORT that callers connect to: the resource's host name if it has one, or else the advertised host and the
+    /// resource's port. Empty if it has neither.
     #[prost(string, tag = "100")]
     pub host: ::prost::alloc::string::String,
     /// How the resource's port is protected. `token` means that a caller token is required. Databases, folders, commands,
@@ -5913,6 +6081,69 @@ pub struct ListGatewaysResponse {
     /// Sorted by ID.
     #[prost(message, repeated, tag = "1")]
     pub gateways: ::prost::alloc::vec::Vec<Gateway>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetUpdateStatusRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAgentVersionRequest {
+    /// A version for which the gateway has a signed release. If it is empty, the groups are held: they get no updates.
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    /// The groups (names or IDs) to set it for, up to 1,000.
+    #[prost(string, repeated, tag = "2")]
+    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set it for all present and future groups, except those that are held by name.
+    #[prost(bool, tag = "3")]
+    pub all_groups: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateStatus {
+    /// The version of the groups that have none of their own. Empty if there is none.
+    #[prost(string, tag = "1")]
+    pub default_version: ::prost::alloc::string::String,
+    /// The groups that have their own version, by name. An empty value means that the group is held.
+    #[prost(map = "string, string", tag = "2")]
+    pub group_versions: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Why a version is no longer rolled out, for each version that has stopped.
+    #[prost(map = "string, string", tag = "3")]
+    pub stopped_versions: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The updates that are in progress or have failed, at most one per group.
+    #[prost(message, repeated, tag = "4")]
+    pub attempts: ::prost::alloc::vec::Vec<UpdateAttempt>,
+    /// The number of agents that run each version, for the 100 most common versions. It can be a minute out of date.
+    #[prost(map = "string, uint32", tag = "5")]
+    pub agent_counts: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+    /// The file names of the signed releases at the gateway that handled the request.
+    #[prost(string, repeated, tag = "6")]
+    pub releases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The update of one agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateAttempt {
+    /// Group name.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Agent ID.
+    #[prost(string, tag = "2")]
+    pub agent: ::prost::alloc::string::String,
+    /// The version that the agent was sent.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    /// How far the update has come.
+    #[prost(enumeration = "UpdateState", tag = "4")]
+    pub state: i32,
+    /// Why the update failed.
+    #[prost(string, tag = "5")]
+    pub message: ::prost::alloc::string::String,
+    /// When the update started.
+    #[prost(message, optional, tag = "6")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
@@ -13335,6 +13566,385 @@ pub mod gateways_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "warren.v1.Gateways";
     impl<T> tonic::server::NamedService for GatewaysServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod updates_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Managed updates bring the agents of sites that have opted in to a version, one agent per group at a time.
+    #[derive(Debug, Clone)]
+    pub struct UpdatesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl UpdatesClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> UpdatesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> UpdatesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            UpdatesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Get the status of updates
+        ///
+        /// Returns the versions that are set, and the updates that are in progress or have failed.
+        pub async fn get_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetUpdateStatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Updates/GetStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Updates", "GetStatus"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Set the agents' version
+        ///
+        /// Older agents update to the version, and newer ones stay as they are. A version starts with a single agent, and
+        /// stops if agents roll back. Setting it again resumes it, and retries the groups in which it has failed.
+        pub async fn set_version(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetAgentVersionRequest>,
+        ) -> std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Updates/SetVersion",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Updates", "SetVersion"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod updates_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with UpdatesServer.
+    #[async_trait]
+    pub trait Updates: std::marker::Send + std::marker::Sync + 'static {
+        /// Get the status of updates
+        ///
+        /// Returns the versions that are set, and the updates that are in progress or have failed.
+        async fn get_status(
+            &self,
+            request: tonic::Request<super::GetUpdateStatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status>;
+        /// Set the agents' version
+        ///
+        /// Older agents update to the version, and newer ones stay as they are. A version starts with a single agent, and
+        /// stops if agents roll back. Setting it again resumes it, and retries the groups in which it has failed.
+        async fn set_version(
+            &self,
+            request: tonic::Request<super::SetAgentVersionRequest>,
+        ) -> std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status>;
+    }
+    /// Managed updates bring the agents of sites that have opted in to a version, one agent per group at a time.
+    #[derive(Debug)]
+    pub struct UpdatesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> UpdatesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for UpdatesServer<T>
+    where
+        T: Updates,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.v1.Updates/GetStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetStatusSvc<T: Updates>(pub Arc<T>);
+                    impl<
+                        T: Updates,
+                    > tonic::server::UnaryService<super::GetUpdateStatusRequest>
+                    for GetStatusSvc<T> {
+                        type Response = super::UpdateStatus;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetUpdateStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Updates>::get_status(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetStatusSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Updates/SetVersion" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetVersionSvc<T: Updates>(pub Arc<T>);
+                    impl<
+                        T: Updates,
+                    > tonic::server::UnaryService<super::SetAgentVersionRequest>
+                    for SetVersionSvc<T> {
+                        type Response = super::UpdateStatus;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetAgentVersionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Updates>::set_version(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetVersionSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for UpdatesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.v1.Updates";
+    impl<T> tonic::server::NamedService for UpdatesServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -13,6 +13,7 @@ pub mod message_formatting;
 pub mod metadata;
 pub mod metric_description;
 pub mod net;
+pub mod release;
 pub mod secret_policy;
 pub mod settings;
 pub mod status;

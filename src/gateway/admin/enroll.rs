@@ -62,6 +62,7 @@ use crate::{
 };
 
 mod certificate_attributes;
+pub(crate) mod downloads;
 pub(crate) mod install_commands;
 mod late_renewal;
 pub(crate) mod service_account_rule;

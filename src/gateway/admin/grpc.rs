@@ -35,6 +35,7 @@ mod secrets;
 mod sessions;
 mod tokens;
 mod traffic;
+mod updates;
 mod users;
 pub(crate) mod webhooks;
 
@@ -64,6 +65,7 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
         sessions_server::SessionsServer,
         traffic_server::TrafficServer,
         gateways_server::GatewaysServer,
+        updates_server::UpdatesServer,
         users_server::UsersServer,
         callers_server::CallersServer,
         locks_server::LocksServer,

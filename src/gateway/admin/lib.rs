@@ -56,7 +56,8 @@ pub fn routes(context: AdminContext) -> Routes {
     );
     let pages = console::router(sign_in_url.as_deref())
         .merge(auth::oidc::router(&state))
-        .merge(auth::token_sign_in::router(&state));
+        .merge(auth::token_sign_in::router(&state))
+        .merge(enroll::downloads::router(&state.context));
     Routes::from(grpc.merge(rest).merge(pages).layer(threads))
 }
 

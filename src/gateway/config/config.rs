@@ -484,6 +484,12 @@ impl GatewayConfig {
         }
     }
 
+    /// Returns the directory of signed releases.
+    pub fn release_dir(&self) -> PathBuf {
+        let configured = self.install.release_dir.clone();
+        configured.unwrap_or_else(|| self.data_dir.join("releases"))
+    }
+
     /// Loads the config file, if any, and applies `overrides` on top of it.
     ///
     /// # Errors

@@ -28,13 +28,17 @@ mod audit;
 mod editor;
 mod first_join;
 mod group;
+mod releases;
 mod remove_revoked;
+mod rollout;
 
 pub use agent_requests::{fetch_agent_log, probe_resource};
 pub use editor::{CommitError, Editor, EditorStep, PortPolicy};
 pub use first_join::FirstJoin;
 pub use group::GroupHandle;
+pub use releases::{Releases, checksum};
 pub use remove_revoked::{RevokedMemberRemover, remove_member};
+pub use rollout::{RolloutTask, change_rollout, load_rollout};
 
 /// Interval between comparisons of the controllers with the registry. They differ only if a request
 /// has raced with the deletion of its group.

@@ -68,6 +68,8 @@ pub const ENROLLMENT_REQUESTS_TOTAL: &str = "warren_gateway_enrollment_requests_
 pub const EPOCH_GRANTS_TOTAL: &str = "warren_gateway_epoch_grants_total";
 /// Events in the life of agents' identities.
 pub const IDENTITY_EVENTS_TOTAL: &str = "warren_gateway_identity_events_total";
+/// Managed updates that have ended, by result.
+pub const AGENT_UPDATES_TOTAL: &str = "warren_gateway_agent_updates_total";
 /// Agents whose identity has been cloned.
 pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 /// Resource listeners that are refusing connections.
@@ -294,6 +296,12 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of requests that agents made to the enrollment API, by method (enroll, renew, confirm, discover or leave) and result.",
     ),
     metric(
+        AGENT_UPDATES_TOTAL,
+        Counter,
+        &["result"],
+        "Number of managed updates of agents that have ended, by result: installed, interrupted, refused or rolled_back.",
+    ),
+    metric(
         IDENTITY_EVENTS_TOTAL,
         Counter,
         &["event"],
@@ -425,6 +433,10 @@ pub fn count_epoch_grant(event: &'static str, reason: &'static str) {
 
 pub(crate) fn count_identity_events(event: &'static str, count: u64) {
     counter!(IDENTITY_EVENTS_TOTAL, "event" => event).increment(count);
+}
+
+pub fn count_agent_updates(result: &'static str, count: u64) {
+    counter!(AGENT_UPDATES_TOTAL, "result" => result).increment(count);
 }
 
 pub(crate) fn count_retry(reason: &'static str) {

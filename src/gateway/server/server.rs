@@ -33,7 +33,7 @@ use warren_admin::{
     reconcilers::{apply_file, publish_ca},
 };
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
-use warren_control::runtime::{Control, RevokedMemberRemover};
+use warren_control::runtime::{Control, RevokedMemberRemover, RolloutTask};
 use warren_core::{
     id::GatewayId,
     status::{ConditionKind, ConditionSet},
@@ -423,6 +423,9 @@ impl Gateway {
             )
             .run()
             .boxed(),
+            RolloutTask::new(registry.clone(), store.clone(), config.release_dir())
+                .run()
+                .boxed(),
             audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
         ]
         .map(tokio::spawn);
@@ -623,7 +626,7 @@ impl GatewayComponents {
                 .as_ref()
                 .unwrap_or(&info.url)
                 .to_string(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: warren_core::release::version().to_owned(),
             heartbeat_age_s: 0,
         };
         registry.set_signing_key(state.token_key.clone());

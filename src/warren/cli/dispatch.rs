@@ -106,6 +106,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::S3Keys(args) => connect::s3_keys(args, format).await,
         CliCommand::Secrets(args) => secrets::run(args, format).await,
         CliCommand::SiteKey(args) => site_key::run(&args, format),
+        CliCommand::Updates(args) => crate::commands::updates::run(args, format).await,
         CliCommand::Notifications(args) => notifications::run(args, format).await,
         CliCommand::Webhooks(args) => webhooks::run(args, format).await,
         CliCommand::Events(args) => events::run(args, format).await,

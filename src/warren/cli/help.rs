@@ -13,6 +13,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
         &[
             "groups",
             "agents",
+            "updates",
             "tokens",
             "resources",
             "secrets",

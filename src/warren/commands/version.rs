@@ -65,7 +65,7 @@ pub(crate) async fn run(args: VersionArgs, format: OutputFormat) -> anyhow::Resu
     }
     let versions = VersionReport {
         client: ClientVersion {
-            version: env!("CARGO_PKG_VERSION"),
+            version: warren_core::release::version(),
         },
         gateway,
     };

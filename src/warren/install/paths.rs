@@ -17,7 +17,7 @@ const SYSUSERS_DIR: &str = "/etc/sysusers.d";
 pub(super) const PACKAGED_UNIT_DIRS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 pub(super) const PACKAGED_SYSUSERS: &str = "/usr/lib/sysusers.d/warren.conf";
 /// Where packages install the binary, and where the packaged unit expects it.
-pub(super) const PACKAGED_BINARY_PATH: &str = "/usr/bin/warren";
+pub(crate) const PACKAGED_BINARY_PATH: &str = "/usr/bin/warren";
 /// Where the installer copies an unpackaged binary. The service cannot read home directories.
 pub(super) const BINARY_PATH: &str = "/usr/local/bin/warren";
 

@@ -47,7 +47,10 @@ struct AgentReadyFile {
 
 /// Runs an agent until it has drained or is stopped.
 pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
-    let load_config = || Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?);
+    let load_config = || {
+        hot_restart::run_current_release(args)?;
+        Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?)
+    };
     hot_restart::run_detached(load_config, |config| run_with_config(args, config))
 }
 
@@ -121,6 +124,7 @@ async fn serve(
         restart.status(),
     )?;
     config.metrics_bound = metrics;
+    config.update_obstacle = restart.update_obstacle();
     if !is_successor {
         let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
         let locking =

@@ -24,7 +24,7 @@ use tokio::{
     sync::watch,
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use warren_agent::AgentHandover;
+use warren_agent::{AgentHandover, RestartRequest};
 use warren_gateway::GatewayHandover;
 use warren_net::handover::{Generation, ReleasedState};
 
@@ -32,11 +32,13 @@ use crate::{signals::ShutdownSignals, telemetry::Telemetry};
 
 mod channel;
 pub(crate) mod command;
+mod launcher;
 mod new_process;
 mod old_process;
 mod owner_files;
 mod predecessors;
 
+pub(super) use launcher::run_current_release;
 use new_process::Takeover;
 pub(super) use new_process::{ENVIRONMENT_VARIABLE, run_detached};
 use old_process::Owner;
@@ -91,7 +93,7 @@ impl HotRestart {
                 Some((takeover, program, stdin)) => (Some(takeover), program, stdin),
                 None => (
                     None,
-                    old_process::find_program()?,
+                    launcher::installed_binary().map_or_else(old_process::find_program, Ok)?,
                     io::stdin()
                         .as_fd()
                         .try_clone_to_owned()
@@ -117,6 +119,11 @@ impl HotRestart {
     /// data directory.
     pub(super) fn generation(&self) -> Option<Generation> {
         self.takeover.as_ref().map(|takeover| takeover.generation)
+    }
+
+    /// Returns why an agent that runs this way cannot take managed updates.
+    pub(super) fn update_obstacle(&self) -> Option<&'static str> {
+        launcher::find_update_obstacle(&self.program)
     }
 
     pub(super) fn status(&self) -> RestartStatus {
@@ -234,6 +241,13 @@ impl Server {
         match self {
             Self::Agent(agent) => agent.generation(),
             Self::Gateway(gateway) => gateway.generation(),
+        }
+    }
+
+    async fn next_restart_request(&self) -> Option<RestartRequest> {
+        match self {
+            Self::Agent(agent) => agent.next_restart_request().await,
+            Self::Gateway(_) => None,
         }
     }
 

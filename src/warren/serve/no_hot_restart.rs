@@ -34,6 +34,10 @@ pub(super) fn run_detached<C>(
     run(load_config()?)
 }
 
+pub(super) fn run_current_release(_: &super::AgentArgs) -> anyhow::Result<()> {
+    Ok(())
+}
+
 impl HotRestart {
     pub(super) async fn start(_data_dir: PathBuf, _store: String) -> anyhow::Result<Self> {
         Ok(Self)
@@ -41,6 +45,10 @@ impl HotRestart {
 
     pub(super) fn generation(&self) -> Option<Generation> {
         None
+    }
+
+    pub(super) fn update_obstacle(&self) -> Option<&'static str> {
+        Some("it runs on Windows")
     }
 
     pub(super) fn status(&self) -> RestartStatus {

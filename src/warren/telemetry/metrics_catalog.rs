@@ -152,7 +152,7 @@ pub(crate) fn record_dropped_log_lines(count: usize) {
 pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
     let usage = ProcessUsage::now();
     let space = DiskSpace::of(data_dir);
-    gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    gauge!(BUILD_INFO, "version" => warren_core::release::version()).set(1.0);
     let values = [
         (
             RESIDENT_BYTES,

@@ -214,6 +214,13 @@ impl Control for FakeControlService {
         Ok(Response::new(Default::default()))
     }
 
+    async fn install_release(
+        &self,
+        _: Request<tonic::Streaming<v1::InstallReleaseRequest>>,
+    ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
+        Err(Status::unimplemented("no updates"))
+    }
+
     async fn log(&self, _: Request<v1::LogRequest>) -> Result<Response<v1::LogResponse>, Status> {
         let lines = vec!["x".repeat(1 << 20); 10];
         Ok(Response::new(v1::LogResponse {

@@ -278,7 +278,7 @@ async fn run_next_task(
     let level = common_feature_level(
         &membership,
         member.me(),
-        member.tuning.level,
+        member.offered_level(),
         &member.peers.feature_levels(),
     );
     let live = membership

@@ -704,7 +704,7 @@ impl Peer for PeerService {
             last_log: last_log.unwrap_or_default(),
             shutting_down: self.member.context.shutting_down.load(Relaxed),
             disconnected: !self.member.context.has_tunnel.load(Relaxed),
-            feature_level: self.member.tuning.level.number(),
+            feature_level: self.member.offered_level().number(),
             leadership_confirmed: match self.member.status() {
                 RaftStatus::Leader => Some(true),
                 RaftStatus::LeaderWithoutQuorum => Some(false),

@@ -1,5 +1,10 @@
 //! Tests for groups whose members run different versions.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
 use openraft::{CommittedLeaderId, EntryPayload, raft::AppendEntriesRequest};
 use tonic::Code;
 use warren_api::v1::{self, peer_client::PeerClient};
@@ -7,6 +12,7 @@ use warren_core::{
     group::{
         signed_config::{MemberSettings, Setting},
         state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection, RequestId},
+        view::MembershipRole,
     },
     id::AgentId,
 };
@@ -57,6 +63,31 @@ async fn set_tier(cluster: &TestCluster) -> Result<(), ProposalRejection> {
         .await
         .unwrap()
         .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn level_does_not_rise_while_a_leader_or_a_follower_may_roll_back() {
+    for on_trial in [1, 2] {
+        let mut cluster = TestCluster::new();
+        let flags = [true, on_trial == 2].map(|flag| Arc::new(AtomicBool::new(flag)));
+        cluster.may_roll_back = flags[0].clone();
+        cluster.start(1).await.bootstrap().await.unwrap();
+        cluster.may_roll_back = flags[1].clone();
+        cluster.join(2).await;
+        flags[0].store(on_trial == 1, Relaxed);
+        // A promotion waits much longer than a rise of the level would.
+        let view = cluster.wait_for_view(2, "a voter", |view| {
+            view.roles.get(&agent(2)) == Some(&MembershipRole::Voter)
+        });
+        assert_eq!(view.await.state.level, FeatureLevel::OLDEST);
+
+        flags.iter().for_each(|flag| flag.store(false, Relaxed));
+        let view = cluster.wait_for_view(2, "at the newest level", |view| {
+            view.state.level == FeatureLevel::NEWEST
+        });
+        view.await;
+        cluster.shutdown().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -53,6 +53,8 @@ pub(super) struct TestCluster {
     pub(super) id: GroupId,
     pub(super) running: BTreeMap<u64, RunningMember>,
     pub(super) tuning: Tuning,
+    /// The flag of the members that start from now on.
+    pub(super) may_roll_back: Arc<std::sync::atomic::AtomicBool>,
     /// The gateways' key, and the config in their store.
     pub(super) key: TokenKey,
     stored: Mutex<SignedConfig>,
@@ -93,6 +95,7 @@ impl TestCluster {
             id: GroupId::from_random(rand::random()),
             running: BTreeMap::new(),
             tuning: Tuning::default(),
+            may_roll_back: Arc::default(),
             key: TokenKey::generate().unwrap(),
             stored: Mutex::default(),
             has_gateway: true,
@@ -195,6 +198,7 @@ impl TestCluster {
             version: "1.0".into(),
             data_dir: self.dir(number),
             profile: RaftProfile::Lan,
+            may_roll_back: self.may_roll_back.clone(),
         }
     }
 

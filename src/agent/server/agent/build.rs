@@ -4,7 +4,7 @@ use std::{
     io,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::SystemTime,
 };
 
@@ -56,6 +56,7 @@ use crate::{
         EgressPolicy, TargetDialer, applications::ApplicationClient, logins::LoginClient,
         probes::HealthChecker,
     },
+    update::{UpdateProgress, UpdateTask},
     uplink::{
         self, TunnelContext, Uplink,
         control_service::ControlContext,
@@ -148,11 +149,13 @@ pub(super) async fn build(
     let peer_paths = PeerPaths::new(relay.clone());
     let dialer = TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?
         .with_paths(peer_paths.clone());
-    let group = open_group(&config, &info, dialer).await?;
+    let (update_progress, updates) =
+        UpdateProgress::load(&config.data_dir, config.update_obstacle, takeover.is_some());
+    let group = open_group(&config, &info, dialer, update_progress.is_on_trial.clone()).await?;
     let audit_log = AuditLog::open(&config.data_dir).map_err(StartError::AuditLog)?;
     let initial_config = group.watch_view().borrow().state.signed_config.clone();
     audit_log.record(AuditEntry::AgentStarted {
-        version: crate::VERSION,
+        version: warren_core::release::version(),
         revision: initial_config.revision(),
         egress: config.reloadable.egress.clone(),
     });
@@ -283,6 +286,17 @@ pub(super) async fn build(
     };
     let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
     let (expected_agents_tx, expected_agents) = watch::channel(0);
+    let (restarts, restart_requests) = mpsc::channel(1);
+    let update = UpdateTask {
+        state: update_progress,
+        restarts,
+        config: live.subscribe(),
+        config_file: config.clone(),
+        view: group.watch_view(),
+        health: probe_channels.report.clone(),
+        conditions: conditions.clone(),
+        audit_log: audit_log.clone(),
+    };
     let tunnel_context = TunnelContext {
         gateways: gateways.clone(),
         connector,
@@ -300,6 +314,7 @@ pub(super) async fn build(
         .with_gateways(gateways.clone())
         .with_expected_agents(expected_agents_tx)
         .with_audit_log(audit_log.clone())
+        .with_updates(updates)
         .with_tcp_stats(bundles.clone())
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         relay,
@@ -361,6 +376,7 @@ pub(super) async fn build(
         conditions: conditions.clone(),
         pause_files: pause.files_lock.clone(),
         released: Arc::default(),
+        restart_requests: Arc::new(restart_requests.into()),
     };
     let background = BackgroundTasks {
         condition_task: ConditionTask::new(
@@ -383,6 +399,7 @@ pub(super) async fn build(
         renewal: RenewalTask::new(identity, client, renewed_tx, late_renewal),
         vault_client,
         pause,
+        update,
         initial_config,
     };
 
@@ -496,15 +513,17 @@ async fn open_group(
     config: &AgentConfig,
     info: &AgentInfo,
     dialer: TlsPeerDialer,
+    may_roll_back: Arc<AtomicBool>,
 ) -> Result<Group, StartError> {
     let options = Options {
         group: info.group,
         me: info.id,
         name: config.name.clone(),
         peer_address: info.peer_address.clone(),
-        version: crate::VERSION.to_owned(),
+        version: warren_core::release::version().to_owned(),
         data_dir: config.data_dir.clone(),
         profile: config.raft_profile,
+        may_roll_back,
     };
     Ok(Group::open(options, Arc::new(dialer)).await?)
 }

@@ -13,7 +13,7 @@ use std::{io, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::{OwnedMutexGuard, watch},
+    sync::{OwnedMutexGuard, mpsc, watch},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,7 @@ use crate::{
     peers::PeerListener,
     sessions::SessionHandler,
     targets::probes::HealthChecker,
+    update::RestartRequest,
     uplink::{ConnectedTunnels, UplinkStatus},
 };
 
@@ -66,6 +67,7 @@ pub struct AgentHandover {
     pub(super) conditions: ProcessConditions,
     pub(super) pause_files: Arc<tokio::sync::Mutex<()>>,
     pub(super) released: Arc<Mutex<Option<ReleasedFiles>>>,
+    pub(super) restart_requests: Arc<tokio::sync::Mutex<mpsc::Receiver<RestartRequest>>>,
 }
 
 /// Keeps this process from using the files that its successor has.
@@ -78,6 +80,11 @@ pub(super) struct ReleasedFiles {
 impl AgentHandover {
     pub const fn generation(&self) -> Generation {
         self.generation
+    }
+
+    /// Waits until a managed update needs a hot restart. Returns `None` once the agent stops.
+    pub async fn next_restart_request(&self) -> Option<RestartRequest> {
+        self.restart_requests.lock().await.recv().await
     }
 
     /// Stops using the state that only one process may use. Follow this with [`Self::commit`] or

@@ -9,7 +9,7 @@ use tokio::{
     task::JoinHandle,
     time::timeout,
 };
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 use warren_api::v1::{self, control_client::ControlClient};
 use warren_core::{config::Resource, id::GroupId};
 use warren_tunnel::{OpenError, OpenRequest, OpenResult};
@@ -149,8 +149,7 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     }
 }
 
-/// Installs the resource that a gateway would create for the agent's declaration.
-async fn install_db(tunnel: &warren_tunnel::TunnelHandle, target: std::net::SocketAddr) {
+async fn control_client(tunnel: &warren_tunnel::TunnelHandle) -> ControlClient<Channel> {
     let mut session = Some(TokioIo::new(
         tunnel.open(OpenRequest::control()).await.unwrap(),
     ));
@@ -161,10 +160,16 @@ async fn install_db(tunnel: &warren_tunnel::TunnelHandle, target: std::net::Sock
         .connect_with_connector(connector)
         .await
         .unwrap();
+    ControlClient::new(channel)
+}
+
+/// Installs the resource that a gateway would create for the agent's declaration.
+async fn install_db(tunnel: &warren_tunnel::TunnelHandle, target: std::net::SocketAddr) {
     let db = Resource::new(target.to_string().parse().unwrap());
     let config = with_signed_resource(&Default::default(), GroupId::from_random(1), "db", db);
     let update = serde_json::to_vec(&config).unwrap().into();
-    ControlClient::new(channel)
+    control_client(tunnel)
+        .await
         .install_config(v1::InstallConfigRequest {
             update,
             is_catch_up: false,
@@ -205,6 +210,54 @@ async fn second_agent_joins_existing_group() {
     second.stop.cancel();
     timeout(TEST_TIMEOUT, first.task).await.unwrap().unwrap();
     timeout(TEST_TIMEOUT, second.task).await.unwrap().unwrap();
+}
+
+/// An honest gateway never sends these.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_is_refused_if_it_is_not_newer_or_the_site_has_not_opted_in() {
+    const KEY: &str = "RWQAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+    let own = warren_core::release::version();
+    let rebuilt = format!("{own}+rebuilt");
+    let not_newer = [
+        ("0.0.1", "not newer"),
+        (own, "not newer"),
+        (&rebuilt, "not newer"),
+    ];
+    let no_key = [("999.0.0", "pinned no release key")];
+    for (keys, cases) in [(&[KEY][..], &not_newer[..]), (&[], &no_key)] {
+        let site = Arc::new(TestSite::new());
+        let mut gateway = FakeGateway::start(site.clone(), 1).await;
+        let settings = overrides(&gateway, &site, "one", Some(VALID_TOKEN));
+        let settings = settings.with(serde_json::json!({ "release_keys": keys }));
+        let (agent, tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
+        let mut client = control_client(&tunnel).await;
+        for (version, reason) in cases {
+            let request = v1::InstallReleaseRequest {
+                version: (*version).to_owned(),
+                ..Default::default()
+            };
+            client
+                .install_release(tokio_stream::once(request))
+                .await
+                .unwrap();
+            let mut snapshots = client
+                .watch(v1::WatchRequest {})
+                .await
+                .unwrap()
+                .into_inner();
+            let report = loop {
+                let snapshot = snapshots.message().await.unwrap().unwrap();
+                let report = snapshot.self_.unwrap().update.unwrap();
+                if report.state() != v1::UpdateState::InProgress {
+                    break report;
+                }
+            };
+            assert_eq!(report.state(), v1::UpdateState::Refused);
+            assert!(report.reason.contains(reason), "{version}: {report:?}");
+        }
+        agent.stop.cancel();
+        timeout(TEST_TIMEOUT, agent.task).await.unwrap().unwrap();
+    }
 }
 
 #[tokio::test]

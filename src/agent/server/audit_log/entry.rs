@@ -14,6 +14,7 @@ use warren_core::{
     id::{AgentId, Name},
     message_formatting::truncate,
     net::destination::EgressRules,
+    release::{Version, rollout::UpdateState},
 };
 use warren_secrets::SecretEvent;
 use warren_tunnel::OpenRequest;
@@ -87,6 +88,13 @@ pub(crate) enum AuditEntry {
     ConfigFileRejected {
         message: String,
     },
+    /// A managed update has started its trial, or has ended.
+    Update {
+        version: Version,
+        state: UpdateState,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        reason: String,
+    },
     PauseRequested,
     ResumeRequested,
     Paused {
@@ -156,6 +164,11 @@ impl AuditEntry {
             | Self::SessionRefused { .. }
             | Self::GatewayRequest { .. }
             | Self::HttpRequest { .. } => AuditFile::Sessions,
+            // A gateway can cause any number of these, which must not displace the other changes.
+            Self::Update {
+                state: UpdateState::Refused | UpdateState::Interrupted,
+                ..
+            } => AuditFile::Sessions,
             Self::SecretUsed { .. } | Self::SecretRefused { .. } => AuditFile::Secrets,
             _ => AuditFile::Changes,
         }

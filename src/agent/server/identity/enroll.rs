@@ -192,7 +192,7 @@ pub(crate) fn build_enroll_request(
 ) -> Result<v1::EnrollRequest, EnrollError> {
     let token = read_registration_token(token)?;
     let name = name.to_owned();
-    let version = crate::VERSION.to_owned();
+    let version = warren_core::release::version().to_owned();
     Ok(v1::EnrollRequest {
         token,
         csr: csr.into(),

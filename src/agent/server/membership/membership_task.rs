@@ -251,7 +251,7 @@ impl MembershipTask {
         };
         member.peer_address == self.address
             && member.name == self.name
-            && member.version == crate::VERSION
+            && member.version == warren_core::release::version()
     }
 
     async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {

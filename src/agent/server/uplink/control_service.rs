@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
-    Request, Response, Status,
+    Request, Response, Status, Streaming,
     transport::{Server, server::Connected},
 };
 use warren_api::{
@@ -48,6 +48,7 @@ use crate::{
         probes::{HealthReport, Prober, busy_targets_from_proto},
     },
     time::now_ms,
+    update::Updates,
     uplink::{gateway_list::GatewayList, tunnel_verified_flag::TunnelVerification},
 };
 
@@ -86,6 +87,7 @@ pub(crate) struct ControlContext {
     conditions: watch::Receiver<ConditionSet>,
     peer_paths: PeerPaths,
     gateways: Option<GatewayList>,
+    updates: Option<Updates>,
 }
 
 impl ControlContext {
@@ -113,6 +115,7 @@ impl ControlContext {
             conditions: watch::channel(ConditionSet::default()).1,
             peer_paths: PeerPaths::default(),
             gateways: None,
+            updates: None,
         }
     }
 
@@ -160,6 +163,14 @@ impl ControlContext {
     pub(crate) fn with_audit_log(self, audit_log: AuditLog) -> Self {
         Self {
             audit_log: Some(audit_log),
+            ..self
+        }
+    }
+
+    /// Takes releases, and reports on them.
+    pub(crate) fn with_updates(self, updates: Updates) -> Self {
+        Self {
+            updates: Some(updates),
             ..self
         }
     }
@@ -229,7 +240,11 @@ impl ControlContext {
                     .flat_map(Bundles::sample_tcp_stats)
                     .collect(),
             ),
-            platform: format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH),
+            platform: warren_core::release::own_platform(),
+            update: self
+                .updates
+                .as_ref()
+                .map(|updates| updates.report(&self.config.borrow())),
             relayed_peers: self
                 .peer_paths
                 .relayed_peers()
@@ -261,6 +276,10 @@ impl ControlContext {
             || watch::channel(Vec::new()).1,
             GatewayList::watch_urls_in_use,
         );
+        let mut attempt = self
+            .updates
+            .as_ref()
+            .map_or_else(|| watch::channel(None).1, |updates| updates.attempt.clone());
         let mut poll = interval_at(tokio::time::Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
         let mut filter = SnapshotFilter::default();
         loop {
@@ -291,6 +310,7 @@ impl ControlContext {
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
                 Ok(()) = urls.changed() => sleep_until(next).await,
+                Ok(()) = attempt.changed() => sleep_until(next).await,
                 _ = poll.tick() => {}
                 () = snapshots.closed() => return,
             }
@@ -493,6 +513,17 @@ impl Control for ControlService {
         }
         let (lines, last) = log_buffer.lines_after(after, limit.clamp(1, MAX_LOG_LINES) as usize);
         Ok(Response::new(v1::LogResponse { lines, last }))
+    }
+
+    async fn install_release(
+        &self,
+        request: Request<Streaming<v1::InstallReleaseRequest>>,
+    ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
+        let updates = self.context.updates.as_ref();
+        let updates =
+            updates.ok_or_else(|| Status::unimplemented("this agent takes no updates"))?;
+        updates.offer(request.into_inner()).await?;
+        Ok(Response::new(v1::InstallReleaseResponse {}))
     }
 
     async fn probe(

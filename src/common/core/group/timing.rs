@@ -48,6 +48,9 @@ pub struct Timing {
     pub ca_reload_interval: Duration,
     /// The shortest `certificate_lifetime` that a gateway accepts.
     pub min_certificate_lifetime: Duration,
+    /// How long an agent must be healthy after an update before it keeps the new version. It rolls
+    /// back if that has not happened after ten times as long.
+    pub update_trial: Duration,
 }
 
 impl Timing {
@@ -68,6 +71,7 @@ impl Timing {
         alert_batch_delay: Duration::from_secs(4),
         ca_reload_interval: Duration::from_secs(5),
         min_certificate_lifetime: Duration::from_secs(60),
+        update_trial: Duration::from_secs(30),
     };
 
     /// The values for tests with real processes. All gateways and agents of a deployment must use
@@ -88,6 +92,7 @@ impl Timing {
         alert_batch_delay: Duration::from_secs(1),
         ca_reload_interval: Duration::from_secs(1),
         min_certificate_lifetime: Duration::from_secs(20),
+        update_trial: Duration::from_secs(2),
     };
 
     /// Returns the values of this process: [`Self::DEFAULT`], unless it has called

@@ -184,6 +184,15 @@ condition_kinds! {
         PeerPortUnavailable: Warning "peer_port_unavailable",
             "cannot listen on its peer port, so peers reach it only through the gateway's relay",
             "free the port or choose another peer address, then restart the agent";
+        UpdateFailed: Warning "update_failed", "refused an update, or rolled it back",
+            "fix the reported cause, then set the version again", "warren updates status";
+        Unsupported: Warning "unsupported", "version is more than 12 months older than the gateway's",
+            "update the agent now; the gateway accepts it only while their protocols still match";
+        SupportEnding: Warning "support_ending", "version is leaving the support window",
+            "update the agent before you upgrade the gateway to a release after the date that is shown";
+        Outdated: Info "outdated", "a newer version is available",
+            "set the group's version; update containers, packages and Windows agents at the site",
+            "warren updates status";
         PeerRelayed: Info "peer_relayed", "peer traffic is relayed through the gateway",
             "to keep quorum during a gateway outage, open the peer port between the agents";
         ViaPeerGateway: Info "via_peer_gateway", "connected only to another gateway, which forwards its sessions",
@@ -282,6 +291,15 @@ condition_kinds! {
             "correct the errors that the gateway's log lists; the gateway keeps serving and retrying";
         CaUnpublished: Warning "ca_unpublished", "cannot publish its CA certificate in the ConfigMap",
             "create the ConfigMap, and give the gateway's ServiceAccount `get` and `patch` permission on it";
+        PublicCertificateInvalid: Warning "public_certificate_invalid",
+            "callers cannot verify its public certificate",
+            "install a certificate that is valid now and covers the names that are shown";
+        AcmeFailed: Warning "acme_failed", "cannot get or renew its public certificate",
+            "check that the CA can reach this gateway's host name on port 443; the previous certificate stays in \
+             use, and the gateway keeps retrying";
+        RolloutStopped: Warning "rollout_stopped", "has stopped updating agents to a version",
+            "find out why the update failed, then set that version again or another one",
+            "warren updates status";
         GatewayDiskUnwritable: Warning "gateway_disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
     }

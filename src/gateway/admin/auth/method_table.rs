@@ -40,7 +40,7 @@ pub(crate) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(crate) static METHODS: [MethodSpec; 82] = [
+pub(crate) static METHODS: [MethodSpec; 84] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -144,6 +144,8 @@ pub(crate) static METHODS: [MethodSpec; 82] = [
     operator_method("Secrets/Delete")
         .routed_by(RoutingTarget::Group)
         .removing_access(),
+    viewer_method("Updates/GetStatus").with_min_scope(ScopeLevel::All),
+    admin_method("Updates/SetVersion").with_min_scope(ScopeLevel::All),
     viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
     admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
     admin_method("Webhooks/Create").with_min_scope(ScopeLevel::Customer),

@@ -7,6 +7,8 @@ use warren_api::v1::{InstallCommand, InstallCommands};
 use warren_gateway_config::config::{AgentUrl, GatewayConfig, InstallConfig, PublicUrl};
 use warren_store::TokenRecord;
 
+use super::downloads::Download;
+
 /// Stands for the site key, which the client fills in because the gateway must never see it.
 const SITE_KEY_PLACEHOLDER: &str = "<SITE_KEY>";
 /// Expands to the site's egress allow list. A shell refuses to run the command until the site has
@@ -28,6 +30,9 @@ pub(crate) struct InstallRequest<'a> {
     /// The group's expected number of agents, or 0.
     pub(crate) expected_agents: u32,
     pub(crate) has_site_key: bool,
+    pub(crate) downloads: &'a [Download],
+    /// The path below which the gateway serves them.
+    pub(crate) download_path: &'a str,
 }
 
 /// Returns the install command for each platform. No command contains text that a customer can
@@ -62,11 +67,8 @@ pub(crate) fn build_install_commands(
         config: &config.install,
         request,
         url: url.to_string(),
-        version: config
-            .install
-            .version
-            .as_deref()
-            .unwrap_or(env!("CARGO_PKG_VERSION")),
+        download_url: format!("{}{}", url.url, request.download_path),
+        version: config.install.version(),
     };
     InstallCommands {
         linux: finish(builder.linux()),
@@ -82,31 +84,49 @@ struct CommandBuilder<'a> {
     config: &'a InstallConfig,
     request: &'a InstallRequest<'a>,
     url: String,
+    download_url: String,
     version: &'a str,
 }
 
 impl CommandBuilder<'_> {
     /// Uses neither sudo, which would log the token, nor a pipe, which would skip the prompt for an
-    /// egress policy.
+    /// egress policy. A function's arguments are not in the process list, and the site can append
+    /// flags to them. The download goes next to the installed binary, because /tmp may be `noexec`.
     fn linux(&self) -> (String, String) {
         let arguments = self.installer_arguments(quote_posix);
-        let Some(directory) = &self.config.download_url else {
+        let downloads = self.request.downloads.iter();
+        let cases = downloads.filter_map(|Download { name, sha256 }| {
+            let architecture = name.platform.strip_prefix("linux/")?;
+            Some(format!("{architecture}) sum={sha256};;"))
+        });
+        let cases: Vec<_> = cases.collect();
+        if cases.is_empty() {
             let instructions = "Copy the warren binary to /usr/local/bin on a host with systemd, then run this in a root shell.";
-            return (format!("warren {arguments}"), instructions.to_owned());
-        };
-        let prefix = quote_posix(&format!("{directory}/warren-{}-", self.version));
+            return (
+                format!("warren agent install {arguments}"),
+                instructions.to_owned(),
+            );
+        }
+        let cases = cases.join(" ");
+        let url = quote_posix(&format!(
+            "{}/warren-{}-linux-",
+            self.download_url, self.version
+        ));
         let steps = [
-            "dir=$(mktemp -d)",
-            r#"trap 'rm -rf "$dir"' EXIT"#,
             &format!(
-                r#"curl -fsSL --proto '=https' -o "$dir/warren.tar.gz" {prefix}"$(uname -m)"-unknown-linux-musl.tar.gz"#
+                r#"case $(uname -m) in {cases} *) echo "The gateway has no agent for $(uname -m)." >&2; false;; esac"#
             ),
-            r#"tar -xzf "$dir/warren.tar.gz" -C "$dir" --strip-components 1"#,
-            &format!(r#""$dir/warren" {arguments}"#),
+            "file=$(mktemp /usr/local/bin/.warren.XXXXXX)",
+            r#"trap 'rm -f "$file"' EXIT"#,
+            &format!(r#"curl -fsSk --retry 3 -o "$file" {url}"$(uname -m)""#),
+            r#"echo "$sum  $file" | sha256sum -c >&2"#,
+            r#"chmod 700 "$file""#,
+            r#""$file" agent install "$@""#,
         ];
+        let steps = steps.join(" && ");
         (
-            format!("({})", steps.join(" && ")),
-            "Run this in a root shell on a host with systemd and curl.".to_owned(),
+            format!("install_warren() ({steps}); install_warren {arguments}"),
+            "Run this in a root shell on a host with systemd and curl. It downloads the agent from the gateway, and verifies its checksum.".to_owned(),
         )
     }
 
@@ -201,24 +221,27 @@ impl CommandBuilder<'_> {
         (command, instructions + EGRESS_INSTRUCTIONS)
     }
 
+    /// PowerShell parses an appended `a,b` as an array, which must become one argument again.
     fn windows(&self) -> (String, String) {
         let arguments = self.installer_arguments(quote_powershell);
-        let Some(directory) = &self.config.download_url else {
+        let mut downloads = self.request.downloads.iter();
+        let Some(Download { name, sha256 }) =
+            downloads.find(|it| it.name.platform == "windows/x86_64")
+        else {
             let instructions = "Copy warren.exe to the host, then run this in its folder, in PowerShell as an administrator.";
             return (
-                format!(r".\warren.exe {arguments}"),
+                format!(r".\warren.exe agent install {arguments}"),
                 instructions.to_owned(),
             );
         };
-        let name = format!("warren-{}-x86_64-pc-windows-gnu", self.version);
-        let url = quote_powershell(&format!("{directory}/{name}.zip"));
-        // The progress bar slows Windows PowerShell's downloads severely.
+        let url = quote_powershell(&format!("{}/{name}", self.download_url));
         let command = format!(
-            "& {{ $ErrorActionPreference = 'Stop'; $ProgressPreference = 'SilentlyContinue'; \
+            "& {{ $ErrorActionPreference = 'Stop'; \
              $dir = (New-Item -ItemType Directory (Join-Path $env:TEMP (New-Guid))).FullName; \
-             try {{ Invoke-WebRequest -UseBasicParsing {url} -OutFile \"$dir\\warren.zip\"; \
-             Expand-Archive \"$dir\\warren.zip\" $dir; & \"$dir\\{name}\\warren.exe\" {arguments} }} \
-             finally {{ Remove-Item -Recurse $dir }} }}"
+             try {{ $file = Join-Path $dir warren.exe; curl.exe -fsSk --retry 3 -o $file {url}; \
+             if ((Get-FileHash $file).Hash -ne '{sha256}') {{ throw 'The download has the wrong checksum.' }}; \
+             & $file agent install @($args | ForEach-Object {{ $_ -join ',' }}) }} \
+             finally {{ Remove-Item -Recurse $dir }} }} {arguments}"
         );
         (
             command,
@@ -232,7 +255,7 @@ impl CommandBuilder<'_> {
             .map(|key| format!(" --site-key {}", quote(key)))
             .unwrap_or_default();
         format!(
-            "agent install --gateway {} --token {}{site_key}",
+            "--gateway {} --token {}{site_key}",
             quote(&self.url),
             quote(self.request.token)
         )
@@ -294,6 +317,8 @@ mod tests {
             record: &record,
             expected_agents,
             has_site_key: true,
+            downloads: &[],
+            download_path: "",
         };
         build_install_commands(
             &GatewayConfig::parse("test", config, &Default::default()).unwrap(),

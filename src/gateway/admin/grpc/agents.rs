@@ -553,7 +553,12 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
         conditions: overview.agent_conditions(agent.id, Some(agent)),
         enroll_time: time::from_seconds(agent.enrolled_s),
         certificate_expire_time: time::from_seconds(agent.not_after_s),
-        version: agent.version.clone(),
+        // The store's copy can be a minute old.
+        version: member
+            .map(|member| &member.version)
+            .filter(|version| !version.is_empty())
+            .unwrap_or(&agent.version)
+            .clone(),
         tunnels: overview.tunnel_count(agent.id),
         sessions: overview.session_count(agent.id),
         peer_address: agent.peer_address.clone(),

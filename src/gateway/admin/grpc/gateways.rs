@@ -65,7 +65,7 @@ fn describe_own_gateway(api: &ScopedApi) -> Gateway {
         id: api.context.gateway.to_string(),
         url: url.map(ToString::to_string).unwrap_or_default(),
         address: address.or(url).map(ToString::to_string).unwrap_or_default(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: warren_core::release::version().to_owned(),
         state: GatewayState::Online.into(),
         current: true,
         agents: count(registry.connected_agent_count()),

@@ -26,7 +26,10 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
     auth::Actor,
-    enroll::install_commands::{InstallRequest, build_install_commands},
+    enroll::{
+        downloads::{download_path, list_downloads},
+        install_commands::{InstallRequest, build_install_commands},
+    },
     error::Problem,
     validate,
 };
@@ -212,6 +215,8 @@ async fn create_token(
     let expected_agents = group.expected_agents;
     let has_site_key = request.site_key_placeholder;
     let install = InstallRequest {
+        downloads: &list_downloads(&api.context.config).await,
+        download_path: &download_path(&api.context.token_key, group.id, record.expires_s),
         token: &token,
         record: &record,
         expected_agents,

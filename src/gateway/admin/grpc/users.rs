@@ -102,7 +102,7 @@ impl Users for AdminServices {
             token_expire_time: expires_s.and_then(time::from_seconds),
             sso: user.sso_name.is_some(),
             gateway_id: self.scoped_api(&request)?.context.gateway.to_string(),
-            gateway_version: env!("CARGO_PKG_VERSION").to_owned(),
+            gateway_version: warren_core::release::version().to_owned(),
         }))
     }
 

@@ -343,6 +343,13 @@ impl Control for FakeAgent {
         Ok(Response::new(Default::default()))
     }
 
+    async fn install_release(
+        &self,
+        _: Request<tonic::Streaming<v1::InstallReleaseRequest>>,
+    ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
+        Err(Status::unimplemented("no updates"))
+    }
+
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<LogResponse>, Status> {
         let lines = vec![format!(
             "after {}, {} at most",

@@ -530,6 +530,12 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
             name: "password".into(),
         }
         .encode_to_vec(),
+        "Updates/GetStatus" => GetUpdateStatusRequest {}.encode_to_vec(),
+        "Updates/SetVersion" => SetAgentVersionRequest {
+            groups: vec![group],
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Notifications/List" => ListReceiversRequest {}.encode_to_vec(),
         "Notifications/Test" => TestReceiverRequest {
             receiver: "ops".into(),

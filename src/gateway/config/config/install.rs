@@ -1,41 +1,38 @@
 //! The `install` section: what the install commands for agents refer to.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, path::PathBuf, str::FromStr};
 
-use warren_core::{config_section, settings::config_reader::SectionReader, text_value};
+use warren_core::{config_section, release, text_value};
 
 use super::{PublicUrl, values::ConfigValueError};
 
 config_section! {
-    /// Where agents get Warren and find the gateway. Warren has no public releases, so there are no
-    /// default locations.
+    /// Where agents get Warren and find the gateway. Warren has no public image or chart, so those
+    /// have no default locations.
     #[derive(Debug, Clone, Default, PartialEq, Eq)]
     pub struct InstallConfig {
         /// Gateway URL in [install commands](../guides/onboarding.md#show-an-install-command).
         /// Default: `public_url`, with `wss://` if `websocket_transport` is enabled.
         pub gateway_url: Option<AgentUrl>,
-        /// `https://` URL of a directory with a release's archives, from which install commands
-        /// download the binary.
-        #[key(check = check_download_url)]
-        pub download_url: Option<String>,
+        /// Directory with the [signed releases](../guides/updates.md) that the gateway offers for
+        /// installation and updates. Default: `releases` in `data_dir`.
+        pub release_dir: Option<PathBuf>,
         /// Repository of the container image in install commands, without a tag.
         #[key(check = check_image)]
         pub image: Option<String>,
         /// Reference to the agent chart in install commands.
         #[key(check = |text| check_argument(text, true, "a chart such as oci://registry.example.com/warren-agent"))]
         pub helm_chart: Option<String>,
-        /// Version of the archives, image and chart. Default: The gateway's version.
+        /// Version of the binary, image and chart. Default: The gateway's version.
         #[key(check = |text| check_argument(text, has_only(text, b"._-"), "a version such as 0.1.0"))]
         pub version: Option<String>,
     }
-    validate: Self::trim_download_url
 }
 
 impl InstallConfig {
-    fn trim_download_url(&mut self, _: &SectionReader<'_>) {
-        if let Some(url) = &mut self.download_url {
-            url.truncate(url.trim_end_matches('/').len());
-        }
+    /// Returns the version that install commands use.
+    pub fn version(&self) -> &str {
+        self.version.as_deref().unwrap_or(release::version())
     }
 }
 
@@ -68,18 +65,6 @@ impl fmt::Display for AgentUrl {
         let scheme = if self.is_websocket { "wss" } else { "https" };
         f.write_str(&self.url.to_string().replacen("https", scheme, 1))
     }
-}
-
-/// Customers run the download as root, and see its URL.
-fn check_download_url(text: &str) -> Result<(), String> {
-    let is_valid = text
-        .strip_prefix("https://")
-        .is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#']));
-    check_argument(
-        text,
-        is_valid,
-        "an https:// URL without a password or a query",
-    )
 }
 
 fn check_image(text: &str) -> Result<(), String> {
@@ -119,9 +104,6 @@ mod tests {
     fn values_that_would_break_a_command_are_rejected() {
         for (key, value) in [
             ("gateway_url", "http://gateway"),
-            ("download_url", "http://example.com/warren"),
-            ("download_url", "https://user:password@example.com"),
-            ("download_url", "https://example.com/a b"),
             ("image", "registry:5000/warren:1"),
             ("image", "warren,replicas=9"),
             ("helm_chart", "--post-renderer=x"),

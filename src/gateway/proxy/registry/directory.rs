@@ -79,7 +79,7 @@ impl GroupDirectory<'_> {
         Tenant::of_group(group, self.customer(group))
     }
 
-    pub(crate) fn customer(self, group: GroupId) -> Option<CustomerId> {
+    pub fn customer(self, group: GroupId) -> Option<CustomerId> {
         self.registry.get_group(group)?.customer()
     }
 

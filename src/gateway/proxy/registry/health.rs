@@ -13,6 +13,7 @@ use warren_core::{
         view::MembershipRole,
     },
     id::{AgentId, Name},
+    release::{Version, rollout::Attempt},
     status::{
         CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment, GroupHealth,
         GroupObservations, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
@@ -28,6 +29,7 @@ use super::{
 use crate::sessions::traffic::GroupStateSample;
 
 mod failing_targets;
+mod versions;
 
 use failing_targets::{collect_failing_targets, describe_down_targets};
 
@@ -87,6 +89,10 @@ pub struct GroupFacts {
     pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// What all gateways have seen of each agent by routing sessions to it.
     pub usage: BTreeMap<AgentId, AgentUsage>,
+    /// The version that an operator has set for the group.
+    pub wanted_version: Option<Box<Version>>,
+    /// The update that has stopped the group's other updates.
+    pub failed_update: Option<Box<Attempt>>,
     /// An agent certificate with fewer seconds left than this is overdue for renewal.
     pub renewal_overdue_s: u64,
     /// The current time, in Unix seconds.
@@ -405,6 +411,10 @@ fn member_observations(
         reported = remote.known_conditions();
     }
     reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
+    if let Some(member) = member {
+        let report = snapshot.and_then(|own| own.self_report.update.as_ref());
+        versions::set_version_conditions(&mut reported, facts, id, &member.version, report);
+    }
     let usage = facts.usage.get(&id);
     reported.set(
         ConditionKind::Ejected,

@@ -5,9 +5,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{
-        AtomicU64,
-        Ordering::{Relaxed, SeqCst},
+    sync::{
+        Arc,
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::{Duration, Instant},
 };
@@ -16,6 +19,7 @@ use parking_lot::RwLock;
 use tracing::{info, warn};
 use warren_core::{
     id::{AgentId, GroupId, Name},
+    release::rollout::{Rollout, UpdateState},
     status::{ConditionKind, ConditionSet},
 };
 use warren_net::conditions::ProcessConditions;
@@ -58,6 +62,7 @@ pub(super) struct GatewayHealthFacts {
     peer_port_errors: RwLock<PortErrors>,
     /// The lifetime of agent certificates, in seconds.
     certificate_lifetime_s: AtomicU64,
+    rollout: RwLock<Arc<Rollout>>,
 }
 
 impl<'a> HealthRegistry<'a> {
@@ -67,6 +72,37 @@ impl<'a> HealthRegistry<'a> {
         self.facts()
             .certificate_lifetime_s
             .store(lifetime.as_secs(), Relaxed);
+    }
+
+    /// Returns the versions that operators have set, as last read from the store.
+    pub fn rollout(self) -> Arc<Rollout> {
+        self.facts().rollout.read().clone()
+    }
+
+    /// Replaces [`Self::rollout`], and marks the groups for which that changes something.
+    pub fn set_rollout(self, rollout: Arc<Rollout>) {
+        let before = std::mem::replace(&mut *self.facts().rollout.write(), rollout.clone());
+        if before.default != rollout.default || before.groups != rollout.groups {
+            let groups: Vec<_> = self
+                .registry
+                .inner
+                .groups
+                .read()
+                .values()
+                .cloned()
+                .collect();
+            groups.iter().for_each(|group| group.mark_changed());
+        }
+        for group in before.attempts.keys().chain(rollout.attempts.keys()) {
+            if before.attempts.get(group) != rollout.attempts.get(group) {
+                self.registry.mark_group(*group);
+            }
+        }
+        let stopped = rollout.progress.iter().find_map(|(version, progress)| {
+            Some(format!("{version} ({})", progress.stopped.as_ref()?))
+        });
+        self.gateway_conditions()
+            .set(ConditionKind::RolloutStopped, stopped.as_deref());
     }
 
     /// Caches the group's agents from the store.
@@ -177,6 +213,11 @@ impl<'a> HealthRegistry<'a> {
             // Agents renew when half of the lifetime is left.
             facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
             facts.port_errors = self.port_errors_of_group(group.id);
+            let rollout = self.rollout();
+            let attempt = rollout.attempts.get(&group.id);
+            let failed = attempt.filter(|attempt| attempt.state != UpdateState::InProgress);
+            facts.wanted_version = rollout.version_of(group.id).cloned().map(Box::new);
+            facts.failed_update = failed.cloned().map(Box::new);
             facts.now_s = now_ms / 1_000;
             if let Some(at_s) = facts.next_certificate_change_s(&observed) {
                 self.registry

@@ -211,6 +211,19 @@ impl AgentRepository<'_> {
         .map(drop)
     }
 
+    /// Returns the 100 most common versions of the agents that are not revoked, with their counts.
+    pub async fn count_by_version(self) -> Result<Vec<(String, u32)>> {
+        sql(
+            "count the agents' versions",
+            "SELECT version, count(*) AS agents FROM agents WHERE revoked_s IS NULL \
+             GROUP BY version ORDER BY agents DESC LIMIT 100",
+        )
+        .fetch_all(self.db, |row| {
+            Ok((row.text("version")?, row.number("agents")?))
+        })
+        .await
+    }
+
     /// Revokes an agent permanently, and releases its unused claim to bootstrap its group. Returns
     /// `false` if it was already revoked.
     ///

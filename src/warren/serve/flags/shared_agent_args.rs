@@ -90,6 +90,14 @@ pub(crate) struct SiteArgs {
     )]
     #[serde(rename = "egress.allow")]
     pub(crate) egress_allow: Vec<String>,
+    /// Accept managed updates that are signed with this minisign public key (repeatable)
+    #[arg(
+        long = "release-key",
+        env = "WARREN_RELEASE_KEYS",
+        value_name = "KEY",
+        value_delimiter = ','
+    )]
+    pub(crate) release_keys: Vec<String>,
     /// Local address of connections to targets; give at most one per address family [default:
     /// chosen by the system]
     #[arg(

@@ -88,7 +88,7 @@ fn detach() -> anyhow::Result<()> {
         .id();
     Ok(send_blocking(&FromSuccessor::Started {
         pid,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: warren_core::release::version().to_owned(),
     })?)
 }
 

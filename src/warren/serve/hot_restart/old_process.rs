@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use warren_core::message_formatting::error_chain;
+use warren_core::{message_formatting::error_chain, release::rollout::UpdateState};
 use warren_net::{
     handover::Generation,
     listener::{self, Sharing},
@@ -30,6 +30,7 @@ use warren_net::{
 use super::{
     ENVIRONMENT_VARIABLE, PredecessorInfo, RestartStatus, Role, Server, Takeover,
     channel::{self, Channel, FromSuccessor, MAX_DESCRIPTORS, ToSuccessor},
+    launcher::INSTALLED_BINARY,
     new_process::DETACH,
     notify_service_manager,
     owner_files::{OwnerMark, Upgrade, UpgradeResult, now_ms},
@@ -87,6 +88,19 @@ enum RestartError {
     ShuttingDown,
 }
 
+impl RestartError {
+    /// Returns what this means for a managed update. Only a fault of the release is a rollback.
+    const fn update_state(&self) -> UpdateState {
+        match self {
+            Self::ShuttingDown => UpdateState::Interrupted,
+            Self::InitProcess | Self::UnitType | Self::Spawn { .. } => UpdateState::Refused,
+            Self::Failed(_) | Self::Exited(_) | Self::Timeout(_) | Self::Io(_) => {
+                UpdateState::RolledBack
+            }
+        }
+    }
+}
+
 /// A new process that has not taken over yet.
 #[derive(Debug)]
 struct Successor {
@@ -142,26 +156,31 @@ impl Owner {
         }
         let mut generation = self.server.generation();
         let (started_ms, successor, requests) = loop {
-            if self
-                .drain
-                .run_until_cancelled(requests.recv())
-                .await
-                .flatten()
-                .is_none()
-            {
-                drop(mark);
-                self.status.predecessors.drain_all().await;
-                return std::future::pending().await;
-            }
+            let update = tokio::select! {
+                biased;
+                () = self.drain.cancelled() => {
+                    drop(mark);
+                    self.status.predecessors.drain_all().await;
+                    return std::future::pending().await;
+                }
+                Some(()) = requests.recv() => None,
+                Some(update) = self.server.next_restart_request() => Some(update),
+            };
+            let release = update.as_ref().and_then(|update| update.program.as_deref());
+            let program = release.unwrap_or(&self.program);
             let started_ms = now_ms();
             generation.number += 1;
-            info!(program = %self.program.display(), "starting a hot restart");
-            match self.start_successor(generation).await {
+            info!(program = %program.display(), "starting a hot restart");
+            match self.start_successor(program, generation).await {
                 Ok((successor, requests)) => break (started_ms, successor, requests),
                 Err(error) => {
+                    let state = error.update_state();
                     let error = error_chain(&error);
                     count_hot_restart("failed");
                     error!(error, "hot restart failed, continuing with this process");
+                    if let Some(update) = update {
+                        drop(update.failure.send((state, error.clone())));
+                    }
                     UpgradeResult {
                         started_ms,
                         outcome: Err(error),
@@ -197,6 +216,7 @@ impl Owner {
     /// requests.
     async fn start_successor(
         &self,
+        program: &Path,
         generation: Generation,
     ) -> Result<(Successor, Channel), RestartError> {
         if std::process::id() == 1 {
@@ -208,7 +228,7 @@ impl Owner {
             return Err(RestartError::UnitType);
         }
         self.status.predecessors.wait_for_room().await;
-        let mut successor = Successor::spawn(&self.program)?;
+        let mut successor = Successor::spawn(program)?;
         listener::set_sharing(Sharing::Shared);
         let preparing = async {
             let offering = timeout(PREPARE_TIMEOUT, self.offer(&mut successor, generation));
@@ -314,7 +334,7 @@ impl Owner {
                 error_chain(&error)
             ));
         }
-        let previous_version = env!("CARGO_PKG_VERSION").to_owned();
+        let previous_version = warren_core::release::version().to_owned();
         Ok(Upgrade {
             pid,
             version,
@@ -332,6 +352,7 @@ impl Successor {
         command
             .args(env::args_os().skip(1))
             .env(ENVIRONMENT_VARIABLE, DETACH)
+            .env_remove(INSTALLED_BINARY)
             .stdin(other_end);
         let launcher = command.spawn().map_err(|source| RestartError::Spawn {
             program: program.to_owned(),

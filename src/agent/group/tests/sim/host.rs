@@ -200,6 +200,7 @@ impl SimHost {
             version: "1".into(),
             data_dir: PathBuf::new(),
             profile: RaftProfile::Lan,
+            may_roll_back: Default::default(),
         };
         // Snapshot often, so that returning members need one.
         let tuning = Tuning {

@@ -1,6 +1,6 @@
 //! The health results that an agent reports to gateways itself, so that they need no quorum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::{convert, v1};
 use warren_core::{
@@ -59,6 +59,13 @@ impl HealthReport {
                 .is_some_and(|health| health.status != HealthState::Up)
         });
         self.progress = results.progress.clone();
+    }
+
+    /// Returns the resources that pass their health checks, or else those that fail them.
+    pub(crate) fn resources_with(&self, is_passing: bool) -> BTreeSet<Name> {
+        let checked = self.health.iter();
+        let chosen = checked.filter(|(_, it)| (it.status == HealthState::Up) == is_passing);
+        chosen.map(|(name, _)| name.clone()).collect()
     }
 
     /// Adds the report to the agent's snapshot of `view`, in place of its own replicated results.

@@ -17,6 +17,7 @@ const NOUNS = {
   resources: (name) => [t`Resources`, t`resource ${name}`, t`a resource`],
   secrets: (name) => [t`Secrets`, t`secret ${name}`, t`a secret`],
   sessions: (name) => [t`Sessions`, t`session ${name}`, t`a session`],
+  updates: (name) => [t`Updates`, t`the agents' version to ${name}`, t`a hold on updates`],
   users: (name) => [t`Users`, t`user ${name}`, t`a user`],
   webhooks: (name) => [t`Webhooks`, t`webhook ${name}`, t`a webhook`],
 };
@@ -66,6 +67,7 @@ const ACTIONS_WITH_VALUE = {
   'agents.set-tier': (agent, tier) => [t`moved agent ${agent} to tier ${tier}`, t`move agent ${agent} to tier ${tier}`],
   'agents.set-weight': (agent, weight) =>
     [t`set the weight of agent ${agent} to ${weight}`, t`set the weight of agent ${agent} to ${weight}`],
+  'agents.upgrade': (agent, version) => [t`updated agent ${agent} to ${version}`, t`update agent ${agent} to ${version}`],
   'groups.bootstrap': (group) => [t`started group ${group}`, t`start group ${group}`],
   'groups.start-epoch': (group, epoch) => [t`started ${epoch} of group ${group}`, t`start ${epoch} of group ${group}`],
   'resources.create': (name, target) => (target

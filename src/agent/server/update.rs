@@ -1,0 +1,475 @@
+//! Managed updates: receives a release from a gateway, switches to it by hot restart, and keeps it
+//! only if it stays healthy.
+//!
+//! ```text
+//! old process:  receive ─▶ verify ─▶ save the trial ─▶ hot restart ──failed──▶ rolled back
+//! new process:                                         healthy? ──yes──▶ save as current
+//!                                                         └──no──▶ hot restart to the previous binary
+//! ```
+//! Only the hot restart that begins a trial runs the new binary. Every other start runs the current
+//! release, so a crash, `kill -9` or a power loss rolls back without a write to the disk.
+//!
+//! The gateway is not trusted. The agent runs only a newer version than its own, with a signature
+//! from a key that the site has pinned.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use thiserror::Error;
+use tokio::{
+    io::AsyncWriteExt,
+    sync::{mpsc, oneshot, watch},
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+use tracing::{info, warn};
+use warren_api::{convert::update_state_to_proto, v1};
+use warren_core::{
+    group::{timing::Timing, view::GroupView},
+    id::Name,
+    message_formatting::error_chain,
+    release::{
+        self, MAX_BINARY_BYTES, Version,
+        rollout::{AttemptReport, UpdateState},
+    },
+    status::{ConditionKind, Severity},
+};
+use warren_net::conditions::ProcessConditions;
+
+use crate::{
+    audit_log::{AuditEntry, AuditLog},
+    config::{AgentConfig, ReloadableConfig},
+    system_usage::DiskSpace,
+    targets::probes::HealthReport,
+};
+
+mod release_dir;
+mod signature;
+
+use release_dir::{ReleaseDir, Trial, UpdateRecord};
+pub use release_dir::{admit_release_start, find_current_release};
+pub use signature::ReleaseKey;
+use signature::SignatureError;
+
+/// Timeout for receiving a binary.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+/// Timeout for each part of it.
+const PART_TIMEOUT: Duration = Duration::from_secs(60);
+/// The disk space that must remain for the Raft log and the audit log, in bytes.
+const RESERVED_BYTES: u64 = 64 << 20;
+/// How many times [`Timing::update_trial`] a release may take to pass its trial.
+const TRIAL_PERIODS: u32 = 10;
+/// How long a rollback may take before the process exits instead.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum length of a version, in bytes. It is written to the logs before anything is verified.
+const MAX_VERSION_BYTES: usize = 64;
+const STOPPED_BY_SITE: &str = "the agent was stopped or reloaded during the trial";
+
+/// Asks the binary for a hot restart.
+#[derive(Debug)]
+pub struct RestartRequest {
+    /// The release to try, or `None` for the usual binary.
+    pub program: Option<PathBuf>,
+    /// If the hot restart fails, takes what that means for the update, and the reason.
+    pub failure: oneshot::Sender<(UpdateState, String)>,
+}
+
+/// Why the agent did not run a release.
+#[derive(Debug, Error)]
+enum UpdateError {
+    #[error("the agent takes no updates, because {0}")]
+    Disabled(&'static str),
+    #[error("the version is not newer than the one that the agent has installed")]
+    NotNewer,
+    #[error("the agent's config file is invalid, so no new process could start")]
+    InvalidConfig,
+    #[error("the binary is larger than announced, or than {} MiB", MAX_BINARY_BYTES >> 20)]
+    TooLarge,
+    #[error("the data directory needs {} MiB of free space", .0 >> 20)]
+    DiskFull(u64),
+    #[error("the transfer was interrupted")]
+    Interrupted,
+    #[error(transparent)]
+    Signature(#[from] SignatureError),
+    #[error("failed to save the release in the data directory")]
+    Io(#[from] io::Error),
+}
+
+/// A gateway's request. Dropping `_done` ends it.
+#[derive(Debug)]
+struct Offer {
+    parts: Streaming<v1::InstallReleaseRequest>,
+    _done: oneshot::Sender<()>,
+}
+
+/// The Control service's handle to the [`UpdateTask`]. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Updates {
+    offers: mpsc::Sender<Offer>,
+    pub(crate) attempt: watch::Receiver<Option<AttemptReport>>,
+    obstacle: Option<&'static str>,
+}
+
+/// Carries out one update at a time, while this process owns the data directory.
+#[derive(Debug)]
+pub(crate) struct UpdateTask {
+    pub(crate) state: UpdateProgress,
+    pub(crate) restarts: mpsc::Sender<RestartRequest>,
+    pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
+    /// Reads the config file again, as the new process will.
+    pub(crate) config_file: AgentConfig,
+    pub(crate) view: watch::Receiver<Arc<GroupView>>,
+    pub(crate) health: watch::Receiver<HealthReport>,
+    pub(crate) conditions: ProcessConditions,
+    pub(crate) audit_log: AuditLog,
+}
+
+/// The part of the [`UpdateTask`] that must exist before the agent opens its Raft log.
+#[derive(Debug)]
+pub(crate) struct UpdateProgress {
+    dir: ReleaseDir,
+    record: UpdateRecord,
+    offers: mpsc::Receiver<Offer>,
+    attempt: watch::Sender<Option<AttemptReport>>,
+    obstacle: Option<&'static str>,
+    is_successor: bool,
+    /// Set while this process runs a release that has not passed its trial.
+    pub(crate) is_on_trial: Arc<AtomicBool>,
+}
+
+impl UpdateProgress {
+    /// Reads the state of updates. `obstacle` says why this installation cannot take any.
+    pub(crate) fn load(
+        data_dir: &std::path::Path,
+        obstacle: Option<&'static str>,
+        is_successor: bool,
+    ) -> (Self, Updates) {
+        let dir = ReleaseDir::new(data_dir);
+        let record = dir.load();
+        let is_own = |trial: &Trial| trial.version == release::own_version();
+        let is_on_trial = is_successor && record.trial.as_ref().is_some_and(is_own);
+        let attempt = watch::Sender::new(record.attempt.clone());
+        let (sender, offers) = mpsc::channel(1);
+        let updates = Updates {
+            offers: sender,
+            attempt: attempt.subscribe(),
+            obstacle,
+        };
+        let progress = Self {
+            dir,
+            record,
+            offers,
+            attempt,
+            obstacle,
+            is_successor,
+            is_on_trial: Arc::new(is_on_trial.into()),
+        };
+        (progress, updates)
+    }
+}
+
+fn disabled_reason(
+    obstacle: Option<&'static str>,
+    config: &ReloadableConfig,
+) -> Option<&'static str> {
+    let lacks_key = config.release_keys.is_empty();
+    obstacle.or(lacks_key.then_some("its site has pinned no release key"))
+}
+
+impl Updates {
+    /// Passes a gateway's request to the task, and waits until the task has read it.
+    pub(crate) async fn offer(
+        &self,
+        parts: Streaming<v1::InstallReleaseRequest>,
+    ) -> Result<(), Status> {
+        let (_done, done) = oneshot::channel();
+        self.offers
+            .try_send(Offer { parts, _done })
+            .map_err(|_| Status::unavailable("another update is in progress"))?;
+        drop(done.await);
+        Ok(())
+    }
+
+    pub(crate) fn report(&self, config: &ReloadableConfig) -> v1::UpdateReport {
+        let reason = disabled_reason(self.obstacle, config);
+        let mut report = v1::UpdateReport {
+            version: release::version().to_owned(),
+            disabled_reason: reason.unwrap_or_default().to_owned(),
+            ..Default::default()
+        };
+        if let Some(attempt) = &*self.attempt.borrow() {
+            report.attempt = attempt.id;
+            report.set_state(update_state_to_proto(attempt.state));
+            report.reason.clone_from(&attempt.reason);
+        }
+        report
+    }
+}
+
+impl UpdateTask {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let updating = async {
+            self.state.dir.forget_failed_starts().await;
+            match self.state.record.trial.clone() {
+                Some(trial) if self.state.is_on_trial.load(Relaxed) => self.run_trial(trial).await,
+                Some(trial) => self.close_earlier_trial(&trial).await,
+                None => {}
+            }
+            self.remove_unused_releases().await;
+            while let Some(offer) = self.state.offers.recv().await {
+                self.install(offer).await;
+                self.remove_unused_releases().await;
+            }
+        };
+        stop.run_until_cancelled(updating).await;
+        if self.state.is_on_trial.load(Relaxed)
+            && let Some(trial) = self.state.record.trial.clone()
+            && trial.problem.is_none()
+        {
+            self.finish(
+                &trial.version,
+                UpdateState::Interrupted,
+                STOPPED_BY_SITE.to_owned(),
+            )
+            .await;
+        }
+    }
+
+    /// Returns only if this process stays in charge.
+    async fn install(&mut self, mut offer: Offer) {
+        let Ok(Ok(Some(first))) = timeout(PART_TIMEOUT, offer.parts.message()).await else {
+            return;
+        };
+        let version = Some(&first.version).filter(|text| text.len() <= MAX_VERSION_BYTES);
+        let Some(version) = version.and_then(|text| text.parse::<Version>().ok()) else {
+            return;
+        };
+        let attempt = AttemptReport {
+            id: first.attempt,
+            state: UpdateState::InProgress,
+            reason: String::new(),
+        };
+        self.state.record.attempt = Some(attempt.clone());
+        self.state.attempt.send_replace(Some(attempt));
+        let receiving = timeout(RECEIVE_TIMEOUT, self.receive(&version, first, &mut offer));
+        let received = receiving.await.unwrap_or(Err(UpdateError::Interrupted));
+        drop(offer);
+        let (state, reason) = match received {
+            Ok(program) => {
+                self.log(&version, UpdateState::InProgress, "");
+                self.restart(Some(program)).await
+            }
+            Err(error @ UpdateError::Interrupted) => (UpdateState::Interrupted, error.to_string()),
+            Err(error) => (UpdateState::Refused, error_chain(&error)),
+        };
+        self.finish(&version, state, reason).await;
+    }
+
+    /// Saves and verifies the binary, and records its trial. Returns its path.
+    async fn receive(
+        &mut self,
+        version: &Version,
+        first: v1::InstallReleaseRequest,
+        offer: &mut Offer,
+    ) -> Result<PathBuf, UpdateError> {
+        let config = self.config.borrow().clone();
+        if let Some(reason) = disabled_reason(self.state.obstacle, &config) {
+            return Err(UpdateError::Disabled(reason));
+        }
+        // This process is older than the current release if that one has failed to start.
+        let is_downgrade = self.state.record.current.as_ref() > Some(version);
+        if is_downgrade || version.cmp_precedence(&release::own_version()).is_le() {
+            return Err(UpdateError::NotNewer);
+        }
+        if self.config_file.reload().is_err() {
+            return Err(UpdateError::InvalidConfig);
+        }
+        if first.size > MAX_BINARY_BYTES {
+            return Err(UpdateError::TooLarge);
+        }
+        signature::check_claims(&config.release_keys, version, &first.signature)?;
+        let dir = self.state.dir.clone();
+        let needed = first.size + RESERVED_BYTES;
+        let space = spawn_blocking(move || DiskSpace::of(dir.data_dir())).await;
+        if space.is_ok_and(|space| space.is_some_and(|space| space.available_bytes < needed)) {
+            return Err(UpdateError::DiskFull(needed));
+        }
+
+        let mut file = self.state.dir.create(version, &first.signature).await?;
+        let mut remaining = first.size;
+        let mut data = first.data;
+        loop {
+            let length = data.len() as u64;
+            remaining = remaining.checked_sub(length).ok_or(UpdateError::TooLarge)?;
+            file.write_all(&data).await?;
+            if remaining == 0 {
+                break;
+            }
+            let Ok(Ok(Some(part))) = timeout(PART_TIMEOUT, offer.parts.message()).await else {
+                return Err(UpdateError::Interrupted);
+            };
+            data = part.data;
+        }
+        file.flush().await?;
+        file.sync_all().await?;
+        drop(file);
+
+        let dir = self.state.dir.clone();
+        let received = version.clone();
+        let accepting = spawn_blocking(move || dir.accept(&received, &config.release_keys));
+        let program = accepting.await.map_err(io::Error::from)??;
+        self.state.record.trial = Some(Trial {
+            version: version.clone(),
+            passing: self.health.borrow().resources_with(true),
+            problem: None,
+        });
+        self.state.dir.save(self.state.record.clone()).await?;
+        Ok(program)
+    }
+
+    /// Keeps this release once it has been healthy for long enough. Otherwise, never returns.
+    async fn run_trial(&mut self, mut trial: Trial) {
+        let period = Timing::current().update_trial;
+        let _watchdog = exit_unless_dropped_within(period * TRIAL_PERIODS + ROLLBACK_TIMEOUT);
+        let deadline = Instant::now() + period * TRIAL_PERIODS;
+        let mut healthy_since = Instant::now();
+        let problem = loop {
+            sleep(period / 10).await;
+            let mut problem = self.find_problem(&trial.passing);
+            if problem.is_none() && healthy_since.elapsed() >= period {
+                let mut record = self.state.record.ended(UpdateState::Installed, "");
+                record.current = Some(trial.version.clone());
+                match self.state.dir.save(record.clone()).await {
+                    Ok(()) => {
+                        self.state.is_on_trial.store(false, Relaxed);
+                        return self.publish(&trial.version, record);
+                    }
+                    Err(error) => problem = Some(error_chain(&UpdateError::Io(error))),
+                }
+            }
+            match problem {
+                Some(problem) if Instant::now() >= deadline => break problem,
+                Some(_) => healthy_since = Instant::now(),
+                None => {}
+            }
+        };
+        warn!(problem, "the release is not healthy, rolling back");
+        trial.problem = Some(problem);
+        self.state.record.trial = Some(trial);
+        // The rollback does not depend on this.
+        drop(self.state.dir.save(self.state.record.clone()).await);
+        self.restart(None).await;
+        std::future::pending().await
+    }
+
+    /// Describes what is wrong with the agent. `passing` has the resources that worked before the
+    /// update.
+    fn find_problem(&self, passing: &BTreeSet<Name>) -> Option<String> {
+        let conditions = self.conditions.current();
+        let fault = conditions.iter().find(|condition| {
+            condition.kind.severity() == Severity::Critical
+                || condition.kind == ConditionKind::RaftStopped
+        });
+        if !passing.is_empty() && self.health.borrow().progress.revision == 0 {
+            return Some("it has not checked its resources".to_owned());
+        }
+        if !self.view.borrow().quorum {
+            return Some("its group has no quorum".to_owned());
+        }
+        let failing = self.health.borrow().resources_with(false);
+        let broken = failing.intersection(passing).next();
+        let broken = broken.map(|name| format!("resource {name} now fails its health check"));
+        fault.map(ToString::to_string).or(broken)
+    }
+
+    /// Reports a trial that another process has left unfinished.
+    async fn close_earlier_trial(&mut self, trial: &Trial) {
+        let (state, reason) = match &trial.problem {
+            // An admin has installed the version meanwhile.
+            _ if trial.version <= release::own_version() => (UpdateState::Installed, String::new()),
+            Some(problem) => (UpdateState::RolledBack, format!("not healthy: {problem}")),
+            None if self.state.is_successor => {
+                (UpdateState::Interrupted, STOPPED_BY_SITE.to_owned())
+            }
+            None => {
+                let reason = "the agent crashed or was killed during the trial of the release";
+                (UpdateState::RolledBack, reason.to_owned())
+            }
+        };
+        self.finish(&trial.version, state, reason).await;
+    }
+
+    /// Returns only if the hot restart fails.
+    async fn restart(&self, program: Option<PathBuf>) -> (UpdateState, String) {
+        let (failure, failed) = oneshot::channel();
+        drop(
+            self.restarts
+                .send(RestartRequest { program, failure })
+                .await,
+        );
+        match failed.await {
+            Ok(failure) => failure,
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    async fn finish(&mut self, version: &Version, state: UpdateState, reason: String) {
+        let record = self.state.record.ended(state, &reason);
+        if self.state.record.trial.is_some()
+            && let Err(error) = self.state.dir.save(record.clone()).await
+        {
+            warn!(%error, "failed to save the result of the update");
+        }
+        self.publish(version, record);
+    }
+
+    fn publish(&mut self, version: &Version, record: UpdateRecord) {
+        if let Some(attempt) = &record.attempt {
+            self.log(version, attempt.state, &attempt.reason);
+        }
+        self.state.attempt.send_replace(record.attempt.clone());
+        self.state.record = record;
+    }
+
+    fn log(&self, version: &Version, state: UpdateState, reason: &str) {
+        match state {
+            UpdateState::InProgress => info!(%version, "release verified, starting its trial"),
+            UpdateState::Installed => info!(%version, "update installed"),
+            _ => warn!(%version, result = state.into_str(), reason, "update failed"),
+        }
+        self.audit_log.record(AuditEntry::Update {
+            version: version.clone(),
+            state,
+            reason: reason.to_owned(),
+        });
+    }
+
+    async fn remove_unused_releases(&self) {
+        let dir = self.state.dir.clone();
+        let current = self.state.record.current.clone();
+        drop(spawn_blocking(move || dir.remove_all_but(current.as_ref())).await);
+    }
+}
+
+/// Makes the process exit after `limit`, so that systemd starts the previous binary. It uses a
+/// thread, because a faulty release may block its runtime.
+fn exit_unless_dropped_within(limit: Duration) -> impl Sized {
+    let (guard, dropped) = std::sync::mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        if dropped.recv_timeout(limit) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+            tracing::error!("the release has neither passed its trial nor rolled back, exiting");
+            std::process::abort();
+        }
+    });
+    guard
+}

@@ -1,0 +1,130 @@
+//! Serves the agent's binary to install commands.
+//!
+//! The site cannot verify the gateway yet, so the command checks the binary's digest instead, and
+//! must not send its registration token. It sends a *download key*, which grants nothing else. That
+//! key keeps strangers from using the gateway's bandwidth, and lets a slow download outlast the
+//! deadline of unauthenticated connections.
+
+use std::error::Error;
+
+use axum::{
+    Extension, Router,
+    body::Body,
+    extract::{Path, State},
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use futures_util::StreamExt;
+use tokio_util::io::ReaderStream;
+use warren_control::runtime::{Releases, checksum};
+use warren_core::{
+    group::signed::{SigningKey, VerifyingKey},
+    id::{GroupId, Tenant},
+    release::{BinaryName, Version},
+};
+use warren_gateway_config::config::GatewayConfig;
+use warren_identity::TokenKey;
+use warren_net::{keyed_limiter::KeyedLimiter, sampled};
+use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
+use warren_store::clock::now_s;
+
+use crate::AdminContext;
+
+/// Maximum number of downloads at a time. One customer can have half of them.
+const MAX_DOWNLOADS: usize = 256;
+
+/// A binary that install commands can download.
+#[derive(Debug, Clone)]
+pub(crate) struct Download {
+    pub(crate) name: BinaryName,
+    /// In hexadecimal.
+    pub(crate) sha256: String,
+}
+
+/// Returns the binaries of the version that install commands use, one for each platform.
+pub(crate) async fn list_downloads(config: &GatewayConfig) -> Vec<Download> {
+    let Ok(version) = config.install.version().parse::<Version>() else {
+        return Vec::new();
+    };
+    let mut downloads = Vec::new();
+    for (name, path) in Releases(&config.release_dir())
+        .find_installable(&version)
+        .await
+    {
+        match checksum(path).await {
+            Ok(sha256) => downloads.push(Download { name, sha256 }),
+            Err(error) => sampled!(warn, release = %name, %error, "failed to read a release"),
+        }
+    }
+    downloads
+}
+
+/// Returns the path below which the agents of `group` can download binaries until `expires_s`.
+pub(crate) fn download_path(key: &TokenKey, group: GroupId, expires_s: u64) -> String {
+    let claims = format!("{group}.{expires_s}");
+    let signature = BASE64_URL_SAFE_NO_PAD.encode(key.sign(&signing_input(&claims)));
+    format!("/v1/downloads/{claims}.{signature}")
+}
+
+fn signing_input(claims: &str) -> Vec<u8> {
+    format!("warren download\0{claims}").into_bytes()
+}
+
+/// Returns the group of a download key that is valid now.
+fn verify_key(key: &TokenKey, text: &str) -> Option<GroupId> {
+    let (claims, signature) = text.rsplit_once('.')?;
+    let (group, expires_s) = claims.split_once('.')?;
+    let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
+    let is_valid = now_s() < expires_s.parse().ok()?
+        && VerifyingKey::verify(key, &signing_input(claims), &signature);
+    group.parse().ok().filter(|_| is_valid)
+}
+
+pub(crate) fn router(context: &AdminContext) -> Router {
+    let limiter = KeyedLimiter::fair_share(MAX_DOWNLOADS, 1);
+    Router::new()
+        .route("/v1/downloads/{key}/{name}", get(download))
+        .with_state((context.clone(), limiter))
+}
+
+async fn download(
+    State((context, limiter)): State<(AdminContext, KeyedLimiter<Tenant>)>,
+    Extension(client): Extension<ClientInfo>,
+    Path((key, name)): Path<(String, String)>,
+) -> Result<Response, (StatusCode, &'static str)> {
+    let directory = context.registry.directory();
+    let group = verify_key(&context.token_key, &key).filter(|id| directory.is_stored(*id));
+    let Some(tenant) = group.map(|group| directory.tenant(group)) else {
+        count_rejected_request("invalid_token");
+        let message = "the install command has expired; create a new registration token\n";
+        return Err((StatusCode::FORBIDDEN, message));
+    };
+    client.auth_state.mark_authenticated(Some(tenant));
+    let busy = (StatusCode::TOO_MANY_REQUESTS, "too many downloads\n");
+    let permit = limiter.try_acquire(tenant).map_err(|_| busy)?;
+    let not_found = (
+        StatusCode::NOT_FOUND,
+        "this gateway does not have the binary; if it was upgraded, create a new registration token\n",
+    );
+    let name: BinaryName = name.parse().map_err(|()| not_found)?;
+    let dir = context.config.release_dir();
+    let mut binaries = Releases(&dir).find_installable(&name.version).await;
+    let path = binaries.remove(&name).ok_or(not_found)?;
+    let opening = async {
+        let file = tokio::fs::File::open(path).await?;
+        std::io::Result::Ok((file.metadata().await?.len(), file))
+    };
+    let (length, file) = opening.await.map_err(|error| {
+        let error = &error as &dyn Error;
+        sampled!(warn, release = %name, error, "failed to read a release");
+        not_found
+    })?;
+    let parts = ReaderStream::with_capacity(file, 64 << 10).inspect(move |_| _ = &permit);
+    let headers = [
+        (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
+        (header::CONTENT_LENGTH, length.to_string()),
+    ];
+    Ok((headers, Body::from_stream(parts)).into_response())
+}

@@ -1,0 +1,376 @@
+//! Carries out the [`Rollout`]: sends releases to agents, and records what they report.
+//!
+//! Every gateway runs this task for the agents that are connected to it. An attempt is in the store
+//! before its binary is sent, and any gateway can record its outcome, so no gateway has to stay up.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    future::ready,
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream};
+use rand::seq::IteratorRandom;
+use tokio::{
+    fs::{self, File},
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+use tokio_util::io::ReaderStream;
+use tracing::{info, warn};
+use warren_api::{convert::attempt_report_from_proto, v1};
+use warren_core::{
+    group::timing::Timing,
+    id::{AgentId, GroupId},
+    release::{
+        BinaryName, Version,
+        rollout::{Attempt, Rollout, UpdateState},
+    },
+};
+use warren_net::sampled;
+use warren_proxy::{
+    metrics::count_agent_updates,
+    registry::{ChangedGroups, GroupObservation, Registry},
+};
+use warren_store::{
+    Store, StoreError, Table, audit_writer,
+    clock::{now_ms, now_s},
+};
+
+use super::Releases;
+
+/// The key of the rollout in the store's settings.
+const SETTING: &str = "rollout";
+/// Interval between rounds without changes in the store.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes in each message of a binary.
+const PART_BYTES: usize = 64 << 10;
+/// Longer than an agent waits for a binary.
+const SEND_TIMEOUT: Duration = Duration::from_secs(21 * 60);
+/// How long agents and their gateways have to report, after a start or an outage of the store.
+const REPORT_GRACE: Duration = Duration::from_secs(120);
+
+/// Reads the rollout from the store.
+///
+/// # Errors
+///
+/// Fails if the store fails, or if it holds an invalid document.
+pub async fn load_rollout(store: &Store) -> Result<Rollout, StoreError> {
+    let json = store.settings().get(SETTING).await?;
+    parse(json.as_deref().unwrap_or("{}"))
+}
+
+/// Applies `change` to the stored rollout, and returns the result. Returns `None` if `change`
+/// returns `false`.
+///
+/// # Errors
+///
+/// Fails like [`load_rollout`].
+pub async fn change_rollout(
+    store: &Store,
+    change: impl Fn(&mut Rollout) -> bool,
+) -> Result<Option<Rollout>, StoreError> {
+    // Each repetition means that another writer has succeeded.
+    loop {
+        let before = store.settings().get_or_insert(SETTING, "{}").await?;
+        let mut rollout = parse(&before)?;
+        if !change(&mut rollout) {
+            return Ok(None);
+        }
+        let after = serde_json::to_string(&rollout).map_err(|error| corrupt(&error))?;
+        let settings = store.settings();
+        if settings.compare_and_swap(SETTING, &before, &after).await? {
+            return Ok(Some(rollout));
+        }
+    }
+}
+
+fn parse(json: &str) -> Result<Rollout, StoreError> {
+    serde_json::from_str(json).map_err(|error| corrupt(&error))
+}
+
+fn corrupt(error: &serde_json::Error) -> StoreError {
+    StoreError::Corrupt {
+        what: SETTING,
+        found: error.to_string(),
+    }
+}
+
+/// Updates the agents that are connected to this gateway.
+#[derive(Debug)]
+pub struct RolloutTask {
+    registry: Registry,
+    store: Store,
+    release_dir: PathBuf,
+    changed: ChangedGroups,
+    /// The groups that have an agent to update.
+    pending: BTreeSet<GroupId>,
+    /// When this gateway may start another attempt in a group, in case the last is interrupted.
+    retry_at: BTreeMap<GroupId, Instant>,
+    /// Each returns its attempt's ID if the binary cannot have arrived.
+    transfers: JoinSet<Option<u64>>,
+    /// The attempts whose transfer has failed, until that is recorded.
+    undelivered: BTreeSet<u64>,
+    /// When this task started, or the store last failed.
+    stable_since: Instant,
+}
+
+impl RolloutTask {
+    pub fn new(registry: Registry, store: Store, release_dir: PathBuf) -> Self {
+        for state in UpdateState::OUTCOMES {
+            count_agent_updates(state.into_str(), 0);
+        }
+        Self {
+            changed: registry.subscribe(),
+            registry,
+            store,
+            release_dir,
+            pending: BTreeSet::new(),
+            retry_at: BTreeMap::new(),
+            transfers: JoinSet::new(),
+            undelivered: BTreeSet::new(),
+            stable_since: Instant::now(),
+        }
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(mut self) {
+        let mut changes = self.store.changes().subscribe(&[Table::Settings]);
+        loop {
+            let _ = timeout(ROUND_INTERVAL, changes.changed()).await;
+            let round = async {
+                let batch = changes.take();
+                if batch.affects(Table::Settings) {
+                    self.publish(load_rollout(&self.store).await?);
+                }
+                batch.finish();
+                self.finish_attempts().await?;
+                self.start_attempts().await
+            };
+            if let Err(error) = round.await {
+                sampled!(
+                    warn,
+                    error = &error as &dyn Error,
+                    "failed to continue agent updates, retrying"
+                );
+                self.stable_since = Instant::now();
+                tokio::time::sleep(ROUND_INTERVAL).await;
+            }
+        }
+    }
+
+    fn publish(&self, rollout: Rollout) {
+        self.registry.health().set_rollout(Arc::new(rollout));
+    }
+
+    async fn finish_attempts(&mut self) -> Result<(), StoreError> {
+        while let Some(transfer) = self.transfers.try_join_next() {
+            self.undelivered.extend(transfer.ok().flatten());
+        }
+        for (&group, attempt) in self.registry.health().rollout().in_progress() {
+            let observed = self.registry.group(group);
+            let report = observed.as_deref();
+            let report = report.and_then(|observed| update_report(observed, attempt.agent));
+            let version = report.and_then(|it| it.version.parse::<Version>().ok());
+            let is_updated = version.is_some_and(|version| version >= attempt.version);
+            let report = report.map(attempt_report_from_proto);
+            // Nothing will report on an agent that is gone for good.
+            let is_gone = self.registry.is_revoked(attempt.agent)
+                || !self.registry.directory().is_stored(group);
+            let outcome = match attempt.judge(report.as_ref(), now_s()) {
+                _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
+                None if self.undelivered.contains(&attempt.id) => {
+                    Some((UpdateState::Interrupted, "the transfer was interrupted"))
+                }
+                _ if report.is_none() && self.stable_since.elapsed() < REPORT_GRACE => None,
+                outcome => outcome,
+            };
+            let (state, reason) = match outcome {
+                None => continue,
+                // Otherwise, this agent could be sent the release forever.
+                Some((UpdateState::Installed, _)) if !is_updated => (
+                    UpdateState::Refused,
+                    "the agent still runs an older version",
+                ),
+                Some(outcome) => outcome,
+            };
+            self.finish(group, attempt, state, reason).await?;
+        }
+        self.undelivered.clear();
+        Ok(())
+    }
+
+    /// Records the outcome of an attempt, unless another gateway has done that.
+    async fn finish(
+        &self,
+        group: GroupId,
+        attempt: &Attempt,
+        state: UpdateState,
+        reason: &str,
+    ) -> Result<(), StoreError> {
+        let finish = |rollout: &mut Rollout| rollout.finish(group, attempt.id, state, reason);
+        let Some(rollout) = change_rollout(&self.store, finish).await? else {
+            return Ok(());
+        };
+        self.publish(rollout);
+        let Attempt { agent, version, .. } = attempt;
+        let result = state.into_str();
+        count_agent_updates(result, 1);
+        let outcome = if state == UpdateState::Installed {
+            info!(%agent, %version, "agent updated");
+            "ok".to_owned()
+        } else {
+            let reason = warren_core::message_formatting::truncate(reason, 300);
+            warn!(%agent, %version, result, ?reason, "agent update failed");
+            format!("{result}: {reason}")
+        };
+        let subject = format!("{agent} {version}");
+        audit_writer::write(&self.store, "gateway", "agents.upgrade", &subject, &outcome).await;
+        Ok(())
+    }
+
+    async fn start_attempts(&mut self) -> Result<(), StoreError> {
+        self.retry_at.retain(|_, at| *at > Instant::now());
+        let rollout = self.registry.health().rollout();
+        for group in self.changed.take(now_ms()) {
+            let version = rollout.version_of(group);
+            if version.is_some_and(|version| !self.find_outdated(group, version).is_empty()) {
+                self.pending.insert(group);
+            } else {
+                self.pending.remove(&group);
+            }
+        }
+        let is_due = |group: &&GroupId| {
+            rollout.next_version(**group).is_some() && !self.retry_at.contains_key(*group)
+        };
+        // A random choice keeps one site with a bad link from always going first.
+        let due = self.pending.iter().filter(is_due).copied();
+        let due = due.choose_multiple(&mut rand::rng(), 100);
+        for group in due {
+            let rollout = self.registry.health().rollout();
+            let Some(version) = rollout.next_version(group) else {
+                continue;
+            };
+            if let Some((agent, name)) = self.find_outdated(group, version).pop() {
+                self.start(group, agent, name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the group's serving agents that would take `version` from this gateway, and the
+    /// binary that each needs. There are none while the group lacks quorum.
+    fn find_outdated(&self, group: GroupId, version: &Version) -> Vec<(AgentId, BinaryName)> {
+        let Some(observed) = self.registry.group(group) else {
+            return Vec::new();
+        };
+        let outdated = observed.members.iter().filter_map(|(&agent, seen)| {
+            let report = update_report(&observed, agent)?;
+            let snapshot = seen.snapshot.as_ref()?;
+            let is_older = report.version.parse::<Version>().ok()? < *version;
+            let name = BinaryName {
+                version: version.clone(),
+                platform: snapshot.self_report.platform.clone(),
+            };
+            let is_ready = report.disabled_reason.is_empty() && snapshot.quorum;
+            (is_older && is_ready).then_some((agent, name))
+        });
+        let mut outdated: Vec<_> = outdated.collect();
+        if !outdated.is_empty() {
+            let health = self.registry.health().evaluate_health(group, now_ms());
+            let members = health.evaluation.members;
+            outdated.retain(|(id, _)| members.get(id).is_some_and(|it| it.status.is_serving()));
+        }
+        outdated
+    }
+
+    async fn start(
+        &mut self,
+        group: GroupId,
+        agent: AgentId,
+        name: BinaryName,
+    ) -> Result<(), StoreError> {
+        let Some(mut client) = self.registry.control_client(group, agent) else {
+            return Ok(());
+        };
+        let attempt = Attempt {
+            id: rand::random(),
+            agent,
+            customer: self.registry.directory().customer(group),
+            version: name.version.clone(),
+            started_s: now_s(),
+            state: UpdateState::InProgress,
+            reason: String::new(),
+        };
+        let retry_at = Instant::now() + Timing::current().update_trial;
+        self.retry_at.insert(group, retry_at);
+        let start = |rollout: &mut Rollout| rollout.start(group, &attempt);
+        let Some(rollout) = change_rollout(&self.store, start).await? else {
+            return Ok(());
+        };
+        self.publish(rollout);
+        info!(%group, %agent, version = %name.version, "updating agent");
+        let (first, file) = match self.open(&name, &attempt).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                let reason = format!("a gateway cannot read {name} or its signature: {error}");
+                return self
+                    .finish(group, &attempt, UpdateState::Refused, &reason)
+                    .await;
+            }
+        };
+        let size = first.size;
+        let sent = Arc::new(AtomicU64::new(0));
+        let counter = sent.clone();
+        let parts = ReaderStream::with_capacity(file, PART_BYTES).filter_map(move |data| {
+            ready(data.ok().map(|data| {
+                counter.fetch_add(data.len() as u64, Relaxed);
+                v1::InstallReleaseRequest {
+                    data,
+                    ..Default::default()
+                }
+            }))
+        });
+        let messages = stream::iter([first]).chain(parts);
+        self.transfers.spawn(async move {
+            let result = timeout(SEND_TIMEOUT, client.install_release(messages)).await;
+            let is_answered = matches!(result, Ok(Ok(_)));
+            (!is_answered && sent.load(Relaxed) < size).then_some(attempt.id)
+        });
+        Ok(())
+    }
+
+    async fn open(
+        &self,
+        name: &BinaryName,
+        attempt: &Attempt,
+    ) -> io::Result<(v1::InstallReleaseRequest, File)> {
+        let releases = Releases(&self.release_dir);
+        let file = File::open(releases.binary_path(name)).await?;
+        let first = v1::InstallReleaseRequest {
+            attempt: attempt.id,
+            version: attempt.version.to_string(),
+            signature: fs::read_to_string(releases.signature_path(name)).await?,
+            size: file.metadata().await?.len(),
+            data: Default::default(),
+        };
+        Ok((first, file))
+    }
+}
+
+/// Returns what `agent` says about updates, if it is connected to this gateway.
+fn update_report(observed: &GroupObservation, agent: AgentId) -> Option<&v1::UpdateReport> {
+    let seen = observed.members.get(&agent)?;
+    let snapshot = seen
+        .snapshot
+        .as_ref()
+        .filter(|_| !seen.tunnels.is_empty())?;
+    snapshot.self_report.update.as_ref()
+}

@@ -1,0 +1,100 @@
+//! `warren updates`: sets the version that agents update to, and shows their progress.
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
+use warren_api::{enum_names::ApiEnum, v1};
+
+use crate::{
+    client::with_deadline,
+    commands::ApiCommand,
+    output::{OutputFormat, TextPage, View, cells},
+    views::short_time,
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpdatesCommand {
+    /// Show the agents' versions, and the updates that are in progress or have failed
+    Status,
+    /// Update agents to a version
+    ///
+    /// Only agents whose site has pinned a release key take updates. One agent goes first, and each
+    /// group updates one agent at a time. If an agent rolls back, no other gets the version until
+    /// you set it again.
+    #[command(disable_version_flag = true)]
+    Set {
+        /// Version of a signed release in each gateway's release directory, such as 0.2.0
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        version: String,
+        #[command(flatten)]
+        groups: GroupSelection,
+    },
+    /// Start no further updates, until you set a version again
+    Hold(GroupSelection),
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct GroupSelection {
+    /// Group name or ID (repeatable)
+    #[arg(long = "group", short, value_name = "GROUP")]
+    groups: Vec<String>,
+    /// All present and future groups, except those that are held by name
+    #[arg(long)]
+    all: bool,
+}
+
+pub(crate) async fn run(
+    command: ApiCommand<UpdatesCommand>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    let mut updates = command.api.connect().await?.updates();
+    let (version, selection) = match command.subcommand {
+        UpdatesCommand::Status => {
+            let request = v1::GetUpdateStatusRequest {};
+            return format.show(&with_deadline(updates.get_status(request)).await?);
+        }
+        UpdatesCommand::Set { version, groups } => (version, groups),
+        UpdatesCommand::Hold(groups) => (String::new(), groups),
+    };
+    let request = v1::SetAgentVersionRequest {
+        version,
+        groups: selection.groups,
+        all_groups: selection.all,
+    };
+    format.show(&with_deadline(updates.set_version(request)).await?)
+}
+
+impl View for v1::UpdateStatus {
+    fn render(&self, page: &mut TextPage) {
+        let or_held = |version: &str| match version {
+            "" => "no updates".to_owned(),
+            version => version.to_owned(),
+        };
+        page.field("default", or_held(&self.default_version));
+        for (group, version) in BTreeMap::from_iter(&self.group_versions) {
+            page.field(&format!("group {group}"), or_held(version));
+        }
+        for (version, reason) in BTreeMap::from_iter(&self.stopped_versions) {
+            page.field("stopped", format!("{version} ({reason})"));
+        }
+        page.field("releases", self.releases.join(", "));
+        let counts = BTreeMap::from_iter(&self.agent_counts).into_iter();
+        let counts = counts.map(|(version, count)| cells![version, count]);
+        page.table(&["VERSION", "AGENTS"], counts);
+        let attempts = self.attempts.iter().map(|attempt| {
+            cells![
+                attempt.group,
+                attempt.agent,
+                attempt.version,
+                attempt.state().label(),
+                short_time(attempt.start_time),
+                attempt.message
+            ]
+        });
+        if !self.attempts.is_empty() {
+            let columns = ["GROUP", "AGENT", "VERSION", "STATE", "STARTED", "MESSAGE"];
+            page.table(&columns, attempts);
+        }
+    }
+}
