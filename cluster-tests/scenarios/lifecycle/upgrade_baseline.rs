@@ -1,5 +1,5 @@
 //! Checks that this version can read the data and messages of the pinned baseline in
-//! `upgrade/baseline`.
+//! `upgrade/releases/0.1.0`.
 //!
 //! With `WARREN_REPIN` set, each test first replaces its files with the output of this version. See
 //! `upgrade/README.md`.
@@ -18,7 +18,7 @@ const ADVICE: &str = "see cluster-tests/upgrade/README.md";
 
 fn baseline_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("upgrade/baseline")
+        .join("upgrade/releases/0.1.0")
         .join(name)
 }
 

@@ -10,7 +10,7 @@ use super::{decoder_seeds, hostile_peer, machine};
 /// One line per seed: its name, then its bytes in base64.
 const BASELINE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../upgrade/baseline/tunnel.txt"
+    "/../upgrade/releases/0.1.0/tunnel.txt"
 );
 
 /// The seeds contain an encoding of every frame type, and the targets check that decoding reverses

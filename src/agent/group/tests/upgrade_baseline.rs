@@ -42,7 +42,7 @@ use crate::{
 
 const BASELINE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../../../cluster-tests/upgrade/baseline/raft-messages.json"
+    "/../../../cluster-tests/upgrade/releases/0.1.0/raft-messages.json"
 );
 const MEMBER: AgentId = AgentId::from_random(2);
 
