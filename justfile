@@ -110,12 +110,12 @@ test-slow:
 test-latest-databases:
     .ci/test-latest-databases
 
-# Check that this version can read the pinned baseline's data and messages
+# Check that this version is compatible with the data, messages and APIs of every pinned release
 [group("test")]
 test-upgrade:
     cargo test --workspace --tests -- --include-ignored upgrade_baseline
 
-# Replace the upgrade baseline with this version's data and messages
+# Write this version's fixtures to cluster-tests/upgrade/releases
 [group("test")]
 repin-upgrade-baseline:
     WARREN_REPIN=1 cargo test --workspace --tests -- --include-ignored upgrade_baseline

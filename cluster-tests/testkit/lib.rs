@@ -24,6 +24,7 @@ mod launch_env;
 pub mod load;
 pub mod ports;
 mod process;
+pub mod release_fixtures;
 pub mod requirements;
 #[cfg(feature = "cluster")]
 pub mod rpc;

@@ -1,35 +1,29 @@
-//! Checks that this version can read the data and messages of the pinned baseline in
-//! `upgrade/releases/0.1.0`.
+//! Checks that this version is compatible with the fixtures of every release in
+//! `upgrade/releases`.
 //!
-//! With `WARREN_REPIN` set, each test first replaces its files with the output of this version. See
+//! With `WARREN_REPIN` set, each test first replaces the current version's files. See
 //! `upgrade/README.md`.
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-};
+use warren_core::release::{RELEASES, Support, own_version};
+use warren_testkit::release_fixtures::{ADVICE, ReleaseFixtures};
 
 mod cluster;
 mod data_dirs;
 mod messages;
+mod openapi;
 mod schema;
 
-const ADVICE: &str = "see cluster-tests/upgrade/README.md";
-
-fn baseline_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("upgrade/releases/0.1.0")
-        .join(name)
-}
-
-fn is_repinning() -> bool {
-    env::var_os("WARREN_REPIN").is_some()
-}
-
-/// Reads a baseline file. When re-pinning, writes `current` to the file first.
-fn pinned_text(name: &str, current: &str) -> String {
-    if is_repinning() {
-        fs::write(baseline_path(name), current).unwrap();
+#[test]
+fn every_supported_release_has_fixtures() {
+    ReleaseFixtures::to_repin();
+    let pinned = ReleaseFixtures::all();
+    for (version, date) in RELEASES {
+        let support = Support::judge(RELEASES, version, &own_version(), *date);
+        let version = version.to_string();
+        let is_pinned = pinned.iter().any(|release| release.version == version);
+        assert!(
+            is_pinned || support == Support::Unsupported,
+            "{version} is supported but has no fixtures; {ADVICE}"
+        );
     }
-    fs::read_to_string(baseline_path(name)).unwrap()
 }

@@ -1,20 +1,15 @@
 //! Pins the tunnel's wire format, and runs the state machine targets on random scripts.
 
-use std::{collections::BTreeMap, env, fs};
+use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use proptest::{collection::vec, prelude::*};
+use warren_testkit::release_fixtures::{ADVICE, ReleaseFixtures};
 
 use super::{decoder_seeds, hostile_peer, machine};
 
-/// One line per seed: its name, then its bytes in base64.
-const BASELINE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../upgrade/releases/0.1.0/tunnel.txt"
-);
-
 /// The seeds contain an encoding of every frame type, and the targets check that decoding reverses
-/// encoding. So if the bytes are unchanged, this version and the baseline understand each other's
+/// encoding. So if the bytes are unchanged, this version and a release understand each other's
 /// frames.
 #[test]
 fn frame_encodings_match_upgrade_baseline() {
@@ -29,22 +24,20 @@ fn frame_encodings_match_upgrade_baseline() {
             assert!(duplicate.is_none(), "two {target} seeds are named {name}");
         }
     }
-    if env::var_os("WARREN_REPIN").is_some() {
-        let lines: Vec<_> = current
-            .iter()
-            .map(|(name, bytes)| format!("{name} {bytes}\n"))
-            .collect();
-        fs::write(BASELINE, lines.concat()).unwrap();
-    }
-    let baseline = fs::read_to_string(BASELINE).unwrap();
-    assert!(!baseline.is_empty());
-    for line in baseline.lines() {
-        let (name, bytes) = line.split_once(' ').unwrap();
-        assert_eq!(
-            current.get(name).map(String::as_str),
-            Some(bytes),
-            "the encoding of {name} changed; see cluster-tests/upgrade/README.md"
-        );
+    let lines: Vec<_> = current
+        .iter()
+        .map(|(name, bytes)| format!("{name} {bytes}\n"))
+        .collect();
+    for (release, pinned) in ReleaseFixtures::read_all("tunnel.txt", &lines.concat()) {
+        for line in pinned.lines() {
+            let (name, bytes) = line.split_once(' ').unwrap();
+            assert_eq!(
+                current.get(name).map(String::as_str),
+                Some(bytes),
+                "the encoding of {name} changed since {}; {ADVICE}",
+                release.version
+            );
+        }
     }
 }
 

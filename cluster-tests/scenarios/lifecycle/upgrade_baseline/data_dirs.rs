@@ -1,4 +1,4 @@
-//! Starts this version on the data directories that the baseline wrote.
+//! Starts this version on the data directories that each release wrote.
 //!
 //! Agent certificates last 90 days at most. So that the archive never expires, libfaketime sets the
 //! clock to a fixed date, both when the archive is recorded and when it is restored.
@@ -18,9 +18,8 @@ use warren_testkit::{
 };
 
 use super::{
-    ADVICE, baseline_path,
+    ADVICE, ReleaseFixtures,
     cluster::{FixedCluster, TIMEOUT, address},
-    is_repinning,
 };
 
 const ARCHIVE: &str = "cluster.tar.gz";
@@ -104,27 +103,31 @@ const VIEWS: &[View] = &[
 #[ignore = "needs libfaketime and curl"]
 fn cluster_resumes_from_sqlite_store() {
     let _exclusive = prepare();
-    let mut cluster = restore();
-    cluster.start_gateway(&[]);
-    verify(cluster);
+    for release in ReleaseFixtures::all() {
+        let mut cluster = restore(&release);
+        cluster.start_gateway(&[]);
+        verify(cluster, &release);
+    }
 }
 
 #[test]
 #[ignore = "needs libfaketime, curl and PostgreSQL"]
 fn cluster_resumes_from_postgres_store() {
     let _exclusive = prepare();
-    let mut cluster = restore();
-    let postgres = Postgres::start(&[]);
-    fs::remove_file(cluster.path("gateway/data/gateway.db")).unwrap();
-    postgres.sql(&fs::read_to_string(cluster.path("postgres.sql")).unwrap());
-    let key = cluster.path("gateway/data/operator.key");
-    cluster.start_gateway(&[
-        "--store",
-        &postgres.url("postgres"),
-        "--operator-key-file",
-        &key,
-    ]);
-    verify(cluster);
+    for release in ReleaseFixtures::all() {
+        let mut cluster = restore(&release);
+        let postgres = Postgres::start(&[]);
+        fs::remove_file(cluster.path("gateway/data/gateway.db")).unwrap();
+        postgres.sql(&fs::read_to_string(cluster.path("postgres.sql")).unwrap());
+        let key = cluster.path("gateway/data/operator.key");
+        cluster.start_gateway(&[
+            "--store",
+            &postgres.url("postgres"),
+            "--operator-key-file",
+            &key,
+        ]);
+        verify(cluster, &release);
+    }
 }
 
 /// Reserves the cluster's addresses for one test. The first call starts the targets and, when
@@ -137,17 +140,18 @@ fn prepare() -> MutexGuard<'static, ()> {
     PREPARED.get_or_init(|| {
         target::echo_at(address(ECHO_TARGET_PORT).parse().unwrap());
         http_app::mirror_at(address(HTTP_TARGET_PORT).parse().unwrap());
-        if is_repinning() {
-            record();
+        if let Some(release) = ReleaseFixtures::to_repin() {
+            record(&release);
         }
     });
     guard
 }
 
-fn restore() -> FixedCluster {
+fn restore(release: &ReleaseFixtures) -> FixedCluster {
+    eprintln!("restoring {}", release.version);
     let cluster = FixedCluster::new(RESTORE_TIME);
     let mut tar = Command::new("tar");
-    run(tar.arg("-xzf").arg(baseline_path(ARCHIVE)).args([
+    run(tar.arg("-xzf").arg(release.path(ARCHIVE)).args([
         "--no-same-owner",
         "-C",
         &cluster.path(""),
@@ -156,7 +160,7 @@ fn restore() -> FixedCluster {
 }
 
 /// Starts the restored agents, and checks that the cluster has kept its state and still works.
-fn verify(mut cluster: FixedCluster) {
+fn verify(mut cluster: FixedCluster, release: &ReleaseFixtures) {
     let expected: Value =
         serde_json::from_slice(&fs::read(cluster.path("expected.json")).unwrap()).unwrap();
     for number in 1..=3 {
@@ -166,12 +170,11 @@ fn verify(mut cluster: FixedCluster) {
 
     for view in VIEWS {
         let stored = &expected["views"][view.command];
+        // The view is newer than the release.
+        if stored.is_null() && !release.is_current() {
+            continue;
+        }
         let mut current = Value::Null;
-        assert!(
-            !stored.is_null(),
-            "the baseline lacks `{}`; {ADVICE}",
-            view.command
-        );
         let unchanged = poll_until(TIMEOUT, || {
             current = view.read(&cluster);
             is_subset(stored, &current).then_some(())
@@ -223,7 +226,7 @@ fn verify(mut cluster: FixedCluster) {
 }
 
 /// Runs a cluster of this version through every kind of change, stops it, and replaces the archive.
-fn record() {
+fn record(release: &ReleaseFixtures) {
     let mut cluster = FixedCluster::new(RECORD_TIME);
     cluster.start_gateway(&[]);
     let key = cluster.write(
@@ -308,7 +311,7 @@ fn record() {
     cluster.write("postgres.sql", &dump_as_postgres(&cluster));
 
     let mut tar = Command::new("tar");
-    tar.arg("-czf").arg(baseline_path(ARCHIVE)).args([
+    tar.arg("-czf").arg(release.path(ARCHIVE)).args([
         "--owner=0",
         "--group=0",
         "-C",

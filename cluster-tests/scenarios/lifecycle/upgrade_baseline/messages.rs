@@ -7,7 +7,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use warren_api::v1;
 
-use super::{ADVICE, pinned_text};
+use super::{ADVICE, ReleaseFixtures};
 
 const GROUP: &str = "grp-q5d218cxam";
 const AGENT: &str = "agt-0c882ss65n";
@@ -54,15 +54,15 @@ fn control_and_peer_messages_decode_to_the_same_values() {
         "GroupSnapshot": BASE64_STANDARD.encode(snapshot.encode_to_vec()),
         "UpdateTrustRequest": BASE64_STANDARD.encode(trust.encode_to_vec()),
     });
-    let baseline = pinned_json("protobuf-messages.json", &current);
-    assert_decodes_to(&baseline["RaftMessage"], &append);
-    assert_decodes_to(&baseline["PingResponse"], &ping);
-    assert_decodes_to(&baseline["GroupSnapshot"], &snapshot);
-    assert_decodes_to(&baseline["UpdateTrustRequest"], &trust);
-}
-
-fn pinned_json(name: &str, current: &Value) -> Value {
-    serde_json::from_str(&pinned_text(name, &format!("{current:#}\n"))).unwrap()
+    let current = format!("{current:#}\n");
+    for (release, pinned) in ReleaseFixtures::read_all("protobuf-messages.json", &current) {
+        eprintln!("checking {}", release.version);
+        let pinned: Value = serde_json::from_str(&pinned).unwrap();
+        assert_decodes_to(&pinned["RaftMessage"], &append);
+        assert_decodes_to(&pinned["PingResponse"], &ping);
+        assert_decodes_to(&pinned["GroupSnapshot"], &snapshot);
+        assert_decodes_to(&pinned["UpdateTrustRequest"], &trust);
+    }
 }
 
 fn stored_bytes(stored: &Value) -> Vec<u8> {

@@ -1,9 +1,9 @@
-//! Checks that every field, enum value and method of the baseline's `.proto` files still exists,
+//! Checks that every field, enum value and method of each release's `.proto` files still exists,
 //! with the same name, number and type. Additions are allowed.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use super::{ADVICE, pinned_text};
+use super::{ADVICE, ReleaseFixtures};
 
 #[test]
 fn protobuf_schema_has_only_additions() {
@@ -18,19 +18,21 @@ fn protobuf_schema_has_only_additions() {
         }
     }
     let lines: Vec<_> = current.iter().map(|line| format!("{line}\n")).collect();
-    let baseline = pinned_text("protobuf-schema.txt", &lines.concat());
-    assert!(
-        baseline.contains("warren.v1.Peer: rpc Append("),
-        "the baseline lacks the peer service"
-    );
-    let missing: Vec<_> = baseline
-        .lines()
-        .filter(|line| !current.contains(*line))
-        .collect();
-    assert!(
-        missing.is_empty(),
-        "changed or removed: {missing:#?}\n{ADVICE}"
-    );
+    for (release, pinned) in ReleaseFixtures::read_all("protobuf-schema.txt", &lines.concat()) {
+        let version = release.version;
+        assert!(
+            pinned.contains("warren.v1.Peer: rpc Append("),
+            "{version} lacks the peer service"
+        );
+        let missing: Vec<_> = pinned
+            .lines()
+            .filter(|line| !current.contains(*line))
+            .collect();
+        assert!(
+            missing.is_empty(),
+            "changed or removed since {version}: {missing:#?}\n{ADVICE}"
+        );
+    }
 }
 
 #[test]

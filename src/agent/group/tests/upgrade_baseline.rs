@@ -1,12 +1,9 @@
-//! Compares the JSON in Raft log entries, snapshots and peer messages with the upgrade baseline.
+//! Compares the JSON in Raft log entries, snapshots and peer messages with each release's.
 //!
-//! Most of these types reject unknown fields, so an agent of the baseline version can only read
-//! this version's messages if they are identical. See `cluster-tests/upgrade/README.md`.
+//! Most of these types reject unknown fields, so an older agent can only read a message that this
+//! version encodes exactly as it would itself. See `cluster-tests/upgrade/README.md`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    env, fs,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{
     CommittedLeaderId, EntryPayload, Membership,
@@ -31,6 +28,7 @@ use warren_core::{
     },
     id::{AgentId, GroupId},
 };
+use warren_testkit::release_fixtures::{ADVICE, ReleaseFixtures};
 
 use crate::{
     proposals::leader_message_types::LeaderRequest,
@@ -40,10 +38,6 @@ use crate::{
     },
 };
 
-const BASELINE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../../cluster-tests/upgrade/releases/0.1.0/raft-messages.json"
-);
 const MEMBER: AgentId = AgentId::from_random(2);
 
 /// An encoded message, and a function that decodes and re-encodes messages of its type.
@@ -56,30 +50,27 @@ struct Sample {
 #[test]
 fn raft_messages_are_unchanged() {
     let samples = samples();
-    if env::var_os("WARREN_REPIN").is_some() {
-        let current: Value = samples
-            .iter()
-            .map(|sample| (sample.name, sample.encoded.clone()))
-            .collect();
-        fs::write(BASELINE, format!("{current:#}\n")).unwrap();
-    }
-    let baseline: Value = serde_json::from_slice(&fs::read(BASELINE).unwrap()).unwrap();
-    for Sample {
-        name,
-        encoded,
-        round_trip,
-    } in samples
-    {
-        let stored = &baseline[name];
-        assert_eq!(
-            &encoded, stored,
-            "the encoding of {name} changed; see cluster-tests/upgrade/README.md"
-        );
-        assert_eq!(
-            &round_trip(stored).unwrap(),
-            stored,
-            "decoding {name} loses information"
-        );
+    let current: Value = samples
+        .iter()
+        .map(|sample| (sample.name, sample.encoded.clone()))
+        .collect();
+    let text = format!("{current:#}\n");
+    for (release, pinned) in ReleaseFixtures::read_all("raft-messages.json", &text) {
+        let pinned: BTreeMap<String, Value> = serde_json::from_str(&pinned).unwrap();
+        for (name, stored) in &pinned {
+            let changed = format!("{name} changed since {}; {ADVICE}", release.version);
+            let sample = samples.iter().find(|sample| sample.name == name);
+            let sample = sample.expect(&changed);
+            assert_eq!(
+                &(sample.round_trip)(stored).expect(&changed),
+                stored,
+                "{changed}"
+            );
+        }
+        // The samples of a later version may use features that the release lacks.
+        if release.is_current() {
+            assert_eq!(current, json!(pinned), "{ADVICE}");
+        }
     }
 }
 
