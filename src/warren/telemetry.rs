@@ -4,10 +4,11 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 use tracing_subscriber::{
     EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
@@ -32,6 +33,8 @@ pub(crate) mod status_page;
 /// clients can trigger HTTP/2 warnings at any rate, so the gateway counts those instead.
 const LIBRARY_LOG_DEFAULTS: &str =
     "openraft=off,sqlx=warn,h2=error,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,rustls=warn";
+/// How often histogram samples are aggregated. The recorder buffers every sample until then.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A handle to the process's logging and metrics.
 #[derive(Clone)]
@@ -142,14 +145,6 @@ impl Telemetry {
         groups.unwrap_or_default() + &strip_nan_samples(&prometheus.render()) + &cpu
     }
 
-    /// Aggregates histogram samples. Call this every few seconds, because the recorder buffers
-    /// every sample until then.
-    pub(crate) async fn aggregate_histograms(&self) {
-        if let Some(prometheus) = self.prometheus.clone() {
-            drop(spawn_blocking(move || prometheus.run_upkeep()).await);
-        }
-    }
-
     /// Creates an instance for tests that is not installed globally.
     #[cfg(test)]
     pub(crate) fn detached() -> Self {
@@ -204,7 +199,16 @@ fn install_recorder() -> Result<PrometheusHandle, CliError> {
         .install_recorder()
         .map_err(|error| CliError::usage("metrics are already initialized").with_source(error))?;
     metrics_catalog::describe_all();
+    tokio::spawn(aggregate_histograms(handle.clone()));
     Ok(handle)
+}
+
+async fn aggregate_histograms(prometheus: PrometheusHandle) {
+    loop {
+        sleep(UPKEEP_INTERVAL).await;
+        let prometheus = prometheus.clone();
+        drop(spawn_blocking(move || prometheus.run_upkeep()).await);
+    }
 }
 
 #[cfg(test)]

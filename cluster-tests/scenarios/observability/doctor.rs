@@ -1,9 +1,19 @@
 //! `warren doctor` identifies the failing check and does not disturb a running agent.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    os::unix::{fs::MetadataExt, process::CommandExt},
+    path::Path,
+    process::Command,
+    time::Duration,
+};
 
 use serde_json::Value;
-use warren_testkit::{CliOutput, Site, caller, eventually, target, warren};
+use warren_testkit::{
+    CliOutput, Site, caller, eventually,
+    requirements::{Requirement, require},
+    target, warren,
+};
 
 use crate::recovery::config_restore::wait_for_port_in_agents_file;
 
@@ -128,6 +138,74 @@ fn doctor_passes_without_disturbing_running_agent() {
     );
     assert_eq!(site.member(&site.agents[0].id)["tunnels"], 2);
     drop(open);
+}
+
+#[test]
+#[ignore = "needs root and curl"]
+fn doctor_reaches_an_agent_without_a_metrics_address_but_other_users_cannot() {
+    require(&[Requirement::Root, Requirement::Program("curl")]);
+    let site = Site::builder().start();
+    let data = site.path("agent-1/data");
+    let flags = [
+        "--data-dir",
+        data.to_str().unwrap(),
+        "--gateway",
+        &site.url(),
+        "--token",
+        &site.create_token(&[]),
+        "--peer-listen=127.0.0.1:0",
+    ]
+    .map(String::from);
+    let args = [&["agent".to_owned()], &flags[..]].concat();
+    let mut agent = site.launch_agent("agent-1", args, &[]);
+    agent.process.wait_ready();
+    site.wait_for_members(1);
+    let echo = site.create_resource("echo", target::echo());
+    let run = || {
+        let output = warren()
+            .args(["doctor", "--output=json"])
+            .args(&flags)
+            .output();
+        parse_report(&CliOutput::from(output.unwrap()))
+    };
+    let wait_for_target = |name: &str| {
+        eventually(
+            "doctor checks the peers and the target",
+            Duration::from_secs(30),
+            || {
+                let report = run();
+                let checks = report["checks"].as_array()?;
+                checks.iter().find(|check| check["subject"] == name)?;
+                (find_check(&report, "peers")["status"] == "ok").then_some(())
+            },
+        )
+    };
+    wait_for_target("echo");
+
+    // The old process lingers for this session, and never learns of the new resource.
+    let _open = caller::open_echo(echo).unwrap();
+    agent.process.upgrade().unwrap();
+    site.wait_for_members(1);
+    site.create_resource("later", target::echo());
+    wait_for_target("later");
+
+    let dir = data.metadata().unwrap();
+    let socket = format!("warren-agent/{}/{}", dir.dev(), dir.ino());
+    for (uid, is_served) in [(0, true), (65_534, false)] {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--noproxy",
+            "*",
+            "--abstract-unix-socket",
+            &socket,
+            "http://localhost/log",
+        ]);
+        let output = curl.uid(uid).output().unwrap();
+        assert_eq!(!output.stdout.is_empty(), is_served, "{output:?}");
+    }
+
+    agent.process.kill();
+    assert_ne!(find_check(&run(), "agent")["status"], "ok");
 }
 
 #[test]

@@ -25,6 +25,8 @@ use crate::{config::AgentConfig, uplink::gateway_list::GatewayList};
 mod bbr;
 mod check_result;
 mod data_dir;
+#[cfg(target_os = "linux")]
+mod diagnostics_socket;
 mod evaluate;
 mod gateway;
 mod identity_and_ca;
@@ -38,6 +40,9 @@ mod tests;
 
 pub use bbr::BbrSupport;
 pub use check_result::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
+#[cfg(target_os = "linux")]
+pub use diagnostics_socket::DiagnosticsSocket;
+pub use running_agent::query_agent;
 
 /// Timeout for checks that access the disk, since a network file system can hang.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);

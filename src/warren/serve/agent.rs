@@ -97,7 +97,8 @@ async fn serve(
     let telemetry = Telemetry::start(
         filter,
         config.log_format,
-        config.metrics.is_some(),
+        // The diagnostics socket serves them too.
+        config.metrics.is_some() || cfg!(target_os = "linux"),
         &config.data_dir,
         Some(logs.clone()),
     )?;
@@ -135,6 +136,15 @@ async fn serve(
         lock?.hold_until_exit();
         conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     }
+    #[cfg(target_os = "linux")]
+    let _diagnostics_task = crate::telemetry::metrics_server::diagnostics::serve(
+        &config.data_dir,
+        telemetry.clone(),
+        conditions.subscribe(),
+        site.clone(),
+        logs.clone(),
+        restart.status(),
+    )?;
     // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold
     // up a boot.
     restart.notify_started();

@@ -15,10 +15,10 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use tokio::{
-    net::TcpStream,
+    io::{AsyncRead, AsyncWrite},
     sync::watch,
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use warren_core::{net::trusted_proxies::TrustedProxies, status::ConditionSet};
 use warren_gateway::skip_proxy_header;
@@ -35,6 +35,8 @@ use crate::{
     },
 };
 
+#[cfg(target_os = "linux")]
+pub(crate) mod diagnostics;
 mod lingering;
 
 /// Maximum number of connections. At the limit, the source with the most connections loses its
@@ -43,8 +45,6 @@ const MAX_CONNECTIONS: usize = 128;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections are closed after this long, and scrapers reconnect.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
-/// How often histogram samples are aggregated, so that they do not accumulate without a scraper.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The metrics server, bound but not yet serving.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl MetricsServer {
             ..
         } = self;
         let router = router(
-            telemetry.clone(),
+            telemetry,
             conditions,
             readiness_probes.clone(),
             restart.clone(),
@@ -107,14 +107,8 @@ impl MetricsServer {
                 () = restart.wait_until_replaced() => {}
             }
         });
-        let upkeep_task = tokio::spawn(async move {
-            loop {
-                sleep(UPKEEP_INTERVAL).await;
-                telemetry.aggregate_histograms().await;
-            }
-        });
         MetricsServerGuard {
-            tasks: [accept_task, upkeep_task],
+            accept_task,
             readiness_probes,
         }
     }
@@ -123,14 +117,14 @@ impl MetricsServer {
 /// Stops the metrics server when dropped.
 #[derive(Debug)]
 pub(crate) struct MetricsServerGuard {
-    tasks: [JoinHandle<()>; 2],
+    accept_task: JoinHandle<()>,
     /// The successful requests for `/readyz`.
     pub(crate) readiness_probes: ReadinessProbes,
 }
 
 impl Drop for MetricsServerGuard {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
+        self.accept_task.abort();
     }
 }
 
@@ -214,7 +208,11 @@ async fn accept_loop(
     }
 }
 
-async fn serve_connection(stream: TcpStream, router: Router, restart: &RestartStatus) {
+async fn serve_connection(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    router: Router,
+    restart: &RestartStatus,
+) {
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http1()
@@ -238,7 +236,10 @@ async fn serve_connection(stream: TcpStream, router: Router, restart: &RestartSt
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpStream,
+    };
     use warren_core::status::{Condition, ConditionKind};
 
     use super::*;

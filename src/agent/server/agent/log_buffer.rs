@@ -91,7 +91,7 @@ impl LogBuffer {
 
     /// Returns the last `limit` lines with sequence numbers above `after`, oldest first, and the
     /// newest sequence number.
-    pub(crate) fn lines_after(&self, after: u64, limit: usize) -> (Vec<String>, u64) {
+    pub fn lines_after(&self, after: u64, limit: usize) -> (Vec<String>, u64) {
         let ring = self.ring.lock();
         // A reader is ahead only if the clock was set back.
         let after = if after > ring.last_seq { 0 } else { after };

@@ -94,15 +94,15 @@ fn inspect_dir(path: &Path) -> DataDirState {
     }
 }
 
-/// Returns the owner's UID and this process's UID, if they differ and no `fsGroup` makes up for
-/// that.
+/// Returns the owner's UID and this process's UID, if they differ and neither root nor an `fsGroup`
+/// makes up for that.
 #[cfg(unix)]
 fn owner_and_own_uid_if_different(metadata: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;
 
     let owner = metadata.uid();
     let current_uid = rustix::process::geteuid().as_raw();
-    (owner != current_uid && !permissions::is_fs_group_dir(metadata))
+    (owner != current_uid && current_uid != 0 && !permissions::is_fs_group_dir(metadata))
         .then_some((owner, current_uid))
 }
 

@@ -1,12 +1,15 @@
 //! Queries the running agent's `/readyz` and `/metrics` endpoints, the only sources for the health
 //! of its peers and resources.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
 use warren_core::{
     id::AgentId,
     message_formatting,
@@ -44,20 +47,14 @@ pub(super) async fn check_running_agent(
     agent_id: Option<AgentId>,
     runner: &mut CheckRunner<'_>,
 ) {
-    let (Some(agent_id), Some(address)) = (
-        agent_id,
-        config.metrics.filter(|address| address.port() > 0),
-    ) else {
-        let reason = match (agent_id, config.metrics) {
-            (None, _) => "the agent is not enrolled yet",
-            (_, None) => "the agent has no metrics address (set one with --metrics 127.0.0.1:9101)",
-            (_, Some(_)) => "the agent's metrics port is assigned dynamically (port 0)",
-        };
-        return runner.record(CheckKind::Agent.skipped(format!("{reason}, so {NOT_CHECKED}")));
+    let Some(agent_id) = agent_id else {
+        let reason = format!("the agent is not enrolled yet, so {NOT_CHECKED}");
+        return runner.record(CheckKind::Agent.skipped(reason));
     };
+    let query = |path| query_agent(&config.data_dir, config.metrics, path);
     let fetch = async {
-        let (readyz_status, readyz_body) = http_get(address, "/readyz").await?;
-        let (_, metrics) = http_get(address, "/metrics").await?;
+        let (readyz_status, readyz_body) = query("/readyz").await?;
+        let (_, metrics) = query("/metrics").await?;
         io::Result::Ok(AgentResponses {
             readyz_status,
             readyz_body,
@@ -68,7 +65,7 @@ pub(super) async fn check_running_agent(
         Ok(timed) => {
             let checks = match &timed.result {
                 Ok(responses) => evaluate_responses(responses, agent_id),
-                Err(error) => vec![no_response_warning(address, &error.to_string())],
+                Err(error) => vec![no_response_warning(error)],
             };
             let elapsed = timed.elapsed;
             for (number, check) in checks.into_iter().enumerate() {
@@ -82,7 +79,7 @@ pub(super) async fn check_running_agent(
         Err(super::StepTimeout::StepLimit { after }) => {
             // A stopped agent refuses the connection, so this one is running but cannot serve.
             let after = message_formatting::display_duration(after);
-            let message = format!("no response from {address} within {after}; {NOT_CHECKED}");
+            let message = format!("no response from the agent within {after}; {NOT_CHECKED}");
             runner.record(CheckKind::Agent.failed(
                 message,
                 "the agent is suspended or overloaded; check its log, then restart it",
@@ -94,10 +91,10 @@ pub(super) async fn check_running_agent(
 
 /// Reports an agent that does not respond. This is only a warning, because it may have been stopped
 /// on purpose.
-fn no_response_warning(address: SocketAddr, reason: &str) -> CheckResult {
+fn no_response_warning(reason: &io::Error) -> CheckResult {
     CheckKind::Agent
         .warning(format!(
-            "no response from {address}: {reason}; {NOT_CHECKED}"
+            "no response from the agent: {reason}; {NOT_CHECKED}"
         ))
         .with_hint(
             "check that the agent is running (`systemctl status warren-agent`) and read its log \
@@ -321,14 +318,35 @@ fn find_label<'a>(labels: &'a str, label: &str) -> Option<&'a str> {
     labels[at..].split('"').next()
 }
 
-/// Sends a GET request and returns the status and body. An unspecified address means loopback.
-async fn http_get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
+/// Sends a GET request to the agent that uses `data_dir`, and returns the status and up to 4 MiB of
+/// body. Tries its diagnostics socket, and then its `metrics` address.
+pub async fn query_agent(
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))] data_dir: &Path,
+    metrics: Option<SocketAddr>,
+    path: &str,
+) -> io::Result<(u16, String)> {
+    #[cfg(target_os = "linux")]
+    let error = match super::DiagnosticsSocket::of(data_dir)?.connect().await {
+        Ok(socket) => return http_get(socket, path).await,
+        Err(error) => error,
+    };
+    #[cfg(not(target_os = "linux"))]
+    let error =
+        io::Error::other("it has no metrics address (set one with --metrics 127.0.0.1:9101)");
+    let address = metrics.filter(|address| address.port() > 0).ok_or(error)?;
     let socket = TcpStream::connect(warren_net::listen::local_client_address(address)).await?;
+    http_get(socket, path).await
+}
+
+async fn http_get(
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+    path: &str,
+) -> io::Result<(u16, String)> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket))
         .await
         .map_err(io::Error::other)?;
     let request = Request::get(path)
-        .header(header::HOST, address.to_string())
+        .header(header::HOST, "localhost")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;

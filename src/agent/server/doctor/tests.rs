@@ -118,7 +118,7 @@ async fn enrolled_agent_passes_and_data_dir_is_unchanged() {
     );
     assert_eq!(
         find_check(&report, CheckKind::Agent).unwrap().status,
-        CheckStatus::Skipped
+        CheckStatus::Warn
     );
     assert_eq!(listed(), before);
     gateway.revoke_all();

@@ -22,7 +22,8 @@ use crate::{
 /// The state in which `doctor` found the data directory.
 #[derive(Debug)]
 pub(in crate::doctor) enum DataDirState {
-    /// The directory is owned by the current user. Holds the latency of each test write.
+    /// The directory is owned by the current user, or that user is root. Holds the latency of each
+    /// test write.
     OwnedByCurrentUser {
         latencies: io::Result<Vec<Duration>>,
     },
@@ -75,12 +76,6 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
             };
             CheckKind::DataDir.failed(format!("{dir} is not writable: {error}"), hint)
         }
-        DataDirState::OwnedByOtherUser {
-            owner,
-            current_uid: 0,
-        } => CheckKind::DataDir.passed(format!(
-            "{dir} is owned by UID {owner} (write test skipped when running as root)"
-        )),
         DataDirState::OwnedByOtherUser { owner, current_uid } => CheckKind::DataDir
             .warning(format!(
                 "{dir} is owned by UID {owner}, but `warren doctor` is running as UID {current_uid}"

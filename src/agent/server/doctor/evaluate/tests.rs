@@ -72,17 +72,6 @@ fn disk_space_check_uses_agent_thresholds() {
 fn data_dir_check_covers_each_state() {
     let evaluate = |state: DataDirState| data_dir_check(Path::new("/data"), &state);
     let denied = || io::Error::from(io::ErrorKind::PermissionDenied);
-    let check = evaluate(DataDirState::OwnedByOtherUser {
-        owner: 998,
-        current_uid: 0,
-    });
-    assert_eq!(
-        (check.status, &*check.message),
-        (
-            CheckStatus::Ok,
-            "/data is owned by UID 998 (write test skipped when running as root)"
-        )
-    );
     assert_eq!(
         evaluate(DataDirState::OwnedByOtherUser {
             owner: 998,
