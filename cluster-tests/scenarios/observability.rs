@@ -8,6 +8,7 @@ mod notifications;
 mod remote_logs;
 mod routine_events;
 mod status_page;
+mod support_bundle;
 mod traces;
 mod traffic_history;
 mod webhooks;

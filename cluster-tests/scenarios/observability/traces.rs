@@ -8,7 +8,7 @@ use std::{
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use warren_testkit::{LaunchEnv, Postgres, Process, Site, caller, eventually, http, ports, target};
 
-mod collector;
+pub(super) mod collector;
 
 use collector::{Collector, Span};
 

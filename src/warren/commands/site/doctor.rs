@@ -9,11 +9,13 @@ use clap::Args;
 use tokio::{process::Command, time::timeout};
 use warren_agent::{
     AgentConfig,
+    config::DEFAULT_DATA_DIR,
     doctor::{
         CheckKind, CheckResult, CheckStatus, DoctorOptions, DoctorOutcome, DoctorReport,
         invalid_config_report, run_doctor,
     },
 };
+use warren_core::{id::Name, settings::config_reader::parse_yaml};
 
 use crate::{
     cli::value_parsers::parse_nonzero_timeout,
@@ -22,13 +24,12 @@ use crate::{
     serve::{SiteArgs, overrides_from_site_and_env},
 };
 
-/// The config file that `warren agent install` writes.
-const INSTALLED_CONFIG: &str = "/etc/warren/agent.yaml";
+mod bundle;
 
+/// Where `warren agent install` writes `agent.yaml`, or `agent-NAME.yaml` for an instance.
+const CONFIG_DIR: &str = "/etc/warren";
 /// Timeout for `systemctl`, which can hang on an unhealthy machine.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The systemd unit that uses [`INSTALLED_CONFIG`].
-const AGENT_UNIT: &str = "warren-agent.service";
 
 /// Diagnoses an agent's host and its connection to the gateway. Changes nothing.
 #[derive(Debug, Args)]
@@ -36,6 +37,7 @@ const AGENT_UNIT: &str = "warren-agent.service";
 Examples:
   warren doctor --config /etc/warren/agent.yaml
   warren doctor --throughput
+  warren doctor --bundle
   warren doctor --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
 
 Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 invalid config, 4 gateway unreachable.")]
@@ -44,6 +46,13 @@ pub(crate) struct DoctorArgs {
     /// set]
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Check the agent that was installed with this instance name
+    #[arg(long, value_name = "NAME", conflicts_with = "config")]
+    instance: Option<Name>,
+    /// Also write a support bundle, which contains no secrets, to a new file or to stdout (-)
+    /// [default: warren-support-TIME.tar.gz]
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<Option<PathBuf>>,
     #[command(flatten)]
     site: SiteArgs,
     /// Timeout for all checks combined [default: 30s, or 3m with --throughput]
@@ -56,52 +65,67 @@ pub(crate) struct DoctorArgs {
 }
 
 pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let bundle_path = args.bundle.clone().flatten();
+    let prints_report = bundle_path.as_deref() != Some(Path::new(bundle::STDOUT));
     let mut print_error = None;
     let mut layout = CheckLayout::default();
     // Keep checking if stdout is closed, because the exit code still reports the result.
     let mut print_check = |check: &CheckResult| {
-        if format.is_table() && print_error.is_none() {
+        if prints_report && format.is_table() && print_error.is_none() {
             let mut page = TextPage::new(false);
             page.lines(layout.lines(check));
             print_error = output::print(&page.finish()).err();
         }
     };
-    let config = args
-        .config
-        .as_deref()
-        .or_else(|| default_config_path(&args.site));
-    let is_installed = config == Some(Path::new(INSTALLED_CONFIG));
+    let file = args.config.clone().or_else(|| default_config_path(&args));
+    let unit = file.as_deref().and_then(installed_unit);
     let options = DoctorOptions {
         total_timeout: args.timeout,
         test_throughput: args.throughput,
     };
-    let mut report = match AgentConfig::load(config, overrides_from_site_and_env(&args.site)) {
-        Ok(config) => run_doctor(&config, options, &mut print_check).await,
+    let config = AgentConfig::load(file.as_deref(), overrides_from_site_and_env(&args.site));
+    let mut report = match &config {
+        Ok(config) => run_doctor(config, options, &mut print_check).await,
         Err(error) => {
-            let report = invalid_config_report(&error);
+            let report = invalid_config_report(error);
             report.checks.iter().for_each(&mut print_check);
             report
         }
     };
-    if is_installed && let Some(state) = stopped_unit_state().await {
-        let check = report
-            .add_stopped_service_failure(AGENT_UNIT, &state)
-            .clone();
-        print_check(&check);
+    if let Some(unit) = &unit
+        && let Some(state) = stopped_unit_state(unit).await
+    {
+        print_check(report.add_stopped_service_failure(unit, &state));
     }
-    if !format.is_table() {
+    if prints_report && !format.is_table() {
         print_error = format.show(&report).err();
-    } else if report.ok && print_error.is_none() {
+    } else if prints_report && report.ok && print_error.is_none() {
         print_error = output::print(&format!("\n{}\n", success_summary(&report))).err();
+    }
+    if args.bundle.is_some() {
+        let data_dir = match &config {
+            Ok(config) => Some(config.data_dir.clone()),
+            Err(_) => args
+                .site
+                .data_dir
+                .or_else(|| find_data_dir(file.as_deref())),
+        };
+        let sources = bundle::BundleSources {
+            report: &report,
+            config: &config,
+            data_dir,
+            unit: unit.as_deref(),
+        };
+        bundle::write(bundle_path, sources).await?;
     }
     report_to_result(&report)?;
     print_error.map_or(Ok(()), Err)
 }
 
-/// Returns systemd's state for the installed agent if it is `inactive` or `failed`.
-async fn stopped_unit_state() -> Option<String> {
+/// Returns systemd's state for `unit` if it is `inactive` or `failed`.
+async fn stopped_unit_state(unit: &str) -> Option<String> {
     let command = Command::new("systemctl")
-        .args(["is-active", AGENT_UNIT])
+        .args(["is-active", unit])
         .kill_on_drop(true)
         .output();
     let output = timeout(SYSTEMCTL_TIMEOUT, command).await.ok()?.ok()?;
@@ -110,13 +134,38 @@ async fn stopped_unit_state() -> Option<String> {
 }
 
 /// Returns the installed agent's config file, unless the flags describe a different agent.
-fn default_config_path(site: &SiteArgs) -> Option<&'static Path> {
-    let file = Path::new(INSTALLED_CONFIG);
-    let use_default = site.gateways.is_empty() && site.data_dir.is_none() && file.exists();
+fn default_config_path(args: &DoctorArgs) -> Option<PathBuf> {
+    if let Some(name) = &args.instance {
+        return Some(Path::new(CONFIG_DIR).join(format!("agent-{name}.yaml")));
+    }
+    let file = Path::new(CONFIG_DIR).join("agent.yaml");
+    let use_default =
+        args.site.gateways.is_empty() && args.site.data_dir.is_none() && file.exists();
     use_default.then(|| {
-        print_stderr(format_args!("Using config file {INSTALLED_CONFIG}"));
+        print_stderr(format_args!("Using config file {}", file.display()));
         file
     })
+}
+
+/// Returns the systemd unit that the installer pairs with this config file.
+fn installed_unit(file: &Path) -> Option<String> {
+    let name = file.strip_prefix(CONFIG_DIR).ok()?.to_str()?;
+    let label = name.strip_suffix(".yaml")?;
+    let unit = format!("warren-{label}.service");
+    let has_unit = Path::new("/etc/systemd/system").join(&unit).exists();
+    (label == "agent" || label.starts_with("agent-") && has_unit).then_some(unit)
+}
+
+/// Returns the data directory of an invalid config, unless its file cannot be parsed.
+fn find_data_dir(file: Option<&Path>) -> Option<PathBuf> {
+    let text = file.map(warren_net::text_file::read).transpose().ok()?;
+    let settings = parse_yaml("", &text.unwrap_or_default()).ok()?;
+    Some(
+        settings["data_dir"]
+            .as_str()
+            .unwrap_or(DEFAULT_DATA_DIR)
+            .into(),
+    )
 }
 
 /// Converts a failed report into an error with the matching exit code.
