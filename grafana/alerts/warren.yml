@@ -456,14 +456,14 @@ groups:
       - alert: WarrenCertificateExpiringSoon
         expr: |
           (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) - time() < 2 * 86400
-          or warren_gateway_certificate_expiry_timestamp_seconds{certificate="gateway"} - time() < 14 * 86400
+          or warren_gateway_certificate_expiry_timestamp_seconds{certificate=~"gateway|public"} - time() < 14 * 86400
           or warren_gateway_certificate_expiry_timestamp_seconds{certificate="ca"} - time() < 90 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: A certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: An agent or gateway certificate was not renewed on schedule, or the CA certificate is due for rotation.
-          runbook: For an agent, check its log for renewal errors. For a gateway, restart it. For the CA certificate, rotate the CA.
+          runbook: For an agent, check its log for renewal errors. For a gateway, restart it. For the public certificate, renew it. For the CA certificate, rotate the CA.
           docs: docs/reference/alerts.md#warrencertificateexpiringsoon
 
       - alert: WarrenCertificateExpiryImminent
@@ -474,7 +474,7 @@ groups:
         annotations:
           summary: A certificate on {{ $labels.instance }} is about to expire or has expired
           description: Connections that use an expired certificate are rejected. If the CA certificate expires, all agents lose access.
-          runbook: For an agent, restart it with a new registration token. For a gateway, restart it. For the CA certificate, rotate the CA immediately.
+          runbook: For an agent, restart it with a new registration token. For a gateway, restart it. For the public certificate, renew it. For the CA certificate, rotate the CA immediately.
           docs: docs/reference/alerts.md#warrencertificateexpiryimminent
 
       - alert: WarrenAgentIdentityCloned

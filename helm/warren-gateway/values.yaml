@@ -128,11 +128,12 @@ callers:
   # Port range for resources that do not specify a port.
   firstPort: 20000
   lastPort: 20999
-  # Port range for the dedicated ports of callers, and the host name that their endpoints have. The default is the
-  # headless Service FULLNAME-ports, because a cluster IP cannot forward a range.
+  # Port range for the dedicated ports of callers.
   firstDedicatedPort: 30000
   lastDedicatedPort: 32767
-  dedicatedHost: ""
+  # The host name in the endpoints of callers. The default is the headless Service FULLNAME-ports, because a cluster IP
+  # cannot forward a range. With a public certificate, set a name that the certificate covers.
+  host: ""
   # Additional Services. An entry whose targetPort is a declared resource's `listen` port replaces that resource's Service.
   # Each entry can also set `type` and `annotations`. For example:
   # - {name: db, port: 5432, targetPort: 15432}

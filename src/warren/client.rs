@@ -66,6 +66,7 @@ service_clients! {
     config: config_client::ConfigClient;
     sessions: sessions_client::SessionsClient;
     traffic: traffic_client::TrafficClient;
+    gateways: gateways_client::GatewaysClient;
     updates: updates_client::UpdatesClient;
     users: users_client::UsersClient;
     callers: callers_client::CallersClient;

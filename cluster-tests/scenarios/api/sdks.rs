@@ -23,10 +23,23 @@ fn sdks_take_a_customer_from_sign_up_to_a_query() {
     database.sql("CREATE DATABASE shop OWNER app");
     database.enable_tls("host all all 127.0.0.0/8 scram-sha-256");
     let config = fs::read_to_string(tests.join("gateway.yaml")).unwrap();
-    let site = Site::builder().gateway_config(&config).start();
+    // The gateway has a public certificate, and the SDKs get the same `ca.pem` as the CLI.
+    let public = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let file = database.data_dir().with_file_name("public.pem");
+    let pem = public.cert.pem() + &public.signing_key.serialize_pem();
+    fs::write(&file, pem).unwrap();
+    let file = file.display().to_string();
+    let site = Site::builder()
+        .gateway_args(&["--caller-cert", &file])
+        .gateway_config(&config)
+        .start();
     let env = [
         ("WARREN_API", site.url()),
         ("WARREN_CA", site.ca_path()),
+        (
+            "SSL_CERT_FILE",
+            site.write_file("system.pem", &public.cert.pem()),
+        ),
         ("WARREN_TOKEN", site.admin_token()),
         ("TEST_BINARY", warren_binary().display().to_string()),
         ("TEST_DATABASE", format!("127.0.0.1:{}", database.port())),

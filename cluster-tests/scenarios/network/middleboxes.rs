@@ -223,48 +223,6 @@ fn clients_work_through_proxies_and_a_balancer_that_terminates_tls() {
 }
 
 #[test]
-fn gateway_warns_if_caller_cert_lacks_the_wildcard() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("callers.pem").display().to_string();
-    for (name, is_warned) in [("apps.example.com", true), ("*.apps.example.com", false)] {
-        let issued = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
-        fs::write(
-            &file,
-            issued.cert.pem() + &issued.signing_key.serialize_pem(),
-        )
-        .unwrap();
-        let data = dir.path().join("data").display().to_string();
-        let args = [
-            "gateway",
-            "--listen=127.0.0.1:0",
-            "--domain=apps.example.com",
-            "--data-dir",
-            &data,
-            "--caller-cert",
-            &file,
-        ];
-        let home = dir.path().join(is_warned.to_string());
-        let mut gateway = Process::start(
-            "gateway",
-            &home,
-            &args.map(String::from),
-            &LaunchEnv::default(),
-        );
-        gateway.wait_ready();
-        // A separate thread writes the log.
-        poll_until(TIMEOUT, || {
-            (!is_warned || gateway.log().contains("has no wildcard")).then_some(())
-        });
-        assert_eq!(
-            gateway.log().contains("has no wildcard"),
-            is_warned,
-            "{}",
-            gateway.log()
-        );
-    }
-}
-
-#[test]
 #[ignore = "needs HAProxy"]
 fn middlebox_is_never_taken_for_the_gateway() {
     const TERMINATED: &str = "TLS is terminated by a proxy or load balancer";

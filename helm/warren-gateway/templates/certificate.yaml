@@ -7,7 +7,7 @@ metadata:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 spec:
   secretName: {{ include "warren-gateway.callerSecret" . }}
-  dnsNames: {{ include "warren-gateway.hosts" . }}
+  dnsNames: {{ append (include "warren-gateway.hosts" . | fromJsonArray) .Values.callers.host | compact | uniq | toJson }}
   issuerRef:
     {{- toYaml .Values.callerCertificate.issuerRef | nindent 4 }}
 {{- end }}

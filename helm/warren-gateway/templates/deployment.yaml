@@ -62,7 +62,7 @@ spec:
             - {name: WARREN_INGRESS_HOST, value: {{ .Values.bindAddress | trimAll "[]" | quote }}}
             - {name: WARREN_INGRESS_PORTS, value: "{{ .Values.callers.firstPort }}-{{ .Values.callers.lastPort }}"}
             - {name: WARREN_DEDICATED_PORTS, value: "{{ .Values.callers.firstDedicatedPort }}-{{ .Values.callers.lastDedicatedPort }}"}
-            - {name: WARREN_DEDICATED_HOST, value: {{ .Values.callers.dedicatedHost | default (printf "%s.%s.svc" (include "warren-gateway.ports" .) .Release.Namespace) | quote }}}
+            - {name: WARREN_ADVERTISED_HOST, value: {{ .Values.callers.host | default (printf "%s.%s.svc" (include "warren-gateway.ports" .) .Release.Namespace) | quote }}}
             - {name: WARREN_DRAIN_TIMEOUT, value: "{{ $drainSeconds }}s"}
             {{- if $callerSecret }}
             - {name: WARREN_CALLER_CERT, value: /etc/warren/caller/tls.crt}

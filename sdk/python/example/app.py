@@ -1,7 +1,6 @@
 """A multi-tenant application that queries each customer's private database. See docs/guides/embed.md."""
 
 import json
-import os
 import sys
 from pathlib import Path
 
@@ -44,7 +43,7 @@ def add_database(tenant: str, target: str, database: str, user: str) -> None:
 def execute(tenant: str, query: str) -> None:
     row = json.loads(Path(f"{tenant}.json").read_text())
     with warren.lease(f"{row['group']}/db", customer=row["customer"], ttl=60) as lease:
-        with psycopg.connect(lease.url, sslrootcert=os.environ.get("WARREN_CA", "system")) as connection:
+        with psycopg.connect(lease.url, sslrootcert=warren.ca_bundle) as connection:
             print(json.dumps(connection.execute(query).fetchall(), default=str))
 
 

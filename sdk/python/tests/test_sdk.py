@@ -121,7 +121,7 @@ class SdkTest(unittest.TestCase):
         self.assertRaises(sdk.AuthenticationError, self.enterContext(Warren(token="wrong")).users.whoami)
 
     def test_untrusted_gateway_is_refused(self) -> None:
-        with mock.patch.dict(os.environ, WARREN_CA=""), Warren(max_retries=0) as client:
+        with mock.patch.dict(os.environ, SSL_CERT_FILE=os.environ["WARREN_CA"]), Warren(max_retries=0) as client:
             self.assertRaisesRegex(sdk.TransportError, "certificate", client.users.whoami)
             self.assertRaisesRegex(sdk.TransportError, "certificate", next, client.watch("groups"))
             with client.forward(ECHO) as local:

@@ -1,6 +1,7 @@
 """The client: the generated operations, and the tasks that take more than one request."""
 
 import contextlib
+import threading
 import time
 import uuid
 from collections.abc import Generator, Iterator
@@ -47,7 +48,7 @@ class Warren(Api):
     Args:
         url: The gateway's URL. Defaults to `WARREN_API`.
         token: An API token, or `@FILE`. Defaults to `WARREN_TOKEN`.
-        ca_file: The gateway's CA certificate. Defaults to `WARREN_CA`, and then to the system's CA certificates.
+        ca_file: A CA certificate to trust in addition to the system's. Defaults to `WARREN_CA`.
         proxy: An `http://` proxy, or `""` for none. By default, `HTTPS_PROXY` and `NO_PROXY` apply.
         timeout: Seconds to wait for a connection or a response, in each attempt.
         max_retries: How often to repeat a request after a temporary failure. A change is applied only once.
@@ -65,7 +66,15 @@ class Warren(Api):
     ) -> None:
         self._settings, self._timeout = Settings(url, token, ca_file, proxy), timeout
         self._transport = Transport(self._settings, timeout, max_retries)
+        self._ca_bundle_lock = threading.Lock()
         super().__init__(self._transport)
+
+    @property
+    def ca_bundle(self) -> str:
+        """The path of a file with the CA certificates that this client trusts, for a database driver."""
+        # Otherwise, two threads could each create a file, one of which would be deleted at once.
+        with self._ca_bundle_lock:
+            return self._settings.ca_bundle.name
 
     def wait_for_agent(self, group: str, *, timeout: float = 600) -> GroupStatus:
         """Waits until the group accepts config changes and one of its agents accepts sessions.

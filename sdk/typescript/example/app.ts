@@ -35,8 +35,7 @@ async function execute(tenant: string, query: string) {
   const { customer, group } = JSON.parse(readFileSync(`${tenant}.json`, 'utf8'));
   await using lease = await warren.lease(`${group}/db`, { customer, ttlSeconds: 60 });
   const { host, port, user, password, database } = lease;
-  const ca = process.env.WARREN_CA && readFileSync(process.env.WARREN_CA);
-  const client = new pg.Client({ host, port, user, password, database, ssl: { ca, host } });
+  const client = new pg.Client({ host, port, user, password, database, ssl: { ca: warren.ca, host } });
   client.on('error', () => {}); // Otherwise, a reset ends the process. The query fails too.
   await client.connect();
   try {

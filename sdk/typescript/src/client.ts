@@ -71,6 +71,11 @@ export class Warren extends Api {
     this.#transport = transport;
   }
 
+  /** The PEM-encoded CA certificates that this client trusts, for a database driver. */
+  get ca(): string[] {
+    return this.#transport.settings.ca;
+  }
+
   /**
    * Waits until the group accepts config changes and one of its agents accepts sessions.
    *

@@ -101,7 +101,10 @@ test('errors are typed', async () => {
 });
 
 test('untrusted gateway is refused', async () => {
-  const client = new sdk.Warren({ caFile: '', maxRetries: 0, logger });
+  const { SSL_CERT_FILE, WARREN_CA } = process.env;
+  process.env.SSL_CERT_FILE = WARREN_CA;
+  const client = new sdk.Warren({ maxRetries: 0, logger });
+  process.env.SSL_CERT_FILE = SSL_CERT_FILE;
   await assert.rejects(client.users.whoami(), { name: 'TransportError', message: /certificate/ });
   await assert.rejects(client.watch(['groups']).next(), { name: 'TransportError', message: /certificate/ });
   await using local = await client.forward(ECHO);

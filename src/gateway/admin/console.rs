@@ -3,6 +3,7 @@
 use axum::{
     Router,
     body::Bytes,
+    extract::State,
     http::{
         HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{
@@ -15,6 +16,8 @@ use axum::{
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use warren_identity::bearer_secret;
+
+use crate::AdminContext;
 
 /// The `Content-Security-Policy` header, which allows no third-party content and no framing.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -137,6 +140,20 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
         router = router.route(&format!("/console/{name}"), file_route(name, content));
     }
     router
+}
+
+/// Serves what sample commands need: the gateway's URL and, unless callers get a public
+/// certificate, its CA certificate. Neither is secret.
+pub(super) fn gateway_router(context: &AdminContext) -> Router {
+    let describe = async |State(context): State<AdminContext>| {
+        let config = &context.config;
+        let ca = (!config.has_public_certificate()).then(|| context.ca.current().bundle_pem());
+        let body = serde_json::json!({"url": config.url().to_string(), "ca": ca});
+        ([(CONTENT_TYPE, "application/json")], body.to_string())
+    };
+    Router::new()
+        .route("/console/gateway", get(describe))
+        .with_state(context.clone())
 }
 
 /// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in

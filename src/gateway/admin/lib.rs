@@ -55,6 +55,7 @@ pub fn routes(context: AdminContext) -> Routes {
         context.config.public_url.as_ref(),
     );
     let pages = console::router(sign_in_url.as_deref())
+        .merge(console::gateway_router(&state.context))
         .merge(auth::oidc::router(&state))
         .merge(auth::token_sign_in::router(&state))
         .merge(enroll::downloads::router(&state.context));

@@ -35,11 +35,13 @@ use warren_net::{
 };
 pub use warren_store::StoreLocation;
 
+mod advertised_host;
 mod install;
 pub mod notify;
 mod oidc;
 mod values;
 
+pub use advertised_host::ConfigWarning;
 pub use install::{AgentUrl, InstallConfig};
 pub use oidc::{OidcConfig, RoleRule};
 pub use values::{AccessLogTarget, Alias, PortRange, PublicUrl};
@@ -60,6 +62,10 @@ config_section! {
         /// in its certificate. If you set it, the gateway
         /// [advertises it to agents](../guides/gateway-urls.md). Default: Derived from `listen`.
         pub public_url: Option<PublicUrl>,
+        /// Host name or IP address at which callers reach resource ports and dedicated ports. See
+        /// [the advertised host](../guides/install-gateway.md#choose-where-resources-listen).
+        /// Default: The host of `public_url`.
+        pub advertised_host: Option<Alias>,
         /// Additional host names and IP addresses to include in the certificate.
         pub aliases: Vec<Alias>,
         /// If `true`, clients in a resource's `allowed_networks` can connect by host name without a
@@ -290,10 +296,6 @@ config_section! {
         // The default ends below Linux's ephemeral ports.
         #[key(default = "30000-32767")]
         pub dedicated_ports: PortRange,
-        /// Host name or IP address that callers use to reach
-        /// [dedicated ports](../guides/callers.md#give-one-execution-its-own-port). By default,
-        /// this is `ingress.host`, or the host of `public_url` if that is a wildcard address.
-        pub dedicated_host: Option<Alias>,
         /// How long a released dedicated port is withheld from other resources.
         #[key(default = "10m", range = "10s"..="1d")]
         pub dedicated_port_quarantine: Duration,
@@ -567,6 +569,7 @@ impl GatewayConfig {
         let aliases = self
             .aliases
             .iter()
+            .chain(&self.advertised_host)
             .map(Alias::as_str)
             .filter(|alias| !alias.starts_with("*."));
         for host in urls.chain(aliases).filter(|host| domain.is_reserved(host)) {

@@ -39,7 +39,9 @@ pub use ca_rotation::{
     PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation,
     rotate_ca,
 };
-pub use caller_facing_certificate::{CallerCertificate, CallerCertificateError};
+pub use caller_facing_certificate::{
+    CallerCertificate, CallerCertificateError, CertificateProblem, check_certificate,
+};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
 
 const GATEWAY_ID_KEY: &str = "gateway_id";

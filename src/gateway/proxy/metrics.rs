@@ -84,7 +84,7 @@ pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
 pub const CONFIG_RESTORES_TOTAL: &str = "warren_gateway_config_restores_total";
 /// Failures to load, save, fetch, install or confirm a config.
 pub const CONFIG_FAILURES_TOTAL: &str = "warren_gateway_config_failures_total";
-/// Expiration time of the CA and gateway certificates.
+/// Expiration time of the CA, gateway and public certificates.
 pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestamp_seconds";
 /// Whether the latest version of the declarative setup file was applied.
 pub const SETUP_FILE_APPLIED: &str = "warren_gateway_setup_file_applied";
@@ -323,7 +323,7 @@ pub const CATALOG: &[MetricInfo] = &[
         CERTIFICATE_EXPIRY,
         Gauge,
         &["certificate"],
-        "Expiration time of the CA certificate (ca) and the gateway certificate (gateway), in seconds since the Unix epoch.",
+        "Expiration time of the CA certificate (ca), the gateway certificate (gateway) and the public certificate (public), in seconds since the Unix epoch.",
     ),
     metric(
         SETUP_FILE_APPLIED,

@@ -17,9 +17,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use rustls::{
-    ServerConfig, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate,
-};
+use rustls::ServerConfig;
 use thiserror::Error;
 use tokio::{
     sync::{oneshot, watch},
@@ -43,10 +41,7 @@ use warren_gateway_config::{
     config::{Alias, GatewayConfig, PublicUrl},
     setup::{CallerCertificate, GatewayState, ServerCertificate, SetupError},
 };
-use warren_identity::{
-    TlsError,
-    tls::{self, GatewayCertResolver},
-};
+use warren_identity::{TlsError, tls};
 use warren_net::{
     drain::{ReadinessProbes, serve_until_replaceable},
     handover::Generation,
@@ -75,12 +70,14 @@ mod background;
 mod degraded;
 mod handover;
 mod isolation;
+mod public_certificate;
 #[cfg(test)]
 mod tests;
 mod usage;
 
 use advertised_urls::UrlAdvertisement;
 pub use handover::GatewayHandover;
+use public_certificate::PublicCertificate;
 
 /// Buffer budget, in bytes, for sessions on agent and peer gateway tunnels.
 const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
@@ -161,6 +158,7 @@ struct GatewayComponents {
     state: GatewayState,
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
+    public_certificate: PublicCertificate,
     registry: Registry,
     sessions: SessionLog,
     dispatcher: Dispatcher,
@@ -249,7 +247,6 @@ impl Gateway {
             .unwrap_or_else(|| PublicUrl::from_listen_address(listen));
         let certificate =
             state.issue_server_certificate(&url, &certificate_aliases(&config), listen, now)?;
-        let certificates = GatewayCertificates::new(&config, certificate)?;
         let info = GatewayInfo {
             id: state.gateway_id,
             listen,
@@ -263,6 +260,10 @@ impl Gateway {
             public_url: Some(info.url.clone()),
             ..config
         });
+        for warning in config.warnings() {
+            warn!(%warning, "check the configuration");
+        }
+        let certificates = GatewayCertificates::new(&config, certificate, &registry)?;
         let access_log = AccessLog::open(&config.access_log, info.id)
             .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
         if let Some(path) = &config.audit_log {
@@ -538,28 +539,18 @@ fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
     config
         .aliases
         .iter()
-        .chain(&config.ingress.dedicated_host)
+        .chain(&config.advertised_host)
         .cloned()
         .chain(addresses)
         .chain(wildcard)
         .collect()
 }
 
-fn is_valid_for_name(certificate: &CallerCertificate, name: &str) -> bool {
-    let leaf = certificate.key.leaf();
-    match (
-        ParsedCertificate::try_from(&leaf),
-        ServerName::try_from(name),
-    ) {
-        (Ok(parsed), Ok(name)) => verify_server_name(&parsed, &name).is_ok(),
-        _ => false,
-    }
-}
-
 /// The certificates that the gateway presents.
 struct GatewayCertificates {
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
+    public_certificate: PublicCertificate,
     /// TLS configuration for callers that use a login protocol, such as PostgreSQL.
     login_tls: Arc<ServerConfig>,
 }
@@ -568,6 +559,7 @@ impl GatewayCertificates {
     fn new(
         config: &GatewayConfig,
         certificate: ServerCertificate,
+        registry: &Registry,
     ) -> Result<Self, GatewayStartError> {
         let caller_certificate = config
             .caller_certificate
@@ -575,30 +567,20 @@ impl GatewayCertificates {
             .map(CallerCertificate::open)
             .transpose();
         let caller_certificate = caller_certificate.map_err(SetupError::from)?;
-        if let (Some(callers), Some(domain)) = (&caller_certificate, &config.domain)
-            && !is_valid_for_name(callers, &format!("any--resource.{domain}"))
-        {
-            warn!(%domain, "caller_cert has no wildcard for the domain, so clients will reject resource hostnames");
-        }
-        let login_tls = tls::caller_server_config(
-            build_cert_resolver(&certificate, caller_certificate.as_ref()),
-            &[],
-        )?;
+        let public_certificate = PublicCertificate::new(
+            caller_certificate.as_ref().map(|loaded| loaded.key.clone()),
+            config.caller_facing_names(),
+            registry.clone(),
+        );
+        public_certificate.update_status();
+        let login_tls = tls::caller_server_config(certificate.key.clone(), &[])?;
+        let login_tls = public_certificate.add_to(login_tls, &certificate);
         Ok(Self {
             certificate,
             caller_certificate,
+            public_certificate,
             login_tls,
         })
-    }
-}
-
-fn build_cert_resolver(
-    own: &ServerCertificate,
-    callers: Option<&CallerCertificate>,
-) -> GatewayCertResolver {
-    GatewayCertResolver {
-        internal: own.key.clone(),
-        public: callers.map(|callers| callers.key.clone()),
     }
 }
 
@@ -615,6 +597,7 @@ impl GatewayComponents {
         let GatewayCertificates {
             certificate,
             caller_certificate,
+            public_certificate,
             login_tls,
         } = certificates;
         let shutdown = ShutdownTokens::new();
@@ -743,6 +726,7 @@ impl GatewayComponents {
             state,
             certificate,
             caller_certificate,
+            public_certificate,
             registry,
             sessions,
             dispatcher,
@@ -842,8 +826,9 @@ impl GatewayComponents {
         stop: &CancellationToken,
     ) -> Result<Arc<MainListener>, TlsError> {
         let context = self.admin_context(config);
-        let keys = build_cert_resolver(&self.certificate, self.caller_certificate.as_ref());
-        let tls = tls::gateway_server_config(keys, self.state.trust.clone(), ALPN)?;
+        let key = self.certificate.key.clone();
+        let tls = tls::gateway_server_config(key, self.state.trust.clone(), ALPN)?;
+        let tls = self.public_certificate.add_to(tls, &self.certificate);
         let limits = ListenerLimits {
             max_connections: config.limits.connections,
             handshake_timeout: Duration::from_secs(5),

@@ -35,6 +35,8 @@ use crate::{
     serve::{GatewaySettings, gateway_overrides},
 };
 
+mod doctor;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum GatewayServiceCommand {
     /// Install the gateway as a systemd service, start it and wait until it is ready
@@ -56,6 +58,12 @@ pub(crate) enum GatewayServiceCommand {
         after_help = "Examples:\n  sudo warren gateway upgrade\n  warren gateway upgrade --data-dir ./gateway"
     )]
     Upgrade(crate::serve::hot_restart::command::UpgradeArgs),
+    /// Check that callers can resolve the gateway's names and verify its certificate
+    ///
+    /// Run this on the gateway's host. It connects to the running gateway as a caller would, once
+    /// for each name, and exits with code 1 if a check fails.
+    #[command(after_help = "Example:\n  sudo warren gateway doctor")]
+    Doctor(doctor::GatewayDoctorArgs),
     /// Stop and remove the gateway service, keeping its config file, keys and database
     Uninstall(GatewayUninstallArgs),
 }
@@ -130,6 +138,7 @@ pub(crate) async fn run(
             let default_dir = GatewayConfig::default().data_dir;
             crate::serve::hot_restart::command::run(&args, "gateway", &default_dir, format).await
         }
+        GatewayServiceCommand::Doctor(args) => doctor::run(&args, format).await,
         GatewayServiceCommand::Uninstall(args) => uninstall(args, format).await,
     }
 }
@@ -148,6 +157,9 @@ async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Resu
         file.as_ref(),
         existing.as_deref(),
     )?;
+    let config =
+        GatewayConfig::parse("gateway configuration", &settings.text, &Default::default())?;
+    doctor::print_warnings(&config);
     let data_dir = settings.data_dir.clone();
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
     let start = !args.no_start;

@@ -108,6 +108,15 @@ pub(crate) struct GatewaySettings {
         help_heading = "Network"
     )]
     pub(super) public_url: Option<String>,
+    /// Host at which callers reach resource ports and dedicated ports [default: the host of the
+    /// public URL]
+    #[arg(
+        long,
+        env = "WARREN_ADVERTISED_HOST",
+        value_name = "HOST",
+        help_heading = "Network"
+    )]
+    pub(super) advertised_host: Option<String>,
     /// Additional hostname or IP address to include in the gateway's certificate (repeatable)
     #[arg(
         long = "alias",
@@ -219,16 +228,6 @@ pub(crate) struct GatewaySettings {
     )]
     #[serde(rename = "ingress.dedicated_ports")]
     pub(super) dedicated_ports: Option<String>,
-    /// Host name that callers use to reach dedicated ports [default: the ingress host, or the host
-    /// of the public URL]
-    #[arg(
-        long,
-        env = "WARREN_DEDICATED_HOST",
-        value_name = "HOST",
-        help_heading = "Network"
-    )]
-    #[serde(rename = "ingress.dedicated_host")]
-    pub(super) dedicated_host: Option<String>,
     /// File containing the key that encrypts secrets at rest; created on first start [default:
     /// DATA_DIR/operator.key]
     #[arg(

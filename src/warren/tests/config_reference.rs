@@ -24,7 +24,7 @@ use super::{
 /// The keys that the gateway chart sets from other values, and therefore refuses under `config`.
 const GATEWAY_CHART_KEYS: &str = "data_dir listen public_url internal_url metrics ready_file caller_cert \
     caller_key store store_password_file admin_token_file drain_timeout otlp apply kubernetes ingress.host \
-    ingress.ports ingress.dedicated_ports ingress.dedicated_host";
+    ingress.ports ingress.dedicated_ports advertised_host";
 /// The same for the agent chart.
 const AGENT_CHART_KEYS: &str = "data_dir gateways ca ca_fingerprint ca_config_map site_key token name \
     peer_listen peer_advertise metrics drain_timeout otlp app kubernetes";

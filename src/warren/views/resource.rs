@@ -75,7 +75,9 @@ impl View for v1::Resource {
         page.field("type", or_empty(&spec.r#type));
         page.field("description", self.description());
         page.field("listen", listen);
-        page.field("public address", &self.host);
+        if self.host != self.listen() {
+            page.field("public address", &self.host);
+        }
         page.field("auth", describe_auth(self));
         render_target(page, &spec);
         page.field(

@@ -50,6 +50,7 @@ const revokeSession = (token) => send('DELETE', '/v1/auth/session', { token, kee
 export const encodePath = (...names) => names.map(encodeURIComponent).join('/');
 
 export const get = (url, query = {}) => request('GET', url + queryString(query));
+export const getGateway = () => send('GET', '/console/gateway', { token: currentToken() });
 export const post = (url, body) => request('POST', url, body);
 export const put = (url, body, revision) => request('PUT', url, body, revision);
 export const patch = (url, body) => request('PATCH', url, body);

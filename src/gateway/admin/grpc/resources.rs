@@ -40,7 +40,10 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
-    grpc::{callers::endpoints::resource_host_name, sessions::batch::count_left_behind},
+    grpc::{
+        callers::endpoints::{format_address, resource_host_name},
+        sessions::batch::count_left_behind,
+    },
     validate,
 };
 
@@ -443,7 +446,9 @@ pub(crate) fn resource_to_proto(
         ));
     }
     warnings.extend(device_warning(resource));
-    let host = resource_host_name(api, &overview.group, name, resource);
+    let config = &api.context.config;
+    let own_port = listen.map(|listen| (config.host_for_port(listen.ip()), listen.port()));
+    let host = resource_host_name(api, &overview.group, name, resource).or(own_port);
     let failing_targets = overview.health.evaluation.failing_targets.get(name);
     v1::Resource {
         name: name.to_string(),
@@ -459,7 +464,7 @@ pub(crate) fn resource_to_proto(
         pending_agents: count_u32(&pending),
         selected_agent_ids: members.iter().map(ToString::to_string).collect(),
         host: host
-            .map(|(host, port)| format!("{host}:{port}"))
+            .map(|(host, port)| format_address(&host, port))
             .unwrap_or_default(),
         warnings,
         problems: overview.errors_for_resource(name),

@@ -1,15 +1,18 @@
 //! The externally issued certificate that the gateway presents to callers, reloaded when its files
-//! change.
+//! change, and the check of any such certificate against the gateway's names.
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
 
 use parking_lot::Mutex;
+use rustls::{client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use thiserror::Error;
-use warren_identity::{SwappableKey, TlsError};
+use warren_core::message_formatting::display_timestamp;
+use warren_identity::{SwappableKey, TlsError, Validity};
 use warren_net::text_file;
 
 use crate::config::CertificateFiles;
@@ -24,6 +27,43 @@ pub enum CallerCertificateError {
         files: CertificateFiles,
         source: TlsError,
     },
+}
+
+/// Why callers will reject a certificate even though they trust its CA.
+#[derive(Debug, Error)]
+pub enum CertificateProblem {
+    #[error("the public certificate is not valid for {}", .0.join(", "))]
+    MissingNames(Vec<String>),
+    #[error(
+        "the public certificate is valid only from {} to {}",
+        display_timestamp(validity.not_before),
+        display_timestamp(validity.not_after)
+    )]
+    NotValidNow { validity: Validity },
+}
+
+/// Checks that a certificate is valid at `now` for each of `names`.
+pub fn check_certificate(
+    certificate: &SwappableKey,
+    names: &[String],
+    now: SystemTime,
+) -> Result<(), CertificateProblem> {
+    let leaf = certificate.leaf();
+    let parsed = ParsedCertificate::try_from(&leaf);
+    let covers = |name: &str| match (&parsed, ServerName::try_from(name)) {
+        (Ok(parsed), Ok(name)) => verify_server_name(parsed, &name).is_ok(),
+        _ => false,
+    };
+    let missing: Vec<_> = names.iter().filter(|name| !covers(name)).cloned().collect();
+    if !missing.is_empty() {
+        return Err(CertificateProblem::MissingNames(missing));
+    }
+    match certificate.validity() {
+        Ok(validity) if !validity.contains(now) => {
+            Err(CertificateProblem::NotValidNow { validity })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The caller-facing certificate and its key. Cheap to clone.
@@ -88,8 +128,6 @@ fn read_file(path: &Path) -> Result<String, CallerCertificateError> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use warren_core::id::GatewayId;
     use warren_identity::CertificateAuthority;
 
@@ -121,6 +159,10 @@ mod tests {
         };
         let caller = CallerCertificate::open(files).unwrap();
         let first = caller.key.leaf();
+        let check = |name: &str, now| check_certificate(&caller.key, &[name.to_owned()], now);
+        assert!(check("gateway.example.com", SystemTime::now()).is_ok());
+        assert!(check("10.0.0.7", SystemTime::now()).is_err());
+        assert!(check("gateway.example.com", SystemTime::UNIX_EPOCH).is_err());
         assert!(!caller.reload().unwrap());
         write_certificate(dir.path(), false);
         assert!(matches!(

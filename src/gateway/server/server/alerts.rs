@@ -57,10 +57,7 @@ fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
             own,
         )
     });
-    let callers = components
-        .caller_certificate
-        .as_ref()
-        .and_then(|callers| callers.key.validity().ok());
+    let callers = components.public_certificate.validity();
     let callers = callers.and_then(|own| {
         expiry_alert(
             format!("{gateway}/callers"),

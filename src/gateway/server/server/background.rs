@@ -59,6 +59,7 @@ pub(super) async fn run_maintenance(
                     }
                 }
                 update_certificate_gauges(&components);
+                components.public_certificate.update_status();
             }
         }
     }

@@ -112,9 +112,17 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
     let gateway_problems = groups.iter().flat_map(|group| &group.gateway_problems);
+    let mut gateway_problems: BTreeSet<_> = gateway_problems.cloned().collect();
+    if groups.is_empty() {
+        // Only users with global scope may list the gateways.
+        let listed = with_deadline(api.gateways().list(v1::ListGatewaysRequest {})).await;
+        let gateways = listed.unwrap_or_default().gateways;
+        let conditions = gateways.iter().flat_map(|gateway| &gateway.conditions);
+        gateway_problems.extend(conditions.map(|it| describe_condition(it, "", "")));
+    }
     format.show(&StatusOverview {
         gateway,
-        gateway_problems: gateway_problems.cloned().collect(),
+        gateway_problems,
         counts: list.counts,
         has_more: list.has_more,
         groups,

@@ -80,7 +80,7 @@ function details(resource, group) {
     [t`Target`, code(targetOf(resource))],
     [t`Fallback targets`, resource.fallback_targets.map(code)],
     [t`Targets not in use`, resource.failing_targets.map(failingTarget)],
-    [t`Gateway address`, [code(resource.host), code(resource.listen)]],
+    [t`Gateway address`, [...new Set([resource.host, resource.listen])].map((address) => code(address))],
     [t`Access`, accessLabel(resource)],
     [t`Account`, code(login?.user)],
     [t`Password secret`, secret && el('a', { href: href('groups', group, 'secrets') }, secret)],

@@ -1,6 +1,6 @@
 //! Where and how a caller connects to each of its resources.
 
-use std::net::SocketAddr;
+use std::{fmt::Display, net::SocketAddr};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use warren_api::{
@@ -14,19 +14,6 @@ use warren_core::{
 use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
 use crate::api::{ScopedApi, scoped_store::ListedGroup};
-
-/// Returns the host through which callers reach a local listen address.
-fn public_host(api: &ScopedApi, listen: SocketAddr) -> String {
-    if !listen.ip().is_unspecified() {
-        return listen.ip().to_string();
-    }
-    api.context
-        .config
-        .public_url
-        .as_ref()
-        .map_or("localhost", |url| url.host())
-        .to_owned()
-}
 
 /// Returns the host name and port of a resource under the gateway's domain, if it has one.
 pub(crate) fn resource_host_name(
@@ -48,25 +35,22 @@ pub(crate) fn resource_host_name(
         || config.trust_source_networks
             && matches!(resource.callers, SourceAcl::Networks(_))
             && resource.protocol().is_none();
-    has_host_name.then(|| {
-        (
-            host,
-            config
-                .public_url
-                .as_ref()
-                .map_or(config.listen.port(), |url| url.port()),
-        )
-    })
+    has_host_name.then(|| (host, config.url().port()))
 }
 
 /// Returns the host through which callers reach their dedicated ports.
 pub(super) fn dedicated_host(api: &ScopedApi) -> String {
-    let config = &api.context.config.ingress;
-    let configured = config
-        .dedicated_host
-        .as_ref()
-        .map(|host| host.as_str().to_owned());
-    configured.unwrap_or_else(|| public_host(api, SocketAddr::new(config.host, 0)))
+    let config = &api.context.config;
+    config.host_for_port(config.ingress.host)
+}
+
+/// Formats `HOST:PORT`, with brackets around an IPv6 address.
+pub(crate) fn format_address(host: &str, port: impl Display) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for
@@ -158,7 +142,7 @@ fn shared_endpoint(
     };
     match api.context.ingress.address(group.id, name).filter(is_open) {
         Some(listen) => (
-            Some((public_host(api, listen), listen.port())),
+            Some((api.context.config.host_for_port(listen.ip()), listen.port())),
             convert::auth(resource),
         ),
         None => (None, Auth::Token),
@@ -206,11 +190,7 @@ fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) 
         database,
         ..
     } = endpoint;
-    let address = if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    };
+    let address = format_address(host, port);
     let template = match protocol {
         _ if host.is_empty() => "",
         None => "tcp://{address}",
