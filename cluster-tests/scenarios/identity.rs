@@ -1,5 +1,6 @@
 //! Enrollment, and the life of agents' certificates.
 
+mod acme;
 mod certificates;
 mod enrollment;
 mod ephemeral_agents;

@@ -259,6 +259,9 @@ in use, so the new user could not open all files.
 {{- if and (or .Values.ingress.enabled .Values.tlsRoute.enabled .Values.callerCertificate.issuerRef) (eq (include "warren-gateway.hosts" .) "[]") }}
 {{- fail "ingress, tlsRoute and callerCertificate.issuerRef require a host name in publicUrl or config.aliases" }}
 {{- end }}
+{{- if and (.Values.config.acme).enabled (not .Values.callers.host) }}
+{{- fail "config.acme requires callers.host, because a public CA cannot validate the name of a Service" }}
+{{- end }}
 {{- $callers := .Values.callers }}
 {{- $services := include "warren-gateway.callerServices" . | fromJsonArray }}
 {{- $firstDedicated := int $callers.firstDedicatedPort }}{{ $lastDedicated := int $callers.lastDedicatedPort }}

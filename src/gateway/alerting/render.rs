@@ -214,7 +214,7 @@ fn describe_next_step(fired: &FiredAlert, group: &str) -> String {
         return format!("{advice}.");
     }
     if fired.alert.kind == AlertKind::CertificateExpiring {
-        return "For the caller certificate, replace the `caller_cert` and `caller_key` files. For the gateway certificate, check the gateway's log for renewal errors. For the CA certificate, rotate the CA.".to_owned();
+        return "For the caller certificate, replace the `caller_cert` and `caller_key` files, or fix the cause of the `acme_failed` condition. For the gateway certificate, check the gateway's log for renewal errors. For the CA certificate, rotate the CA.".to_owned();
     }
     // A newer peer gateway reported a condition that this one does not know.
     format!("Run `warren groups status {group}`.")

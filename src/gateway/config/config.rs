@@ -35,12 +35,14 @@ use warren_net::{
 };
 pub use warren_store::StoreLocation;
 
+mod acme;
 mod advertised_host;
 mod install;
 pub mod notify;
 mod oidc;
 mod values;
 
+pub use acme::AcmeConfig;
 pub use advertised_host::ConfigWarning;
 pub use install::{AgentUrl, InstallConfig};
 pub use oidc::{OidcConfig, RoleRule};
@@ -87,6 +89,7 @@ config_section! {
         pub caller_cert: Option<PathBuf>,
         /// Private key for `caller_cert`. Default: Same file as `caller_cert`.
         pub caller_key: Option<PathBuf>,
+        pub acme: AcmeConfig,
         /// URL that [peer gateways](../guides/gateways.md) use to reach this specific gateway.
         /// Default: Same as `public_url`.
         pub internal_url: Option<PublicUrl>,
@@ -556,6 +559,9 @@ impl GatewayConfig {
         }
         self.notify = notify::collect_receivers(root, &self.notify_sections);
         self.check_domain_conflicts(root);
+        if let Some(conflict) = self.find_acme_conflict() {
+            root.report("acme.enabled", conflict);
+        }
     }
 
     /// Rejects a `domain` in which a resource's hostname could equal one of the gateway's own.

@@ -64,6 +64,7 @@ use warren_proxy::{
 use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, with_cached_reads};
 use warren_tunnel::Budget;
 
+mod acme;
 mod advertised_urls;
 mod alerts;
 mod background;
@@ -75,6 +76,7 @@ mod public_certificate;
 mod tests;
 mod usage;
 
+use acme::AcmeTask;
 use advertised_urls::UrlAdvertisement;
 pub use handover::GatewayHandover;
 use public_certificate::PublicCertificate;
@@ -143,6 +145,7 @@ pub struct Gateway {
     server: Arc<MainListener>,
     handover: GatewayHandover,
     advertisement: UrlAdvertisement,
+    acme: AcmeTask,
     components: GatewayComponents,
     store_sync: StoreSync,
     monitor: StoreMonitor,
@@ -299,6 +302,8 @@ impl Gateway {
         with_cached_reads(Box::pin(store_sync.sync_once())).await?;
         with_cached_reads(Box::pin(components.control.load_all())).await?;
         components.ingress.load_dedicated_ports().await;
+        let acme = AcmeTask::new(&config, &components);
+        acme.load_at_startup().await;
         if store.is_shared() && !is_hot_restart {
             match store.gateways().heartbeat(&components.record).await {
                 // The heartbeat task registers the gateway when the store recovers.
@@ -318,6 +323,7 @@ impl Gateway {
             server,
             handover,
             advertisement,
+            acme,
             components,
             store_sync,
             monitor,
@@ -385,6 +391,7 @@ impl Gateway {
             server,
             handover,
             advertisement,
+            acme,
             components,
             store_sync,
             monitor,
@@ -407,6 +414,7 @@ impl Gateway {
         let owner_tasks = [
             apply_file::run(admin.clone(), applying).boxed(),
             publish_ca::run(admin).boxed(),
+            acme.run().boxed(),
             AgentMonitor::new(
                 registry.clone(),
                 store.clone(),
@@ -827,7 +835,9 @@ impl GatewayComponents {
     ) -> Result<Arc<MainListener>, TlsError> {
         let context = self.admin_context(config);
         let key = self.certificate.key.clone();
-        let tls = tls::gateway_server_config(key, self.state.trust.clone(), ALPN)?;
+        let mut alpn = ALPN.to_vec();
+        alpn.extend(config.acme.enabled.then_some(public_certificate::ACME_ALPN));
+        let tls = tls::gateway_server_config(key, self.state.trust.clone(), &alpn)?;
         let tls = self.public_certificate.add_to(tls, &self.certificate);
         let limits = ListenerLimits {
             max_connections: config.limits.connections,

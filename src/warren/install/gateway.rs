@@ -347,6 +347,7 @@ fn make_paths_absolute(settings: &mut Value) {
         "/store_password_file",
         "/operator_key_file",
         "/otlp/ca",
+        "/acme/ca",
     ];
     for path in paths {
         if let Some(Value::String(path)) = settings.pointer_mut(path) {

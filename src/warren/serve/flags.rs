@@ -150,6 +150,11 @@ pub(crate) struct GatewaySettings {
     #[arg(long, env = "WARREN_WEBSOCKET_TRANSPORT", help_heading = "TLS")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) websocket_transport: bool,
+    /// Get and renew a public certificate from Let's Encrypt, and accept its terms of service. The
+    /// CA must be able to reach the gateway on port 443
+    #[arg(long, env = "WARREN_ACME", help_heading = "TLS", value_parser = clap::builder::BoolishValueParser::new())]
+    #[serde(rename = "acme.enabled", skip_serializing_if = "std::ops::Not::not")]
+    pub(super) acme: bool,
     /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come
     /// from a public CA and is reloaded when the file changes
     #[arg(

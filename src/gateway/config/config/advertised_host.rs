@@ -15,6 +15,11 @@ pub enum ConfigWarning {
          {host}; to allow that, set ingress.host"
     )]
     LoopbackPorts { address: IpAddr, host: String },
+    #[error(
+        "a public ACME CA connects to port 443, and TLS must end at the gateway; make sure that port \
+         443 of {0} is passed through to it"
+    )]
+    AcmeUnreachable(String),
 }
 
 impl GatewayConfig {
@@ -63,7 +68,7 @@ impl GatewayConfig {
 
     /// Returns whether callers get a certificate that the gateway's own CA has not issued.
     pub fn has_public_certificate(&self) -> bool {
-        self.caller_certificate.is_some()
+        self.caller_certificate.is_some() || self.acme.enabled
     }
 
     /// Returns the combinations of settings that are unlikely to work.
@@ -73,6 +78,10 @@ impl GatewayConfig {
         let host = self.effective_advertised_host();
         if address.is_loopback() && !is_loopback(&host) {
             warnings.push(ConfigWarning::LoopbackPorts { address, host });
+        }
+        let url = self.url();
+        if self.acme.enabled && (url.port() != 443 || self.websocket_transport) {
+            warnings.push(ConfigWarning::AcmeUnreachable(url.host().to_owned()));
         }
         warnings
     }
@@ -125,6 +134,7 @@ mod tests {
             ("", 0),
             ("public_url: 'https://gw.example'", 1),
             ("advertised_host: a.example, ingress: {host: 0.0.0.0}", 0),
+            ("public_url: 'https://a:8443', acme: {enabled: true}", 2),
         ] {
             assert_eq!(parse(keys).warnings().len(), count, "{keys}");
         }

@@ -1,0 +1,3 @@
+# refused: config.acme requires callers.host
+publicUrl: https://gateway.example.com
+config: {acme: {enabled: true}}

@@ -1,0 +1,295 @@
+//! Gets and renews the public certificate with ACME, for all gateways that share a store.
+//!
+//! ```text
+//! take the lease ─▶ create an order ─▶ publish its challenges ─▶ wait until every gateway has them
+//!                ─▶ the CA validates them at any gateway ─▶ save the certificate or the error
+//! ```
+//! The shared state is one setting, which changes by compare-and-swap. Each gateway presents the
+//! certificate and the challenges that it last read. Private keys are encrypted with the row key,
+//! which a rotation of the operator key does not change.
+
+use std::{
+    error::Error,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use parking_lot::Mutex;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use thiserror::Error;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+use warren_core::{
+    group::timing::Timing,
+    id::GatewayId,
+    message_formatting::{error_chain, truncate},
+    status::ConditionKind,
+};
+use warren_gateway_config::config::{AcmeConfig, GatewayConfig};
+use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsError};
+use warren_proxy::registry::Registry;
+use warren_store::{
+    Store, StoreError, Table,
+    clock::{format_timestamp, now_s},
+    with_cached_reads,
+};
+
+use super::{GatewayComponents, PublicCertificate};
+
+mod client;
+mod state;
+
+use client::{AcmeOrder, IssuedPem, build_challenge_response};
+use state::{AcmeState, ORDER_TIMEOUT, SealedCertificate};
+
+const STATE_SETTING: &str = "acme";
+const ACCOUNT_KEY_SETTING: &str = "acme_account_key";
+const ACCOUNT_KEY_PURPOSE: &str = "ACME account key";
+const CERTIFICATE_KEY_PURPOSE: &str = "ACME certificate key";
+/// How long an order waits for a peer gateway to load the challenges. One without ACME never does.
+const PEER_TIMEOUT: Duration = Duration::from_secs(20);
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_SWAP_ATTEMPTS: usize = 10;
+/// Maximum size of an error in the store. The ACME server chooses its text.
+const MAX_ERROR_BYTES: usize = 500;
+
+#[derive(Debug, Error)]
+enum AcmeError {
+    #[error(transparent)]
+    Client(#[from] instant_acme::Error),
+    #[error("the ACME server did not complete the order in time")]
+    Timeout,
+    #[error("failed to create the response to a challenge")]
+    Challenge(#[from] rcgen::Error),
+    #[error("the issued certificate is unusable")]
+    Unusable(#[from] TlsError),
+    #[error("the issued certificate is malformed")]
+    Malformed(#[from] IdentityError),
+    #[error("stored setting `{STATE_SETTING}` is corrupt")]
+    CorruptState(#[from] serde_json::Error),
+    #[error("other gateways keep changing the ACME state")]
+    ConcurrentUpdate,
+    #[error(transparent)]
+    Seal(#[from] SealError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl AcmeError {
+    /// Returns the detail of the condition `acme_failed`.
+    fn detail(&self) -> String {
+        truncate(&error_chain(self), MAX_ERROR_BYTES).into_owned()
+    }
+}
+
+/// One gateway's part in ACME. It does nothing unless ACME is enabled.
+#[derive(Debug)]
+pub(super) struct AcmeTask {
+    config: AcmeConfig,
+    names: Vec<String>,
+    /// The key of this gateway's certificate in [`AcmeState::records`].
+    subject: String,
+    gateway: GatewayId,
+    store: Store,
+    row_key: OperatorKey,
+    registry: Registry,
+    certificate: PublicCertificate,
+    /// The stored certificate that is in use.
+    installed: Mutex<Option<SealedCertificate>>,
+}
+
+impl AcmeTask {
+    pub(super) fn new(config: &GatewayConfig, components: &GatewayComponents) -> Self {
+        let names = config.caller_facing_names();
+        Self {
+            config: config.acme.clone(),
+            subject: format!("{} {}", config.acme.directory, names.join(" ")),
+            names,
+            gateway: components.record.id,
+            store: components.state.store.clone(),
+            row_key: components.state.token_key.row_key(),
+            registry: components.registry.clone(),
+            certificate: components.public_certificate.clone(),
+            installed: Mutex::default(),
+        }
+    }
+
+    /// Loads the stored certificate. During an outage, it comes from the local copy of the store.
+    pub(super) async fn load_at_startup(&self) {
+        if self.config.enabled {
+            // `run` tries again, and reports the error.
+            drop(with_cached_reads(Box::pin(self.load())).await);
+        }
+    }
+
+    /// Follows the shared state, and orders a certificate when one is due. Runs until aborted.
+    pub(super) async fn run(self) {
+        if !self.config.enabled {
+            return;
+        }
+        let mut changes = self.store.changes().subscribe(&[Table::Settings]);
+        loop {
+            changes.take().finish();
+            match Box::pin(self.follow_and_renew()).await {
+                // The store has its own conditions, and a concurrent update causes another round.
+                Ok(()) | Err(AcmeError::Store(_) | AcmeError::ConcurrentUpdate) => {}
+                Err(error) => self.set_condition(Some(&error.detail())),
+            }
+            drop(timeout(Timing::current().ca_reload_interval, changes.changed()).await);
+        }
+    }
+
+    async fn follow_and_renew(&self) -> Result<(), AcmeError> {
+        let begin = |state: &mut AcmeState| {
+            state.acknowledge_challenges(self.gateway);
+            state.begin_order(&self.subject, self.gateway, now_s())
+        };
+        if !self.update(begin).await? {
+            return Ok(());
+        }
+        info!(names = %self.names.join(", "), directory = %self.config.directory, "ordering public certificate");
+        let result = timeout(ORDER_TIMEOUT, Box::pin(self.order())).await;
+        let result = result.unwrap_or(Err(AcmeError::Timeout));
+        if let Err(error) = &result {
+            warn!(error = %error.detail(), "failed to order public certificate");
+        }
+        // A CA issues few certificates for the same names, so a store outage must not lose one.
+        let finish = |state: &mut AcmeState| {
+            state.finish_order(&self.subject, self.gateway, &result, now_s())
+        };
+        while let Err(error) = self.update(&finish).await {
+            warn!(
+                error = &error as &dyn Error,
+                "failed to save the result of an ACME order, retrying"
+            );
+            sleep(SAVE_RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn order(&self) -> Result<SealedCertificate, AcmeError> {
+        let account_key = self.load_or_create_account_key().await?;
+        let mut order = AcmeOrder::create(&self.config, account_key, &self.names).await?;
+        let challenges = order.fetch_challenges().await?;
+        if !challenges.is_empty() {
+            self.update(|state| state.publish_challenges(self.gateway, challenges.clone()))
+                .await?;
+            let waited = timeout(PEER_TIMEOUT, self.wait_for_gateways()).await;
+            waited.unwrap_or(Ok(()))?;
+        }
+        let issued = order.complete().await?;
+        self.seal(issued)
+    }
+
+    /// Waits until every live gateway can respond to the challenges.
+    async fn wait_for_gateways(&self) -> Result<(), AcmeError> {
+        let mut waiting = Vec::new();
+        if self.store.is_shared() {
+            waiting = self.store.gateways().list().await?;
+        }
+        loop {
+            let loaded_by = self
+                .update(|state| state.acknowledge_challenges(self.gateway))
+                .await?;
+            waiting.retain(|peer| peer.is_alive() && !loaded_by.contains(&peer.id));
+            if waiting.is_empty() {
+                return Ok(());
+            }
+            sleep(PEER_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn load_or_create_account_key(&self) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
+        let (_, generated) = instant_acme::Key::generate_pkcs8()?;
+        let sealed = self
+            .row_key
+            .seal(ACCOUNT_KEY_PURPOSE, generated.secret_pkcs8_der())?;
+        let settings = self.store.settings();
+        let sealed = settings.get_or_insert(ACCOUNT_KEY_SETTING, &sealed).await?;
+        let key = self.row_key.open(ACCOUNT_KEY_PURPOSE, &sealed)?;
+        Ok(key.to_vec().into())
+    }
+
+    /// Checks that the certificate can be used, and encrypts its key.
+    fn seal(&self, issued: IssuedPem) -> Result<SealedCertificate, AcmeError> {
+        let key = SwappableKey::key_from_pem(&issued.key)?;
+        let validity = SwappableKey::new(&issued.chain, key)?.validity()?;
+        let seconds = |time: SystemTime| {
+            time.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs()
+        };
+        Ok(SealedCertificate {
+            sealed_key: self
+                .row_key
+                .seal(CERTIFICATE_KEY_PURPOSE, issued.key.as_bytes())?,
+            chain_pem: issued.chain,
+            not_before_s: seconds(validity.not_before),
+            not_after_s: seconds(validity.not_after),
+        })
+    }
+
+    /// Loads the shared state, applies `change` to it, and saves it if it has changed.
+    async fn update<T>(&self, change: impl Fn(&mut AcmeState) -> T) -> Result<T, AcmeError> {
+        for _ in 0..MAX_SWAP_ATTEMPTS {
+            let (text, before) = self.load().await?;
+            let mut after = before.clone();
+            let result = change(&mut after);
+            if after == before {
+                return Ok(result);
+            }
+            let changed = serde_json::to_string(&after)?;
+            let settings = self.store.settings();
+            if settings
+                .compare_and_swap(STATE_SETTING, &text, &changed)
+                .await?
+            {
+                return Ok(result);
+            }
+        }
+        Err(AcmeError::ConcurrentUpdate)
+    }
+
+    /// Reads the shared state and puts it into effect. Returns it with its stored text.
+    async fn load(&self) -> Result<(String, AcmeState), AcmeError> {
+        let settings = self.store.settings();
+        let text = match settings.get(STATE_SETTING).await? {
+            Some(text) => text,
+            None => {
+                let empty = serde_json::to_string(&AcmeState::default())?;
+                settings.get_or_insert(STATE_SETTING, &empty).await?
+            }
+        };
+        let state: AcmeState = serde_json::from_str(&text)?;
+        let challenges = state.order.iter().flat_map(|order| &order.challenges);
+        let responses = challenges
+            .map(|(name, digest)| Ok((name.clone(), build_challenge_response(name, digest)?)))
+            .collect::<Result<_, AcmeError>>()?;
+        self.certificate.set_challenges(responses);
+        let record = state.records.get(&self.subject);
+        if let Some(certificate) = record.and_then(|record| record.certificate.as_ref()) {
+            self.install(certificate)?;
+        }
+        self.set_condition(record.and_then(|record| record.error.as_deref()));
+        Ok((text, state))
+    }
+
+    fn install(&self, certificate: &SealedCertificate) -> Result<(), AcmeError> {
+        let mut installed = self.installed.lock();
+        if installed.as_ref() != Some(certificate) {
+            let key = self
+                .row_key
+                .open(CERTIFICATE_KEY_PURPOSE, &certificate.sealed_key)?;
+            self.certificate
+                .install(&certificate.chain_pem, &String::from_utf8_lossy(&key))?;
+            info!(expires = %format_timestamp(certificate.not_after_s), "public certificate installed");
+            *installed = Some(certificate.clone());
+        }
+        Ok(())
+    }
+
+    fn set_condition(&self, error: Option<&str>) {
+        let conditions = self.registry.health().gateway_conditions();
+        conditions.set(ConditionKind::AcmeFailed, error);
+    }
+}
