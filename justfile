@@ -140,11 +140,12 @@ e2e *args:
 test-deb: build-debug
     packaging/deb/test-package
 
-# Test the installer and the deployment guide under systemd (root)
+# Test the installer and the production guide under systemd (root)
 [group("end-to-end")]
 test-systemd: build-debug
     packaging/systemd/test-install
-    packaging/systemd/test-deploy-guide
+    packaging/systemd/test-production-guide
+    packaging/systemd/test-updates
 
 # Test the image and the Compose file on Docker
 [group("end-to-end")]

@@ -105,6 +105,8 @@ impl HostState {
             paths.ca(),
             paths.token(),
             paths.site_key(),
+            paths.operator_key(),
+            paths.store_password(),
             paths.unit_file(),
             paths.drop_in_file(),
             paths.sysusers_file(),

@@ -13,6 +13,8 @@ use warren_gateway::{
     GatewayConfig,
     config::{GatewayOverrides, StoreLocation},
 };
+use warren_net::text_file;
+use zeroize::Zeroizing;
 
 use super::{
     apply::{PlanExecutor, ServiceReadyFile},
@@ -42,7 +44,8 @@ pub(crate) enum GatewayServiceCommand {
     /// Install the gateway as a systemd service, start it and wait until it is ready
     ///
     /// Creates the `warren` user, writes your settings to /etc/warren/gateway.yaml, and installs
-    /// the binary and a hardened systemd unit.
+    /// the binary and a hardened systemd unit. An operator key or a store password in a home
+    /// directory or a temporary directory is copied to /etc/warren.
     ///
     /// Run the command again to upgrade or repair the installation. The gateway's keys, database
     /// and existing settings are preserved. Changing an existing setting requires --force.
@@ -199,6 +202,10 @@ fn print_install_result(
     let ca = ready_field(|ready| &ready.ca);
     let token = ready_field(|ready| &ready.token);
     let text = match (url, ca, token) {
+        (Some(url), _, Some(token)) if !Path::new(token).exists() => format!(
+            "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nThe admin token is on the first gateway of this store.",
+            paths.config().display()
+        ),
         (Some(url), Some(ca), Some(token)) => format!(
             "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}",
             paths.config().display()
@@ -300,6 +307,7 @@ pub(super) fn merge_settings(
     );
     flags.apply_to(&mut incoming);
     make_paths_absolute(&mut incoming);
+    let secret_copies = copy_hidden_secrets(paths, &mut incoming)?;
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
     if incoming["store"].as_str().is_some_and(has_password) {
@@ -335,7 +343,31 @@ pub(super) fn merge_settings(
         data_dir: checked.data_dir,
         ca: None,
         site_key: None,
+        secret_copies,
     })
+}
+
+/// Reads the secret files that the service could not access, such as those in a home directory,
+/// and makes `settings` refer to their copies.
+fn copy_hidden_secrets(
+    paths: &InstallPaths,
+    settings: &mut Value,
+) -> anyhow::Result<Vec<(PathBuf, Zeroizing<String>)>> {
+    let mut copies = Vec::new();
+    for (key, copy) in [
+        ("/operator_key_file", paths.operator_key()),
+        ("/store_password_file", paths.store_password()),
+    ] {
+        if let Some(Value::String(path)) = settings.pointer_mut(key)
+            && plan::is_hidden_from_service(Path::new(path))
+        {
+            let text = text_file::read(Path::new(path));
+            let text = text.with_context(|| format!("failed to read `{path}`"))?;
+            *path = copy.display().to_string();
+            copies.push((copy, Zeroizing::new(text)));
+        }
+    }
+    Ok(copies)
 }
 
 /// Makes paths absolute, because the service has a different working directory.
@@ -417,7 +449,7 @@ mod tests {
     #[test]
     fn relative_paths_are_made_absolute() {
         let flags = GatewayOverrides::default()
-            .with(json!({"store": "sqlite:own.db", "operator_key_file": "key"}));
+            .with(json!({"store": "sqlite:own.db", "caller_cert": "key"}));
         let text = merged_settings(flags, None).text;
         let cwd = std::env::current_dir().unwrap();
         for part in [
@@ -426,6 +458,25 @@ mod tests {
         ] {
             assert!(text.contains(&part), "{part} in {text}");
         }
+    }
+
+    #[test]
+    fn only_secrets_that_the_service_cannot_access_are_copied() {
+        let key = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        std::fs::write(&key, "hush").unwrap();
+        let flags = GatewayOverrides::default().with(json!({
+            "store": "postgres://warren@db/warren",
+            "store_password_file": "/run/secrets/db",
+            "operator_key_file": key.path(),
+        }));
+        let settings = merged_settings(flags, None);
+        let copy = "/etc/warren/gateway.operator-key";
+        assert_eq!(
+            settings.secret_copies,
+            [(copy.into(), Zeroizing::new("hush".to_owned()))]
+        );
+        assert!(settings.text.contains(copy), "{}", settings.text);
+        assert!(settings.text.contains("/run/secrets/db"));
     }
 
     #[test]

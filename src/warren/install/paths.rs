@@ -99,6 +99,14 @@ impl InstallPaths {
         self.file_with_extension("site-key")
     }
 
+    pub(super) fn operator_key(&self) -> PathBuf {
+        self.file_with_extension("operator-key")
+    }
+
+    pub(super) fn store_password(&self) -> PathBuf {
+        self.file_with_extension("store-password")
+    }
+
     /// Returns the name of the service user. Each instance has its own, so that a compromised
     /// instance cannot read the keys of another customer's instance.
     pub(super) fn user(&self) -> String {

@@ -194,10 +194,7 @@ fn check_preconditions(
     host: &HostState,
 ) -> Result<(), CliError> {
     let data_dir = &options.settings.data_dir;
-    if ["/home", "/root", "/run/user", "/tmp", "/var/tmp"]
-        .iter()
-        .any(|hidden| data_dir.starts_with(hidden))
-    {
+    if is_hidden_from_service(data_dir) {
         let message = format!(
             "the service cannot access `{}`; choose a --data-dir that is not in a home directory or a temporary directory",
             data_dir.display()
@@ -277,6 +274,11 @@ fn check_preconditions(
             paths.ca().display()
         ));
     }
+    for (path, text) in &options.settings.secret_copies {
+        if has_other_content(host, path, text) {
+            changes.push(format!("{}: different content", path.display()));
+        }
+    }
     match changes.as_slice() {
         [] => Ok(()),
         changes => {
@@ -291,6 +293,18 @@ fn check_preconditions(
             ))
         }
     }
+}
+
+/// Returns whether the systemd unit's sandbox hides `path`.
+pub(super) fn is_hidden_from_service(path: &Path) -> bool {
+    ["/home", "/root", "/run/user", "/tmp", "/var/tmp"]
+        .iter()
+        .any(|hidden| path.starts_with(hidden))
+}
+
+fn has_other_content(host: &HostState, path: &Path, text: &str) -> bool {
+    let installed = host.files.get(path);
+    installed.is_some_and(|file| file.content != text.as_bytes())
 }
 
 fn has_other_site_key(paths: &InstallPaths, options: &InstallOptions, host: &HostState) -> bool {
@@ -387,6 +401,15 @@ fn plan_config_files(
         ) {
             plan.changes
                 .push(format!("wrote site key {}", paths.site_key().display()));
+        }
+    }
+    for (path, text) in &options.settings.secret_copies {
+        if has_other_content(host, path, text) {
+            plan.back_up(path, host);
+        }
+        let content = FileContent::Secret(text.to_string());
+        if plan_write(host, plan, path, 0o600, FileOwner::Service, content) {
+            plan.changes.push(format!("wrote {}", path.display()));
         }
     }
     let text = options.settings.text.clone();

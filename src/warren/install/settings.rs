@@ -39,6 +39,12 @@ pub(super) struct MergedSettings {
     pub(super) ca: Option<Vec<u8>>,
     /// The contents of the `--site-key` file.
     pub(super) site_key: Option<Zeroizing<String>>,
+    /// The path and contents of the copy of each secret file that the service could not access.
+    #[cfg_attr(
+        all(windows, not(test)),
+        expect(dead_code, reason = "only a gateway has them")
+    )]
+    pub(super) secret_copies: Vec<(PathBuf, Zeroizing<String>)>,
 }
 
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.
@@ -111,6 +117,7 @@ pub(super) fn merge_settings(
         data_dir: checked.data_dir,
         ca,
         site_key,
+        secret_copies: Vec::new(),
     })
 }
 
