@@ -122,7 +122,7 @@ fn gateways_share_a_certificate_renew_it_and_keep_it_when_that_fails() {
         )
     };
     let pebble = Pebble::start(dir, balanced);
-    let start_gateway = |index: usize| {
+    let start_with = |index: usize, flags: &[&str]| {
         let home = dir.join(format!("gateway-{index}"));
         let config = json!({
             "data_dir": home.join("data"),
@@ -137,16 +137,17 @@ fn gateways_share_a_certificate_renew_it_and_keep_it_when_that_fails() {
         });
         let file = dir.join("gateway.json");
         fs::write(&file, config.to_string()).unwrap();
-        let args = ["gateway", "--acme", "--config", file.to_str().unwrap()];
+        let args = [&["gateway", "--config", file.to_str().unwrap()], flags].concat();
         let mut gateway = Process::start(
             "gateway",
             &home,
-            &args.map(String::from),
+            &Vec::from_iter(args.into_iter().map(String::from)),
             &LaunchEnv::default(),
         );
         gateway.wait_ready();
         gateway
     };
+    let start_gateway = |index| start_with(index, &["--acme"]);
     let wait_for_condition = |gateway: &mut Process, expected: f64| {
         let mut is_expected = || gateway.metric("warren_condition", "acme_failed") == expected;
         let seen = poll_until(TIMEOUT, || is_expected().then_some(()));
@@ -182,6 +183,20 @@ fn gateways_share_a_certificate_renew_it_and_keep_it_when_that_fails() {
         wait_for_condition(gateway, 1.0);
     }
     let kept = wait_for_certificate(&gateways[0], &[]);
+
+    // While no order succeeds, a gateway with another name presents the previous certificate.
+    gateways[1].kill();
+    gateways[1] = start_with(1, &["--acme", "--advertised-host", "other.example.com"]);
+    assert_eq!(public_certificate(second).as_ref(), Some(&kept));
+    wait_for_condition(&mut gateways[1], 1.0);
+
+    // A gateway without ACME is reported.
+    gateways[1].kill();
+    gateways[1] = start_with(1, &[]);
+    wait_for_condition(&mut gateways[1], 1.0);
+    assert_eq!(public_certificate(second), None);
+    gateways[1].kill();
+    gateways[1] = start_gateway(1);
 
     let _balancer = start_balancer();
     wait_for_certificate(&gateways[0], &kept);

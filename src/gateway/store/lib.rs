@@ -144,6 +144,15 @@ impl Store {
     pub const fn is_shared(&self) -> bool {
         !self.database.is_sqlite()
     }
+
+    /// Returns the Unix time in seconds by the database's clock, on which all gateways agree.
+    pub async fn now_s(&self) -> Result<u64> {
+        let query = format!("SELECT {} AS now_s", self.database.unix_time_sql());
+        let now_s = db::sql("read the time", query)
+            .fetch_optional(&self.database, |row| row.number("now_s"))
+            .await?;
+        Ok(now_s.unwrap_or_default())
+    }
 }
 
 #[cfg(test)]

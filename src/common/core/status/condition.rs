@@ -295,8 +295,8 @@ condition_kinds! {
             "callers cannot verify its public certificate",
             "install a certificate that is valid now and covers the names that are shown";
         AcmeFailed: Warning "acme_failed", "cannot get or renew its public certificate",
-            "check that the CA can reach this gateway's host name on port 443; the previous certificate stays in \
-             use, and the gateway keeps retrying";
+            "fix the reported cause; the gateway must reach the CA, and the CA must reach it on port 443; a failed \
+             order is retried within an hour";
         RolloutStopped: Warning "rollout_stopped", "has stopped updating agents to a version",
             "find out why the update failed, then set that version again or another one",
             "warren updates status";

@@ -16,22 +16,22 @@ use std::{
 use parking_lot::Mutex;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use thiserror::Error;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use warren_core::{
     group::timing::Timing,
     id::GatewayId,
     message_formatting::{error_chain, truncate},
+    net::destination::without_final_dot,
     status::ConditionKind,
 };
-use warren_gateway_config::config::{AcmeConfig, GatewayConfig};
-use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsError};
-use warren_proxy::registry::Registry;
-use warren_store::{
-    Store, StoreError, Table,
-    clock::{format_timestamp, now_s},
-    with_cached_reads,
+use warren_gateway_config::{
+    config::{AcmeConfig, GatewayConfig},
+    setup::{CertificateProblem, check_certificate},
 };
+use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsError, Validity};
+use warren_proxy::registry::Registry;
+use warren_store::{Store, StoreError, Table, clock::format_timestamp, with_cached_reads};
 
 use super::{GatewayComponents, PublicCertificate};
 
@@ -49,6 +49,10 @@ const CERTIFICATE_KEY_PURPOSE: &str = "ACME certificate key";
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a gateway without ACME checks whether its peers have stopped using it.
+const PEER_USE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How far the CA's clock may be ahead of the gateway's.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 const MAX_SWAP_ATTEMPTS: usize = 10;
 /// Maximum size of an error in the store. The ACME server chooses its text.
 const MAX_ERROR_BYTES: usize = 500;
@@ -65,6 +69,8 @@ enum AcmeError {
     Unusable(#[from] TlsError),
     #[error("the issued certificate is malformed")]
     Malformed(#[from] IdentityError),
+    #[error("callers would reject the issued certificate")]
+    Rejected(#[from] CertificateProblem),
     #[error("stored setting `{STATE_SETTING}` is corrupt")]
     CorruptState(#[from] serde_json::Error),
     #[error("other gateways keep changing the ACME state")]
@@ -82,11 +88,13 @@ impl AcmeError {
     }
 }
 
-/// One gateway's part in ACME. It does nothing unless ACME is enabled.
+/// One gateway's part in ACME.
 #[derive(Debug)]
 pub(super) struct AcmeTask {
     config: AcmeConfig,
     names: Vec<String>,
+    /// The host of the public URL, which is one of the names.
+    host: String,
     /// The key of this gateway's certificate in [`AcmeState::records`].
     subject: String,
     gateway: GatewayId,
@@ -105,6 +113,7 @@ impl AcmeTask {
             config: config.acme.clone(),
             subject: format!("{} {}", config.acme.directory, names.join(" ")),
             names,
+            host: without_final_dot(config.url().host()).to_owned(),
             gateway: components.record.id,
             store: components.state.store.clone(),
             row_key: components.state.token_key.row_key(),
@@ -124,30 +133,52 @@ impl AcmeTask {
 
     /// Follows the shared state, and orders a certificate when one is due. Runs until aborted.
     pub(super) async fn run(self) {
-        if !self.config.enabled {
+        let may_need_acme = self.store.is_shared() && self.certificate.validity().is_none();
+        if !self.config.enabled && !may_need_acme {
             return;
         }
         let mut changes = self.store.changes().subscribe(&[Table::Settings]);
         loop {
             changes.take().finish();
-            match Box::pin(self.follow_and_renew()).await {
+            let (result, interval) = if self.config.enabled {
+                let result = Box::pin(self.follow_and_renew()).await;
+                (result, Timing::current().ca_reload_interval)
+            } else {
+                (self.report_use_by_peers().await, PEER_USE_INTERVAL)
+            };
+            match result {
                 // The store has its own conditions, and a concurrent update causes another round.
                 Ok(()) | Err(AcmeError::Store(_) | AcmeError::ConcurrentUpdate) => {}
                 Err(error) => self.set_condition(Some(&error.detail())),
             }
-            drop(timeout(Timing::current().ca_reload_interval, changes.changed()).await);
+            drop(timeout(interval, changes.changed()).await);
         }
     }
 
+    /// Raises a condition if callers of this host expect the certificate that only peers present.
+    async fn report_use_by_peers(&self) -> Result<(), AcmeError> {
+        let mut is_used = false;
+        if let Some(text) = self.store.settings().get(STATE_SETTING).await? {
+            let state: AcmeState = serde_json::from_str(&text)?;
+            is_used = state.is_used_for(&self.host, self.store.now_s().await?);
+        }
+        let detail =
+            "other gateways use ACME for this host name, but this one does not; set acme.enabled";
+        self.set_condition(is_used.then_some(detail));
+        Ok(())
+    }
+
     async fn follow_and_renew(&self) -> Result<(), AcmeError> {
+        let now_s = self.store.now_s().await?;
         let begin = |state: &mut AcmeState| {
             state.acknowledge_challenges(self.gateway);
-            state.begin_order(&self.subject, self.gateway, now_s())
+            state.begin_order(&self.subject, self.gateway, now_s)
         };
         if !self.update(begin).await? {
             return Ok(());
         }
         info!(names = %self.names.join(", "), directory = %self.config.directory, "ordering public certificate");
+        let started = Instant::now();
         let result = timeout(ORDER_TIMEOUT, Box::pin(self.order())).await;
         let result = result.unwrap_or(Err(AcmeError::Timeout));
         if let Err(error) = &result {
@@ -155,7 +186,8 @@ impl AcmeTask {
         }
         // A CA issues few certificates for the same names, so a store outage must not lose one.
         let finish = |state: &mut AcmeState| {
-            state.finish_order(&self.subject, self.gateway, &result, now_s())
+            let end_s = now_s + started.elapsed().as_secs();
+            state.finish_order(&self.subject, self.gateway, &result, end_s);
         };
         while let Err(error) = self.update(&finish).await {
             warn!(
@@ -170,7 +202,9 @@ impl AcmeTask {
     async fn order(&self) -> Result<SealedCertificate, AcmeError> {
         let account_key = self.load_or_create_account_key().await?;
         let mut order = AcmeOrder::create(&self.config, account_key, &self.names).await?;
-        let challenges = order.fetch_challenges().await?;
+        let mut challenges = order.fetch_challenges().await?;
+        // The server chooses these names, and every gateway must be able to load them.
+        challenges.retain(|name, _| self.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
         if !challenges.is_empty() {
             self.update(|state| state.publish_challenges(self.gateway, challenges.clone()))
                 .await?;
@@ -212,8 +246,7 @@ impl AcmeTask {
 
     /// Checks that the certificate can be used, and encrypts its key.
     fn seal(&self, issued: IssuedPem) -> Result<SealedCertificate, AcmeError> {
-        let key = SwappableKey::key_from_pem(&issued.key)?;
-        let validity = SwappableKey::new(&issued.chain, key)?.validity()?;
+        let validity = check_issued(&issued, &self.names, SystemTime::now())?;
         let seconds = |time: SystemTime| {
             time.duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
@@ -261,15 +294,15 @@ impl AcmeTask {
             }
         };
         let state: AcmeState = serde_json::from_str(&text)?;
+        if let Some(certificate) = state.certificate(&self.subject, &self.host) {
+            self.install(certificate)?;
+        }
         let challenges = state.order.iter().flat_map(|order| &order.challenges);
         let responses = challenges
             .map(|(name, digest)| Ok((name.clone(), build_challenge_response(name, digest)?)))
             .collect::<Result<_, AcmeError>>()?;
         self.certificate.set_challenges(responses);
         let record = state.records.get(&self.subject);
-        if let Some(certificate) = record.and_then(|record| record.certificate.as_ref()) {
-            self.install(certificate)?;
-        }
         self.set_condition(record.and_then(|record| record.error.as_deref()));
         Ok((text, state))
     }
@@ -291,5 +324,43 @@ impl AcmeTask {
     fn set_condition(&self, error: Option<&str>) {
         let conditions = self.registry.health().gateway_conditions();
         conditions.set(ConditionKind::AcmeFailed, error);
+    }
+}
+
+/// Checks that callers would accept a new certificate, before it replaces the previous one.
+fn check_issued(
+    issued: &IssuedPem,
+    names: &[String],
+    now: SystemTime,
+) -> Result<Validity, AcmeError> {
+    let key = SwappableKey::key_from_pem(&issued.key)?;
+    let certificate = SwappableKey::new(&issued.chain, key)?;
+    let validity = certificate.validity()?;
+    let soon = validity.not_before.clamp(now, now + MAX_CLOCK_SKEW);
+    check_certificate(&certificate, names, soon)?;
+    Ok(validity)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn issued_certificate_must_be_valid_now_and_have_every_name() {
+        let generated = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+        let issued = IssuedPem {
+            chain: generated.cert.pem(),
+            key: generated.signing_key.serialize_pem(),
+        };
+        let check = |name: &str, now| check_issued(&issued, &[name.to_owned()], now);
+        let validity = check("a.example", SystemTime::now()).unwrap();
+        assert!(check("a.example", validity.not_before - MAX_CLOCK_SKEW).is_ok());
+        for (name, now) in [
+            ("b.example", SystemTime::now()),
+            ("a.example", validity.not_before - 2 * MAX_CLOCK_SKEW),
+            ("a.example", validity.not_after + Duration::from_secs(1)),
+        ] {
+            assert!(matches!(check(name, now), Err(AcmeError::Rejected(_))));
+        }
     }
 }

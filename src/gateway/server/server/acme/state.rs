@@ -1,6 +1,6 @@
 //! What the gateways of a store share about ACME, and the decision to order a certificate.
 //!
-//! Times are Unix seconds.
+//! Times are Unix seconds by the store's clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +18,8 @@ pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(120);
 const ORDER_LEASE_S: u64 = ORDER_TIMEOUT.as_secs() + 60;
 /// Stays within Let's Encrypt's limit of five failed validations per hour.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(120), Duration::from_secs(3_600));
+/// No lease or backoff lasts this long, so a later end was computed while the clock was wrong.
+const MAX_WAIT_S: u64 = 2 * 3_600;
 /// How long a record is kept after its certificate has expired and its last retry was due.
 const RECORD_RETENTION_S: u64 = 7 * 86_400;
 
@@ -61,13 +63,36 @@ pub(super) struct OrderLease {
 }
 
 impl AcmeState {
+    /// Returns the certificate to present. Until `subject` has one, that is the latest one for
+    /// `host`, so that a change of the other names or of the CA does not lock callers out.
+    pub(super) fn certificate(&self, subject: &str, host: &str) -> Option<&SealedCertificate> {
+        let own = self.records.get(subject);
+        let own = own.and_then(|record| record.certificate.as_ref());
+        let others = self.records_for(host);
+        let others = others.filter_map(|record| record.certificate.as_ref());
+        own.or_else(|| others.max_by_key(|certificate| certificate.not_after_s))
+    }
+
+    /// Returns whether any gateway uses ACME for `host`, or did until recently.
+    pub(super) fn is_used_for(&self, host: &str, now_s: u64) -> bool {
+        self.records_for(host).any(|it| !it.is_unused(now_s))
+    }
+
+    fn records_for(&self, host: &str) -> impl Iterator<Item = &CertificateRecord> {
+        self.records
+            .iter()
+            .filter(move |(subject, _)| subject.split(' ').any(|name| name == host))
+            .map(|(_, record)| record)
+    }
+
     /// Takes the lease for `gateway` if an order is due, and returns whether it did. The backoff
     /// starts here, so it also applies to a gateway that crashes during each order.
     pub(super) fn begin_order(&mut self, subject: &str, gateway: GatewayId, now_s: u64) -> bool {
-        let is_held = |order: &OrderLease| order.gateway != gateway && now_s < order.expires_s;
+        let waits_for = |end_s: u64| now_s < end_s && end_s < now_s + MAX_WAIT_S;
+        let is_held = |order: &OrderLease| order.gateway != gateway && waits_for(order.expires_s);
+        let is_early = |it: &CertificateRecord| now_s < it.renew_s() || waits_for(it.retry_s);
         let record = self.records.get(subject);
-        let due_s = record.map_or(0, CertificateRecord::due_s);
-        if now_s < due_s || self.order.as_ref().is_some_and(is_held) {
+        if record.is_some_and(is_early) || self.order.as_ref().is_some_and(is_held) {
             return false;
         }
         let record = self.records.entry(subject.to_owned()).or_default();
@@ -113,8 +138,10 @@ impl AcmeState {
         record.error = result.as_ref().err().map(AcmeError::detail);
         if let Ok(certificate) = result {
             record.certificate = Some(certificate.clone());
-            record.attempts = 0;
-            // With a wrong clock, every new certificate would be due at once.
+            // With a wrong clock, every new certificate is due at once, and the delay must grow.
+            if now_s < record.renew_s() {
+                record.attempts = 0;
+            }
             record.retry_s = now_s + record.retry_delay_s();
         }
     }
@@ -122,10 +149,9 @@ impl AcmeState {
 
 impl CertificateRecord {
     /// A certificate is renewed when a third of its lifetime is left.
-    fn due_s(&self) -> u64 {
+    fn renew_s(&self) -> u64 {
         let certificate = self.certificate.as_ref();
-        let renew_s = certificate.map_or(0, |it| it.not_after_s - it.lifetime_s() / 3);
-        renew_s.max(self.retry_s)
+        certificate.map_or(0, |it| it.not_after_s - it.lifetime_s() / 3)
     }
 
     /// The delay leaves time for several attempts before a short-lived certificate expires.
@@ -153,6 +179,39 @@ mod tests {
 
     const DAY_S: u64 = 86_400;
 
+    fn certificate_for_90_days() -> SealedCertificate {
+        SealedCertificate {
+            chain_pem: String::new(),
+            sealed_key: String::new(),
+            not_before_s: 0,
+            not_after_s: 90 * DAY_S,
+        }
+    }
+
+    #[test]
+    fn certificates_that_are_due_at_once_do_not_reset_the_backoff() {
+        let gateway = GatewayId::from_random(1);
+        let mut state = AcmeState::default();
+        let minutes = (0..60).filter(|minute| {
+            let now_s = 70 * DAY_S + minute * 60;
+            let has_begun = state.begin_order("a", gateway, now_s);
+            if has_begun {
+                state.finish_order("a", gateway, &Ok(certificate_for_90_days()), now_s);
+            }
+            has_begun
+        });
+        assert_eq!(Vec::from_iter(minutes), [0, 4, 12, 28]);
+    }
+
+    #[test]
+    fn order_while_the_clock_was_ahead_does_not_block_later_ones() {
+        let [first, second] = [1, 2].map(GatewayId::from_random);
+        let mut state = AcmeState::default();
+        assert!(state.begin_order("a", first, 1_000 * DAY_S));
+        assert!(state.begin_order("a", second, DAY_S));
+        assert!(!state.begin_order("a", first, DAY_S + 1));
+    }
+
     #[test]
     fn failing_orders_stay_within_the_rate_limit_even_if_the_gateway_crashes() {
         let gateway = GatewayId::from_random(1);
@@ -175,12 +234,7 @@ mod tests {
     #[test]
     fn certificate_is_renewed_after_two_thirds_and_kept_if_that_fails() {
         let gateway = GatewayId::from_random(1);
-        let certificate = SealedCertificate {
-            chain_pem: String::new(),
-            sealed_key: String::new(),
-            not_before_s: 0,
-            not_after_s: 90 * DAY_S,
-        };
+        let certificate = certificate_for_90_days();
         let mut state = AcmeState::default();
         state.finish_order("a", gateway, &Ok(certificate.clone()), 0);
         assert!(!state.begin_order("a", gateway, 60 * DAY_S - 1));
