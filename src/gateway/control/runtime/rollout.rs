@@ -39,10 +39,7 @@ use warren_proxy::{
     metrics::count_agent_updates,
     registry::{ChangedGroups, GroupObservation, Registry},
 };
-use warren_store::{
-    Store, StoreError, Table, audit_writer,
-    clock::{now_ms, now_s},
-};
+use warren_store::{Store, StoreError, Table, audit_writer, clock::now_ms};
 
 use super::Releases;
 
@@ -174,7 +171,14 @@ impl RolloutTask {
         while let Some(transfer) = self.transfers.try_join_next() {
             self.undelivered.extend(transfer.ok().flatten());
         }
-        for (&group, attempt) in self.registry.health().rollout().in_progress() {
+        let rollout = self.registry.health().rollout();
+        if rollout.in_progress().next().is_none() {
+            self.undelivered.clear();
+            return Ok(());
+        }
+        // Another gateway, with another clock, may have started an attempt.
+        let now_s = self.store.now_s().await?;
+        for (&group, attempt) in rollout.in_progress() {
             let observed = self.registry.group(group);
             let report = observed.as_deref();
             let report = report.and_then(|observed| update_report(observed, attempt.agent));
@@ -184,7 +188,7 @@ impl RolloutTask {
             // Nothing will report on an agent that is gone for good.
             let is_gone = self.registry.is_revoked(attempt.agent)
                 || !self.registry.directory().is_stored(group);
-            let outcome = match attempt.judge(report.as_ref(), now_s()) {
+            let outcome = match attempt.judge(report.as_ref(), now_s) {
                 _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
                 None if self.undelivered.contains(&attempt.id) => {
                     Some((UpdateState::Interrupted, "the transfer was interrupted"))
@@ -305,7 +309,7 @@ impl RolloutTask {
             agent,
             customer: self.registry.directory().customer(group),
             version: name.version.clone(),
-            started_s: now_s(),
+            started_s: self.store.now_s().await?,
             state: UpdateState::InProgress,
             reason: String::new(),
         };
