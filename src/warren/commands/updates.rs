@@ -19,8 +19,8 @@ pub(crate) enum UpdatesCommand {
     /// Update agents to a version
     ///
     /// Only agents whose site has pinned a release key take updates. One agent goes first, and each
-    /// group updates one agent at a time. If an agent rolls back, no other gets the version until
-    /// you set it again.
+    /// group updates one agent at a time. A rollback stops its group. It also stops all other
+    /// groups, unless many have already succeeded. To resume, set the version again.
     #[command(disable_version_flag = true)]
     Set {
         /// Version of a signed release in each gateway's release directory, such as 0.2.0

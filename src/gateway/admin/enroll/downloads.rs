@@ -2,8 +2,8 @@
 //!
 //! The site cannot verify the gateway yet, so the command checks the binary's digest instead, and
 //! must not send its registration token. It sends a *download key*, which grants nothing else. That
-//! key keeps strangers from using the gateway's bandwidth, and lets a slow download outlast the
-//! deadline of unauthenticated connections.
+//! key keeps unauthenticated clients from using the gateway's bandwidth, and exempts a slow download
+//! from their connection deadline.
 
 use std::error::Error;
 
