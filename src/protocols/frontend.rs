@@ -10,11 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rustls::ServerConfig;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 use warren_tunnel::SessionStream;
 
@@ -270,7 +266,7 @@ pub(crate) fn timeout_rejection(gateway: &dyn FrontendContext) -> Rejection {
 }
 
 /// Sends an encoded [`Rejection`] and closes the stream.
-pub async fn send_rejection(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), encoded: &[u8]) {
+pub async fn send_rejection(stream: &mut impl ByteStream, encoded: &[u8]) {
     if stream.write_all(encoded).await.is_ok() && stream.flush().await.is_ok() {
         close_gracefully(stream).await;
     }
@@ -278,7 +274,7 @@ pub async fn send_rejection(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), 
 
 /// Shuts the stream down and waits briefly for the client to do the same. Closing a socket that has
 /// unread bytes resets it, and the client would lose the last message.
-pub(crate) async fn close_gracefully(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+pub(crate) async fn close_gracefully(stream: &mut impl ByteStream) {
     let _ = stream.shutdown().await;
     let _ = timeout(
         LINGER_TIMEOUT,

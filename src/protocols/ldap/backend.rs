@@ -2,10 +2,7 @@
 //! account.
 
 use async_trait::async_trait;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream};
 use warren_core::secret_policy::AuthMethod;
 use warren_net::tls::{self, TlsPeer};
 use zeroize::Zeroizing;
@@ -17,7 +14,7 @@ use super::{
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError, ServerError},
-    stream::{ProxyStream, TargetStream},
+    stream::{ByteStream, ProxyStream, TargetStream},
 };
 
 // The agent's own message IDs. The client may reuse them, since these operations have completed by
@@ -167,7 +164,7 @@ async fn negotiate_tls(
 /// Fails if the password's policy refuses the connection, or the directory refuses the bind. The
 /// directory's error is encoded as the response to the client's bind `client_id`.
 pub async fn simple_bind(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
     account: Account<'_>,
     peer: Option<&TlsPeer>,
     client_id: u32,
@@ -193,7 +190,7 @@ pub async fn simple_bind(
 
 /// Sends a request and reads one message.
 async fn exchange(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
     request: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, LoginError> {
     stream.write_all(request).await?;

@@ -2,11 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 use zeroize::Zeroizing;
 
@@ -21,7 +17,7 @@ use crate::{
         TLS_HANDSHAKE, send_rejection,
     },
     rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind},
-    stream::{DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream},
 };
 
 /// Maximum number of requests that a client may send before it binds. The count restarts after
@@ -183,7 +179,7 @@ async fn negotiate_tls(
 /// Fails if the connection breaks, or after sending a Notice of Disconnection for a protocol
 /// violation.
 pub async fn serve_unbound(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &mut impl ByteStream,
     transport: ClientTransport,
 ) -> Result<UnboundOutcome, CodecError> {
     let result = answer_requests(client, transport).await;
@@ -196,7 +192,7 @@ pub async fn serve_unbound(
 }
 
 async fn answer_requests(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &mut impl ByteStream,
     transport: ClientTransport,
 ) -> Result<UnboundOutcome, CodecError> {
     for _ in 0..MAX_UNBOUND_REQUESTS {
@@ -311,7 +307,7 @@ fn preface(id: u32) -> Bytes {
 /// Returns the session if it was opened. Otherwise, sends the rejection as the response to bind
 /// request `id` and closes the connection, so that each connection can try only one token.
 async fn session_or_reject(
-    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    client: &mut impl ByteStream,
     id: u32,
     session: Result<Box<dyn AgentSession>, Rejection>,
 ) -> Option<Box<dyn AgentSession>> {

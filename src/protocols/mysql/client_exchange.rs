@@ -10,6 +10,7 @@ use super::{
     CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, Greeting, HandshakeResponse, MAX_PAYLOAD_LEN,
     NATIVE_PASSWORD_PLUGIN, capability, packet,
 };
+use crate::stream::ByteStream;
 
 /// Tracks the nonce and the sequence ID during one client's login.
 #[derive(Debug)]
@@ -71,7 +72,7 @@ impl ClientExchange {
     /// Fails on an I/O error or an oversized packet.
     pub async fn request_password(
         &mut self,
-        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        stream: &mut impl ByteStream,
         response: &HandshakeResponse,
     ) -> io::Result<String> {
         let password = if is_connector_j(response) {
@@ -94,7 +95,7 @@ impl ClientExchange {
     /// Fails on an I/O error or an oversized packet.
     pub async fn accept_any_password(
         &mut self,
-        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        stream: &mut impl ByteStream,
         response: &HandshakeResponse,
     ) -> io::Result<()> {
         if response.plugin == NATIVE_PASSWORD_PLUGIN {
@@ -112,7 +113,7 @@ impl ClientExchange {
 
     async fn read_sha2_scramble(
         &mut self,
-        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        stream: &mut impl ByteStream,
         response: &HandshakeResponse,
     ) -> io::Result<Bytes> {
         if response.plugin == CACHING_SHA2_PLUGIN {
@@ -125,7 +126,7 @@ impl ClientExchange {
     /// Sends an `AuthSwitchRequest` and returns the client's response.
     async fn switch_plugin(
         &mut self,
-        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        stream: &mut impl ByteStream,
         plugin: &str,
     ) -> io::Result<Bytes> {
         self.send_packet(

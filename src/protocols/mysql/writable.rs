@@ -1,10 +1,10 @@
 //! Asks a server whether it accepts writes (MySQL protocol documentation, "COM_QUERY" and "Text
 //! Resultset").
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
 use super::{MAX_PAYLOAD_LEN, packet};
-use crate::site_account::LoginError;
+use crate::{site_account::LoginError, stream::ByteStream};
 
 const COM_QUERY: u8 = 3;
 /// Returns a row for each read-only mode that is on. Unlike `SELECT`, it works if a variable does
@@ -16,9 +16,7 @@ const MAX_PACKETS: usize = 16;
 
 /// Fails unless the server accepts writes. The connection must not have `CLIENT_DEPRECATE_EOF`. An
 /// error has only the server's code, not its text.
-pub(super) async fn check_writable(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-) -> Result<(), LoginError> {
+pub(super) async fn check_writable(stream: &mut impl ByteStream) -> Result<(), LoginError> {
     stream
         .write_all(&packet::encode(
             0,

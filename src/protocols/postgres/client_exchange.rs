@@ -4,10 +4,11 @@ use std::io;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use warren_net::listen::is_disconnect;
 
 use super::{FirstPacket, StartupError, message, startup::MAX_PACKET_LEN};
+use crate::stream::ByteStream;
 
 /// Maximum size of a password or SASL message, in bytes.
 const MAX_PASSWORD_LEN: usize = 4_096;
@@ -56,7 +57,7 @@ pub async fn read_first_packet(
 ///
 /// Fails on an I/O error, or if the client sends another type of message.
 pub async fn request_password(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
 ) -> Result<Option<String>, ClientLoginError> {
     stream
         .write_all(&message::encode(

@@ -9,9 +9,10 @@ use std::num::NonZeroU32;
 use aws_lc_rs::{constant_time, digest, hmac, pbkdf2, rand};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::{ClientLoginError, client_exchange::read_password_message, message};
+use crate::stream::ByteStream;
 
 /// The user name prefix that selects SCRAM. The caller's name follows it.
 pub const SCRAM_USER_PREFIX: &str = "scram.";
@@ -112,7 +113,7 @@ impl ScramProof {
 ///
 /// Fails on an I/O error, a malformed message or a channel binding mismatch.
 pub async fn request_scram_proof(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
     channel_binding: Option<&[u8]>,
 ) -> Result<Option<ScramProof>, ClientLoginError> {
     let plus_offer = if channel_binding.is_some() {

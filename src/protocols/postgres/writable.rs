@@ -1,10 +1,10 @@
 //! Asks a server whether it accepts writes (PostgreSQL manual, "Simple Query" and "Hot Standby").
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWriteExt};
 
 use super::message;
-use crate::site_account::LoginError;
+use crate::{site_account::LoginError, stream::ByteStream};
 
 pub(super) const IS_STANDBY: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 /// Returns true on a standby, and if the account's transactions are read-only by default.
@@ -49,7 +49,7 @@ pub(super) async fn read_response(
 /// Runs `query`, which must return one boolean. An error has only the SQLSTATE, not the server's
 /// text.
 pub(super) async fn query_boolean(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
     query: &str,
 ) -> Result<bool, LoginError> {
     stream

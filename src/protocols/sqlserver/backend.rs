@@ -4,10 +4,7 @@ use std::io;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tokio_util::either::Either;
 use warren_core::{net::destination::Target, secret_policy::AuthMethod};
 use warren_net::tls::{self, CertVerification, EmbeddedHandshake, TlsFailure, TlsStream};
@@ -22,7 +19,7 @@ use super::{
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError},
-    stream::{ProxyStream, TargetStream},
+    stream::{ByteStream, ProxyStream, TargetStream},
 };
 
 /// Maximum size of a server message during a login, in bytes.
@@ -314,7 +311,7 @@ const TLS_REQUIRED_MESSAGE: &str = "the server requires TLS, but TLS is disabled
 
 /// Forwards the client's `PRELOGIN` options and returns the server's encryption setting.
 async fn send_prelogin(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
     client: &Prelogin,
     encryption: Encryption,
 ) -> Result<Encryption, LoginError> {

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use rustls::ServerConfig;
 use thiserror::Error;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncWriteExt},
     net::TcpStream,
 };
 use warren_net::tls::{EmbeddedHandshake, TlsStream};
@@ -17,7 +17,7 @@ use super::{
     packet::{self, TdsMessage},
     prelogin::Encryption,
 };
-use crate::rejection::Rejection;
+use crate::{rejection::Rejection, stream::ByteStream};
 
 /// Maximum size of a `PRELOGIN` message, in bytes.
 const MAX_PRELOGIN_LEN: usize = 4_096;
@@ -70,7 +70,7 @@ pub enum ClientLoginError {
 ///
 /// Fails on an I/O error, or if the message is not a valid `PRELOGIN`.
 pub async fn accept_prelogin(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stream: &mut impl ByteStream,
     transport: ClientTransport,
 ) -> Result<Prelogin, ClientLoginError> {
     let message = TdsMessage::read(stream, MAX_PRELOGIN_LEN).await?;
