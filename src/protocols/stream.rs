@@ -3,12 +3,13 @@
 use std::{
     fmt, io,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
+use bytes::Buf;
 use futures_util::future::BoxFuture;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
     net::TcpStream,
 };
 use warren_net::{
@@ -29,6 +30,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 
 /// Any byte stream, for the duration of a login.
 pub type DynStream = dyn ByteStream;
+
+/// Writes all of `bytes`, and flushes the stream.
+pub(crate) async fn write_and_flush(
+    stream: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+/// Writes `buffer` until it is empty.
+pub(crate) fn poll_write_all(
+    stream: &mut (impl AsyncWrite + Unpin),
+    cx: &mut Context<'_>,
+    buffer: &mut impl Buf,
+) -> Poll<io::Result<()>> {
+    while buffer.has_remaining() {
+        match ready!(Pin::new(&mut *stream).poll_write(cx, buffer.chunk()))? {
+            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            written => buffer.advance(written),
+        }
+    }
+    Poll::Ready(Ok(()))
+}
 
 /// A connection whose login is complete, ready to be spliced to a session.
 ///

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError, ServerError},
-    stream::{ByteStream, ProxyStream, TargetStream},
+    stream::{ByteStream, ProxyStream, TargetStream, write_and_flush},
 };
 
 // The agent's own message IDs. The client may reuse them, since these operations have completed by
@@ -193,8 +193,7 @@ async fn exchange(
     stream: &mut impl ByteStream,
     request: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, LoginError> {
-    stream.write_all(request).await?;
-    stream.flush().await?;
+    write_and_flush(stream, request).await?;
     codec::read_message(stream)
         .await?
         .ok_or(LoginError::Protocol)

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use tokio::{net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 use zeroize::Zeroizing;
 
@@ -17,7 +17,7 @@ use crate::{
         TLS_HANDSHAKE, send_rejection,
     },
     rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind},
-    stream::{ByteStream, DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream, write_and_flush},
 };
 
 /// Maximum number of requests that a client may send before it binds. The count restarts after
@@ -215,14 +215,11 @@ async fn answer_requests(
                 }
             },
             LdapRequest::StartTls if transport == ClientTransport::Cleartext => {
-                client
-                    .write_all(&codec::encode_start_tls_result(
-                        id,
-                        result_code::SUCCESS,
-                        "",
-                    ))
-                    .await?;
-                client.flush().await?;
+                write_and_flush(
+                    client,
+                    &codec::encode_start_tls_result(id, result_code::SUCCESS, ""),
+                )
+                .await?;
                 return Ok(UnboundOutcome::StartTls);
             }
             LdapRequest::StartTls => {
@@ -235,8 +232,7 @@ async fn answer_requests(
             LdapRequest::Abandon => continue,
             LdapRequest::Unbind => return Ok(UnboundOutcome::Closed),
         };
-        client.write_all(&response).await?;
-        client.flush().await?;
+        write_and_flush(client, &response).await?;
     }
     Err(CodecError::TooManyRequests)
 }

@@ -29,6 +29,7 @@ use warren_net::tls::SocketStream;
 use super::codec::{
     self, CodecError, LdapRequest, MAX_MESSAGE_LEN, MessagePrefix, operation, result_code,
 };
+use crate::stream::poll_write_all;
 
 /// An empty `SEQUENCE`. The gateway sends it in place of a malformed request, so that the agent
 /// reports the error.
@@ -311,13 +312,7 @@ impl<S> DirectoryFilter<S> {
 
 impl<S: AsyncWrite + Unpin> DirectoryFilter<S> {
     fn poll_send_requests(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.to_directory.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.to_directory))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.to_directory.advance(written),
-            }
-        }
-        Poll::Ready(Ok(()))
+        poll_write_all(&mut self.stream, cx, &mut self.to_directory)
     }
 }
 

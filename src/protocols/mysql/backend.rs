@@ -22,7 +22,7 @@ use crate::{
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
     reader::ByteReader,
     site_account::{Account, ErrorCause, LoginError, ServerError},
-    stream::{FramedTls, ProxyStream, TargetStream},
+    stream::{FramedTls, ProxyStream, TargetStream, write_and_flush},
 };
 
 /// How long the frontend has to send the handshake response. Servers wait 10 seconds by default.
@@ -336,10 +336,7 @@ async fn send_packet(
     sequence_id: u8,
     payload: &[u8],
 ) -> std::io::Result<()> {
-    stream
-        .write_all(&packet::encode(sequence_id, payload))
-        .await?;
-    stream.flush().await
+    write_and_flush(stream, &packet::encode(sequence_id, payload)).await
 }
 
 pub(super) fn compute_auth_response(

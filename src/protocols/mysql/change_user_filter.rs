@@ -11,7 +11,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
@@ -19,6 +19,7 @@ use tokio::{
 use warren_net::tls::SocketStream;
 
 use super::packet;
+use crate::stream::poll_write_all;
 
 const HEADER_LEN: usize = 4;
 const COM_QUERY: u8 = 0x03;
@@ -107,13 +108,7 @@ impl<S> ChangeUserFilter<S> {
 
 impl<S: AsyncWrite + Unpin> ChangeUserFilter<S> {
     fn poll_send_pending(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.pending.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.pending))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.pending.advance(written),
-            }
-        }
-        Poll::Ready(Ok(()))
+        poll_write_all(&mut self.stream, cx, &mut self.pending)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Asks a server whether it accepts writes (MySQL protocol documentation, "COM_QUERY" and "Text
 //! Resultset").
 
-use tokio::io::AsyncWriteExt;
-
 use super::{MAX_PAYLOAD_LEN, packet};
-use crate::{site_account::LoginError, stream::ByteStream};
+use crate::{
+    site_account::LoginError,
+    stream::{ByteStream, write_and_flush},
+};
 
 const COM_QUERY: u8 = 3;
 /// Returns a row for each read-only mode that is on. Unlike `SELECT`, it works if a variable does
@@ -17,13 +18,11 @@ const MAX_PACKETS: usize = 16;
 /// Fails unless the server accepts writes. The connection must not have `CLIENT_DEPRECATE_EOF`. An
 /// error has only the server's code, not its text.
 pub(super) async fn check_writable(stream: &mut impl ByteStream) -> Result<(), LoginError> {
-    stream
-        .write_all(&packet::encode(
-            0,
-            &[&[COM_QUERY], READ_ONLY_MODES].concat(),
-        ))
-        .await?;
-    stream.flush().await?;
+    write_and_flush(
+        stream,
+        &packet::encode(0, &[&[COM_QUERY], READ_ONLY_MODES].concat()),
+    )
+    .await?;
     let mut has_read_columns = false;
     let mut has_rows = false;
     for _ in 0..MAX_PACKETS {

@@ -20,7 +20,7 @@ use super::{ALPN, FirstPacket, Startup, StartupError, TERMINATE, message, writab
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError, Password, ServerError, ServerRequirements},
-    stream::TargetStream,
+    stream::{TargetStream, write_and_flush},
 };
 
 /// Maximum size of a server message during a login, in bytes. Fits an error with all of its fields.
@@ -230,10 +230,7 @@ pub async fn log_in(
     requirements: ServerRequirements,
 ) -> Result<Bytes, LoginError> {
     let peer = stream.tls_peer();
-    stream
-        .write_all(&apply_account(startup, account).to_packet())
-        .await?;
-    stream.flush().await?;
+    write_and_flush(stream, &apply_account(startup, account).to_packet()).await?;
     let mut forwarded = BytesMut::new();
     let mut is_channel_bound = false;
     let mut sent_cleartext = false;
@@ -311,8 +308,7 @@ pub async fn log_in(
 
 /// Sends a `CancelRequest` and waits until the server has processed it.
 async fn send_cancel_request(stream: &mut TargetStream, packet: &[u8]) -> io::Result<()> {
-    stream.write_all(packet).await?;
-    stream.flush().await?;
+    write_and_flush(stream, packet).await?;
     // The server responds by closing the connection.
     let mut rest = [0; 64];
     while matches!(stream.read(&mut rest).await, Ok(1..)) {}
@@ -365,10 +361,7 @@ fn format_application_name(mut application: &[u8], caller: &str) -> Vec<u8> {
 }
 
 async fn send_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<()> {
-    stream
-        .write_all(&message::encode(b'p', &[password, &[0]]))
-        .await?;
-    stream.flush().await
+    write_and_flush(stream, &message::encode(b'p', &[password, &[0]])).await
 }
 
 /// Authenticates with SCRAM-SHA-256 (RFC 7677). Returns whether the exchange used channel binding.
@@ -408,13 +401,11 @@ async fn authenticate_scram(
     );
     let first = client.message();
     let length = u32::try_from(first.len()).unwrap_or(u32::MAX).to_be_bytes();
-    stream
-        .write_all(&message::encode(
-            b'p',
-            &[mechanism.as_bytes(), &[0], &length, first],
-        ))
-        .await?;
-    stream.flush().await?;
+    write_and_flush(
+        stream,
+        &message::encode(b'p', &[mechanism.as_bytes(), &[0], &length, first]),
+    )
+    .await?;
     let challenge = read_sasl_message(stream, 11).await?;
     if iteration_count(&challenge).ok_or(LoginError::Protocol)? < MIN_SCRAM_ITERATIONS {
         password.release(AuthMethod::Weak, peer.as_ref())?;
@@ -422,10 +413,7 @@ async fn authenticate_scram(
     client
         .update(&challenge)
         .map_err(|_| LoginError::Protocol)?;
-    stream
-        .write_all(&message::encode(b'p', &[client.message()]))
-        .await?;
-    stream.flush().await?;
+    write_and_flush(stream, &message::encode(b'p', &[client.message()])).await?;
     client
         .finish(&read_sasl_message(stream, 12).await?)
         .map_err(LoginError::InvalidServerSignature)?;

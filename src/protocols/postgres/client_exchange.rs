@@ -4,11 +4,11 @@ use std::io;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 use warren_net::listen::is_disconnect;
 
 use super::{FirstPacket, StartupError, message, startup::MAX_PACKET_LEN};
-use crate::stream::ByteStream;
+use crate::stream::{ByteStream, write_and_flush};
 
 /// Maximum size of a password or SASL message, in bytes.
 const MAX_PASSWORD_LEN: usize = 4_096;
@@ -59,13 +59,11 @@ pub async fn read_first_packet(
 pub async fn request_password(
     stream: &mut impl ByteStream,
 ) -> Result<Option<String>, ClientLoginError> {
-    stream
-        .write_all(&message::encode(
-            b'R',
-            &[&AUTH_CLEARTEXT_PASSWORD.to_be_bytes()],
-        ))
-        .await?;
-    stream.flush().await?;
+    write_and_flush(
+        stream,
+        &message::encode(b'R', &[&AUTH_CLEARTEXT_PASSWORD.to_be_bytes()]),
+    )
+    .await?;
     let Some(body) = read_password_message(stream).await? else {
         return Ok(None);
     };

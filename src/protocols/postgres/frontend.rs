@@ -29,7 +29,7 @@ use crate::{
         timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
-    stream::{ByteStream, DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream, write_and_flush},
 };
 
 /// Maximum number of packets that a client can use to negotiate encryption and start up.
@@ -215,8 +215,7 @@ async fn read_startup(stream: &mut impl ByteStream) -> Result<FirstPacket, Clien
     for _ in 0..MAX_STARTUP_PACKETS {
         match read_first_packet(stream).await? {
             FirstPacket::SslRequest | FirstPacket::GssEncRequest => {
-                stream.write_all(b"N").await?;
-                stream.flush().await?;
+                write_and_flush(stream, b"N").await?;
             }
             packet => return Ok(packet),
         }

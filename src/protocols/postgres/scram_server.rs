@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::{ClientLoginError, client_exchange::read_password_message, message};
-use crate::stream::ByteStream;
+use crate::stream::{ByteStream, write_and_flush};
 
 /// The user name prefix that selects SCRAM. The caller's name follows it.
 pub const SCRAM_USER_PREFIX: &str = "scram.";
@@ -210,13 +210,12 @@ async fn send_auth_message(
     auth_code: u32,
     text: &str,
 ) -> Result<(), ClientLoginError> {
-    stream
-        .write_all(&message::encode(
-            b'R',
-            &[&auth_code.to_be_bytes(), text.as_bytes()],
-        ))
-        .await?;
-    Ok(stream.flush().await?)
+    write_and_flush(
+        stream,
+        &message::encode(b'R', &[&auth_code.to_be_bytes(), text.as_bytes()]),
+    )
+    .await?;
+    Ok(())
 }
 
 fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {

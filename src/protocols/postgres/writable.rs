@@ -1,10 +1,13 @@
 //! Asks a server whether it accepts writes (PostgreSQL manual, "Simple Query" and "Hot Standby").
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWriteExt};
+use tokio::io::AsyncRead;
 
 use super::message;
-use crate::{site_account::LoginError, stream::ByteStream};
+use crate::{
+    site_account::LoginError,
+    stream::{ByteStream, write_and_flush},
+};
 
 pub(super) const IS_STANDBY: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 /// Returns true on a standby, and if the account's transactions are read-only by default.
@@ -52,10 +55,7 @@ pub(super) async fn query_boolean(
     stream: &mut impl ByteStream,
     query: &str,
 ) -> Result<bool, LoginError> {
-    stream
-        .write_all(&message::encode(b'Q', &[query.as_bytes(), &[0]]))
-        .await?;
-    stream.flush().await?;
+    write_and_flush(stream, &message::encode(b'Q', &[query.as_bytes(), &[0]])).await?;
     let response = read_response(stream).await?;
     if let Some(error) = response.error {
         let code = message::error_field(&error, b'C');

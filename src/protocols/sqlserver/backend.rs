@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError},
-    stream::{ByteStream, ProxyStream, TargetStream},
+    stream::{ByteStream, ProxyStream, TargetStream, write_and_flush},
 };
 
 /// Maximum size of a server message during a login, in bytes.
@@ -266,8 +266,7 @@ pub async fn log_in(
         TlsMode::Strict if client_version == VERSION_74 => login.set_version(VERSION_80),
         _ => {}
     }
-    stream.write_all(&login.to_packet()).await?;
-    stream.flush().await?;
+    write_and_flush(&mut stream, &login.to_packet()).await?;
     let mut message = TdsMessage::read(&mut stream, MAX_RESPONSE_LEN).await?;
     if message.packet_type != packet::TABULAR_RESULT {
         return Err(LoginError::Protocol);
@@ -315,10 +314,7 @@ async fn send_prelogin(
     client: &Prelogin,
     encryption: Encryption,
 ) -> Result<Encryption, LoginError> {
-    stream
-        .write_all(&client.to_forwarded(encryption).to_packet())
-        .await?;
-    stream.flush().await?;
+    write_and_flush(stream, &client.to_forwarded(encryption).to_packet()).await?;
     let message = TdsMessage::read(stream, MAX_RESPONSE_LEN).await?;
     let server = Some(message).filter(|message| message.packet_type == packet::TABULAR_RESULT);
     let server = server

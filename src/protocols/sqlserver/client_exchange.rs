@@ -17,7 +17,10 @@ use super::{
     packet::{self, TdsMessage},
     prelogin::Encryption,
 };
-use crate::{rejection::Rejection, stream::ByteStream};
+use crate::{
+    rejection::Rejection,
+    stream::{ByteStream, write_and_flush},
+};
 
 /// Maximum size of a `PRELOGIN` message, in bytes.
 const MAX_PRELOGIN_LEN: usize = 4_096;
@@ -88,13 +91,14 @@ pub async fn accept_prelogin(
         // The option has no effect in TDS 8.0, but drivers compare it with their own.
         (ClientTransport::Tls, requested) => requested,
     };
-    stream
-        .write_all(&packet::encode(
+    write_and_flush(
+        stream,
+        &packet::encode(
             packet::TABULAR_RESULT,
             &client.to_response(encryption).to_body(),
-        ))
-        .await?;
-    stream.flush().await?;
+        ),
+    )
+    .await?;
     Ok(client)
 }
 
