@@ -8,7 +8,11 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::{capability, error::encode_rejection, packet};
+use super::{
+    capability,
+    error::encode_rejection,
+    packet::{self, HEADER_LEN, payload_len},
+};
 use crate::{
     activity::{Activity, ActivityTracker, MessageScanner},
     reader::ByteReader,
@@ -374,15 +378,12 @@ fn parse_ok_status(payload: &[u8]) -> Option<u16> {
     reader.read_array().map(u16::from_le_bytes)
 }
 
-fn packet_len(header: &[u8; 4]) -> Option<usize> {
-    let [a, b, c, _] = *header;
-    usize::try_from(u32::from_le_bytes([a, b, c, 0]))
-        .ok()
-        .map(|len| header.len() + len)
+fn packet_len(header: &[u8; HEADER_LEN]) -> Option<usize> {
+    Some(HEADER_LEN + payload_len(header))
 }
 
-fn is_continued(header: &[u8; 4]) -> bool {
-    packet_len(header) == Some(header.len() + MAX_PACKET_PAYLOAD_LEN)
+fn is_continued(header: &[u8; HEADER_LEN]) -> bool {
+    payload_len(header) == MAX_PACKET_PAYLOAD_LEN
 }
 
 #[cfg(test)]

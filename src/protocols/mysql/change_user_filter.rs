@@ -18,10 +18,9 @@ use tokio::{
 };
 use warren_net::tls::SocketStream;
 
-use super::packet;
+use super::packet::{self, HEADER_LEN, payload_len};
 use crate::stream::poll_write_all;
 
-const HEADER_LEN: usize = 4;
 const COM_QUERY: u8 = 0x03;
 const COM_CHANGE_USER: u8 = 0x11;
 /// A batch of other commands, in MariaDB 10.2 to 10.5.
@@ -73,8 +72,8 @@ impl<S> ChangeUserFilter<S> {
     /// Returns the whole length of the packet at the start of `bytes`, and whether it may pass.
     /// Returns `None` if that takes more bytes.
     fn judge(&mut self, bytes: &[u8]) -> Option<(usize, bool)> {
-        let &[a, b, c, sequence] = bytes.first_chunk()?;
-        let len = usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16;
+        let header @ &[.., sequence] = bytes.first_chunk::<HEADER_LEN>()?;
+        let len = payload_len(header);
         let is_command = sequence == 0 && len > 0 && !self.wraps;
         let is_allowed =
             !is_command || !matches!(*bytes.get(HEADER_LEN)?, COM_CHANGE_USER | COM_MULTI);

@@ -8,11 +8,13 @@
 
 use std::ops::Range;
 
-use super::greeting::MIN_ALIAS;
+use super::{
+    greeting::MIN_ALIAS,
+    packet::{HEADER_LEN, payload_len},
+};
 
 const COM_QUERY: u8 = 0x03;
 const COM_PROCESS_KILL: u8 = 0x0c;
-const HEADER_LEN: usize = 4;
 /// Longest payload that is inspected, in bytes. Longer packets pass through without being buffered.
 const MAX_INSPECTED_LEN: usize = 64;
 const ALIAS_DIGITS: usize = 10;
@@ -50,10 +52,10 @@ impl KillScanner {
             self.remaining -= skipped;
             scanned += skipped;
             let rest = &input[scanned..];
-            let Some(&[a, b, c, sequence]) = rest.first_chunk() else {
+            let Some(header @ &[.., sequence]) = rest.first_chunk::<HEADER_LEN>() else {
                 return (scanned, None);
             };
-            let length = usize::from(a) | (usize::from(b) << 8) | (usize::from(c) << 16);
+            let length = payload_len(header);
             let is_short_command = sequence == 0 && !self.wraps && length <= MAX_INSPECTED_LEN;
             let mut kill = None;
             if is_short_command {

@@ -8,6 +8,15 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::reader::ByteReader;
 
+/// Size of a packet's header, in bytes.
+pub(super) const HEADER_LEN: usize = 4;
+
+/// Returns the length of the payload that follows `header`.
+pub(super) fn payload_len(header: &[u8; HEADER_LEN]) -> usize {
+    let [a, b, c, _] = *header;
+    u32::from_le_bytes([a, b, c, 0]) as usize
+}
+
 /// Reads exactly one packet and returns its sequence ID and payload.
 ///
 /// # Errors
@@ -17,10 +26,10 @@ pub async fn read(
     stream: &mut (impl AsyncRead + Unpin),
     max_len: usize,
 ) -> io::Result<(u8, Bytes)> {
-    let mut header = [0; 4];
+    let mut header = [0; HEADER_LEN];
     stream.read_exact(&mut header).await?;
-    let [a, b, c, sequence_id] = header;
-    let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).unwrap_or(usize::MAX);
+    let [.., sequence_id] = header;
+    let length = payload_len(&header);
     if length > max_len {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
@@ -35,14 +44,13 @@ pub async fn read(
 /// Removes the first packet from `buffer` and returns its payload, or `None` if the packet is
 /// incomplete.
 pub fn take_first_payload(buffer: &mut BytesMut) -> Option<Bytes> {
-    let [a, b, c, _] = *buffer.first_chunk()?;
-    let length = usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok()?;
-    (buffer.len() >= length + 4).then(|| buffer.split_to(length + 4).freeze().slice(4..))
+    let length = HEADER_LEN + payload_len(buffer.first_chunk()?);
+    (buffer.len() >= length).then(|| buffer.split_to(length).freeze().slice(HEADER_LEN..))
 }
 
 /// Encodes a packet. The payload must be shorter than 16 MiB.
 pub fn encode(sequence_id: u8, payload: &[u8]) -> Bytes {
-    let mut packet = BytesMut::with_capacity(payload.len() + 4);
+    let mut packet = BytesMut::with_capacity(payload.len() + HEADER_LEN);
     packet.put_uint_le(u64::try_from(payload.len()).unwrap_or_default(), 3);
     packet.put_u8(sequence_id);
     packet.extend_from_slice(payload);
