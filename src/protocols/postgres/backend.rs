@@ -16,7 +16,9 @@ use tokio::{
 use warren_core::{config::TargetTls, secret_policy::AuthMethod};
 use warren_net::tls;
 
-use super::{ALPN, FirstPacket, Startup, StartupError, TERMINATE, message, writable};
+use super::{
+    ALPN, FirstPacket, Startup, StartupError, TERMINATE, error::encode_fatal, message, writable,
+};
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError, Password, ServerError, ServerRequirements},
@@ -434,33 +436,12 @@ fn iteration_count(challenge: &[u8]) -> Option<u32> {
 /// Replaces the text of a server error, which may quote the password. Only the SQLSTATE is kept, if
 /// it is well formed.
 fn redact_error(error: ServerError) -> ServerError {
-    let ServerError {
-        cause,
-        code,
-        message: text,
-        ..
-    } = error.redact_message();
-    let code = if code.len() == 5 {
-        code
-    } else {
-        "28000".to_owned()
-    };
-    let encoded = message::encode(
-        b'E',
-        &[
-            b"SFATAL\0VFATAL\0C",
-            code.as_bytes(),
-            b"\0M",
-            text.as_bytes(),
-            b"\0\0",
-        ],
-    );
-    ServerError {
-        cause,
-        code,
-        message: text,
-        encoded,
+    let mut error = error.redact_message();
+    if error.code.len() != 5 {
+        error.code = "28000".to_owned();
     }
+    error.encoded = encode_fatal(&error.code, &error.message);
+    error
 }
 
 /// Reads an authentication message with the `expected` code, and returns its SASL data.

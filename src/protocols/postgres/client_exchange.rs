@@ -59,11 +59,7 @@ pub async fn read_first_packet(
 pub async fn request_password(
     stream: &mut impl ByteStream,
 ) -> Result<Option<String>, ClientLoginError> {
-    write_and_flush(
-        stream,
-        &message::encode(b'R', &[&AUTH_CLEARTEXT_PASSWORD.to_be_bytes()]),
-    )
-    .await?;
+    send_auth_message(stream, AUTH_CLEARTEXT_PASSWORD, "").await?;
     let Some(body) = read_password_message(stream).await? else {
         return Ok(None);
     };
@@ -71,6 +67,16 @@ pub async fn request_password(
         .strip_suffix(&[0])
         .ok_or(ClientLoginError::ExpectedPassword)?;
     Ok(Some(String::from_utf8_lossy(password).into_owned()))
+}
+
+/// Sends an authentication request.
+pub(super) async fn send_auth_message(
+    stream: &mut impl ByteStream,
+    auth_code: u32,
+    text: &str,
+) -> io::Result<()> {
+    let request = message::encode(b'R', &[&auth_code.to_be_bytes(), text.as_bytes()]);
+    write_and_flush(stream, &request).await
 }
 
 /// Reads the body of a password or SASL message. Returns `None` if the client disconnects instead.

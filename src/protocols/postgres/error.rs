@@ -14,32 +14,17 @@ pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
         RejectionKind::Overloaded => "53300",
         RejectionKind::Unavailable => "57P03",
     };
-    encode_fatal(sqlstate, rejection)
+    encode_fatal(sqlstate, &rejection.full_message(MAX_MESSAGE_LEN))
 }
 
 /// Encodes `admin_shutdown`, after which connection pools discard the connection.
 pub(super) fn encode_shutdown_error(message: &str) -> Bytes {
-    encode_fatal(
-        "57P01",
-        &Rejection::new(RejectionKind::Unavailable, message),
-    )
+    let rejection = Rejection::new(RejectionKind::Unavailable, message);
+    encode_fatal("57P01", &rejection.full_message(MAX_MESSAGE_LEN))
 }
 
-fn encode_fatal(sqlstate: &str, rejection: &Rejection) -> Bytes {
-    let text = rejection.full_message(MAX_MESSAGE_LEN);
+pub(super) fn encode_fatal(sqlstate: &str, text: &str) -> Bytes {
     // `V` is the severity that is never localized.
-    let fields = [
-        (b'S', "FATAL"),
-        (b'V', "FATAL"),
-        (b'C', sqlstate),
-        (b'M', text.as_str()),
-    ];
-    let mut body = Vec::new();
-    for (field_type, text) in fields {
-        body.push(field_type);
-        body.extend(text.bytes());
-        body.push(0);
-    }
-    body.push(0);
-    message::encode(b'E', &[&body])
+    let fields = format!("SFATAL\0VFATAL\0C{sqlstate}\0M{text}\0\0");
+    message::encode(b'E', &[fields.as_bytes()])
 }

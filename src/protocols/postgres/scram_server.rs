@@ -9,10 +9,14 @@ use std::num::NonZeroU32;
 use aws_lc_rs::{constant_time, digest, hmac, pbkdf2, rand};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use postgres_protocol::authentication::sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS};
 
-use super::{ClientLoginError, client_exchange::read_password_message, message};
-use crate::stream::{ByteStream, write_and_flush};
+use super::{
+    ClientLoginError,
+    client_exchange::{read_password_message, send_auth_message},
+    message,
+};
+use crate::stream::ByteStream;
 
 /// The user name prefix that selects SCRAM. The caller's name follows it.
 pub const SCRAM_USER_PREFIX: &str = "scram.";
@@ -20,8 +24,6 @@ pub const SCRAM_USER_PREFIX: &str = "scram.";
 const SALT: &[u8; 16] = b"warren's callers";
 /// The PBKDF2 iteration count, which is PostgreSQL's default. Some clients refuse fewer iterations.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();
-const MECHANISM_PLUS: &str = "SCRAM-SHA-256-PLUS";
-const MECHANISM: &str = "SCRAM-SHA-256";
 /// The GS2 flag of a client that uses `tls-server-end-point` channel binding (RFC 5929, section 4).
 const GS2_TLS_SERVER_END_POINT: &str = "p=tls-server-end-point";
 
@@ -117,11 +119,11 @@ pub async fn request_scram_proof(
     channel_binding: Option<&[u8]>,
 ) -> Result<Option<ScramProof>, ClientLoginError> {
     let plus_offer = if channel_binding.is_some() {
-        [MECHANISM_PLUS, "\0"].concat()
+        [SCRAM_SHA_256_PLUS, "\0"].concat()
     } else {
         String::new()
     };
-    send_auth_message(stream, 10, &format!("{plus_offer}{MECHANISM}\0\0")).await?;
+    send_auth_message(stream, 10, &format!("{plus_offer}{SCRAM_SHA_256}\0\0")).await?;
     let Some(client_first) = read_password_message(stream).await? else {
         return Ok(None);
     };
@@ -189,11 +191,11 @@ impl<'a> ClientFirstMessage<'a> {
         let (end, _) = message.match_indices(',').nth(1)?;
         let (header, bare) = message.split_at(end + 1);
         let expected_mechanism = match header.split(',').next()? {
-            GS2_TLS_SERVER_END_POINT if can_bind => MECHANISM_PLUS,
-            "n" => MECHANISM,
+            GS2_TLS_SERVER_END_POINT if can_bind => SCRAM_SHA_256_PLUS,
+            "n" => SCRAM_SHA_256,
             // The client supports channel binding but saw no offer. If one was made, an attacker
             // has removed it.
-            "y" if !can_bind => MECHANISM,
+            "y" if !can_bind => SCRAM_SHA_256,
             _ => return None,
         };
         let nonce = bare.split(',').nth(1)?.strip_prefix("r=")?;
@@ -203,19 +205,6 @@ impl<'a> ClientFirstMessage<'a> {
             nonce,
         })
     }
-}
-
-async fn send_auth_message(
-    stream: &mut (impl AsyncWrite + Unpin),
-    auth_code: u32,
-    text: &str,
-) -> Result<(), ClientLoginError> {
-    write_and_flush(
-        stream,
-        &message::encode(b'R', &[&auth_code.to_be_bytes(), text.as_bytes()]),
-    )
-    .await?;
-    Ok(())
 }
 
 fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
@@ -231,7 +220,7 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
-    use tokio::io::duplex;
+    use tokio::io::{AsyncWriteExt, duplex};
 
     use super::*;
 
@@ -273,8 +262,8 @@ mod tests {
             ScramVerifier::parse(&ScramVerifier::from_token("wrn_a").to_base64()).unwrap();
         let bound = ChannelBinding::tls_server_end_point(CHANNEL_BINDING.to_vec());
         for (mechanism, binding) in [
-            (MECHANISM_PLUS, bound),
-            (MECHANISM, ChannelBinding::unsupported()),
+            (SCRAM_SHA_256_PLUS, bound),
+            (SCRAM_SHA_256, ChannelBinding::unsupported()),
         ] {
             let (proof, mut client) = run_exchange(mechanism, binding).await.unwrap();
             assert!(proof.verify(&ScramVerifier::from_token("wrn_b")).is_none());
@@ -287,12 +276,12 @@ mod tests {
     async fn wrong_or_downgraded_channel_binding_is_rejected() {
         let other = ChannelBinding::tls_server_end_point(vec![8; 32]);
         assert!(matches!(
-            run_exchange(MECHANISM_PLUS, other).await,
+            run_exchange(SCRAM_SHA_256_PLUS, other).await,
             Err(ClientLoginError::ChannelBindingMismatch)
         ));
         let downgraded = ChannelBinding::unrequested();
         assert!(matches!(
-            run_exchange(MECHANISM, downgraded).await,
+            run_exchange(SCRAM_SHA_256, downgraded).await,
             Err(ClientLoginError::ExpectedScram)
         ));
     }
