@@ -35,7 +35,7 @@ pub use client_exchange::{ClientLoginError, read_first_packet, request_password}
 pub(crate) use frontend::PostgresFrontend;
 pub use scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof};
 pub use startup::{FirstPacket, Startup, StartupError};
-pub use startup_response::{StartupStatus, find_cancel_key};
+pub use startup_response::{find_cancel_key, has_startup_ended};
 
 /// The `Terminate` message, which ends a session.
 const TERMINATE: [u8; 5] = [b'X', 0, 0, 0, 4];

@@ -6,7 +6,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, duplex};
 use warren_protocols::{
     postgres::{
-        FirstPacket, ScramVerifier, Startup, StartupStatus, find_cancel_key, log_in,
+        FirstPacket, ScramVerifier, Startup, find_cancel_key, has_startup_ended, log_in,
         read_first_packet, request_password, request_scram_proof,
     },
     site_account::ServerRequirements,
@@ -163,7 +163,7 @@ fn check_server(input: &[u8]) -> bool {
         requires_channel_binding: flags & 2 != 0,
     };
     // The gateway scans the same bytes.
-    let _ = (StartupStatus::parse(input.0), find_cancel_key(input.0));
+    let _ = (has_startup_ended(input.0), find_cancel_key(input.0));
     let result = policy.log_in_whole_and_split(input.0, write_size, async |socket| {
         let result = log_in(
             &mut TargetStream::Plain(socket),

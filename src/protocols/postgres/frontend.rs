@@ -18,7 +18,7 @@ use super::{
     error::encode_rejection,
     scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
     startup::{FirstPacket, Startup},
-    startup_response::{StartupStatus, find_cancel_key},
+    startup_response::{find_cancel_key, has_startup_ended},
 };
 use crate::{
     activity::ActivityTracker,
@@ -323,9 +323,7 @@ async fn open_session(
     let mut session = caller.open_session(startup.to_packet()).await?;
     let mut response = BytesMut::new();
     let read_until_ready = async {
-        while response.len() < MAX_RESPONSE_LEN
-            && StartupStatus::parse(&response) == StartupStatus::Incomplete
-        {
+        while response.len() < MAX_RESPONSE_LEN && !has_startup_ended(&response) {
             let Some(chunk) = session.stream().recv_bytes().await? else {
                 break;
             };

@@ -1,17 +1,5 @@
 //! Inspects a server's messages from the end of authentication to the first `ReadyForQuery`.
 
-use super::message::error_field;
-
-/// The state of a session's startup phase.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StartupStatus {
-    Incomplete,
-    /// The server has sent `ReadyForQuery`.
-    Ready,
-    /// The server has sent an `ErrorResponse` with this SQLSTATE.
-    Rejected(String),
-}
-
 /// Returns the process ID and secret key from the `BackendKeyData` message among the server's first
 /// messages. A `CancelRequest` repeats these bytes after its length and request code.
 pub fn find_cancel_key(received: &[u8]) -> Option<&[u8]> {
@@ -30,16 +18,8 @@ fn messages(mut received: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     })
 }
 
-impl StartupStatus {
-    /// Determines the state from all bytes that the server has sent since the login began.
-    pub fn parse(received: &[u8]) -> Self {
-        for (message_type, body) in messages(received) {
-            match message_type {
-                b'E' => return Self::Rejected(error_field(body, b'C')),
-                b'Z' => return Self::Ready,
-                _ => {}
-            }
-        }
-        Self::Incomplete
-    }
+/// Returns whether the server has sent `ReadyForQuery` or an `ErrorResponse`. `received` holds all
+/// bytes that it has sent since the login began.
+pub fn has_startup_ended(received: &[u8]) -> bool {
+    messages(received).any(|(message_type, _)| matches!(message_type, b'E' | b'Z'))
 }
