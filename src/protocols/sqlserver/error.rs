@@ -17,17 +17,19 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
         // The database is not currently available.
         RejectionKind::Unavailable => (40_613, 17),
     };
-    let text = rejection.full_message(MAX_MESSAGE_LEN);
-    let encode_with_length = |text: &str| (text.encode_utf16().count(), encode_utf16(text));
-    let (length, text) = encode_with_length(&text);
-    let (name_length, name) = encode_with_length("warren");
+    let text = encode_utf16(&rejection.full_message(MAX_MESSAGE_LEN));
     let mut error = Vec::from(number.to_le_bytes());
     // The state is arbitrary.
     error.extend([1, class]);
-    error.extend(u16::try_from(length).unwrap_or(u16::MAX).to_le_bytes());
+    error.extend(
+        u16::try_from(text.len() / 2)
+            .unwrap_or(u16::MAX)
+            .to_le_bytes(),
+    );
     error.extend(text);
-    error.push(u8::try_from(name_length).unwrap_or(u8::MAX));
-    error.extend(name);
+    // The server's name, after its length.
+    error.push(6);
+    error.extend(encode_utf16("warren"));
     // An empty procedure name and line 0, then a `DONE` token with the error flag and no rows.
     let (trailer_len, done_len) = if is_tds72 { (5, 12) } else { (3, 8) };
     error.extend(&[0; 5][..trailer_len]);

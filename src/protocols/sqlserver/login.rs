@@ -40,7 +40,6 @@ const OPTION_FLAGS_2: usize = 25;
 const OPTION_FLAGS_3: usize = 27;
 
 const FEATURE_FEDAUTH: u8 = 2;
-const FEATURE_TERMINATOR: u8 = 0xff;
 
 /// The value of the `TDSVersion` field for TDS 7.4.
 pub(super) const VERSION_74: u32 = 0x7400_0004;
@@ -192,14 +191,8 @@ impl Login7 {
     }
 
     pub(super) fn auth_method(&self) -> ClientAuthMethod {
-        let mut features = ByteReader(&self.features);
-        let mut is_federated = false;
-        while let Some(id) = features.read_u8().filter(|id| *id != FEATURE_TERMINATOR) {
-            is_federated |= id == FEATURE_FEDAUTH;
-            let length = features.read_u32_le().unwrap_or_default();
-            features.read_bytes(length);
-        }
-        if is_federated {
+        let features = ByteReader(&self.features).read_feature_ids();
+        if features.is_some_and(|ids| ids.contains(&FEATURE_FEDAUTH)) {
             ClientAuthMethod::Federated
         } else if self.header[OPTION_FLAGS_2] & INTEGRATED_SECURITY != 0 {
             ClientAuthMethod::Integrated
@@ -304,10 +297,7 @@ fn format_application_name(application: &str, caller: &str) -> String {
 /// Returns the feature extensions at the start of the input, including their terminator.
 fn slice_feature_extensions(input: &[u8]) -> Option<&[u8]> {
     let mut reader = ByteReader(input);
-    while reader.read_u8()? != FEATURE_TERMINATOR {
-        let length = reader.read_u32_le()?;
-        reader.read_bytes(length)?;
-    }
+    reader.read_feature_ids()?;
     input.get(..input.len() - reader.0.len())
 }
 

@@ -1,7 +1,7 @@
 //! Parses the token stream with which a server responds to a login (MS-TDS, sections 2.2.2.2 and
 //! 2.2.7).
 
-use super::packet::{TdsMessage, decode_utf16};
+use super::packet::TdsMessage;
 use crate::{
     reader::ByteReader,
     site_account::{ErrorCause, ServerError},
@@ -60,10 +60,7 @@ impl LoginResponse {
                     continue;
                 }
                 FEATUREEXTACK => {
-                    while reader.read_u8()? != 0xff {
-                        let length = reader.read_u32_le()?;
-                        reader.read_bytes(length)?;
-                    }
+                    reader.read_feature_ids()?;
                     continue;
                 }
                 _ => {}
@@ -77,8 +74,7 @@ impl LoginResponse {
                 ERROR if response.error.is_none() => {
                     let number = u32::from_le_bytes(token_reader.read_array()?);
                     token_reader.read_bytes(2)?;
-                    let length = token_reader.read_u16_le()?;
-                    let message = decode_utf16(token_reader.read_bytes(length * 2)?);
+                    let message = token_reader.read_utf16_string()?;
                     response.error = Some(ErrorToken { number, message });
                 }
                 ENVCHANGE
@@ -106,15 +102,13 @@ impl Redirect {
             return None;
         }
         let port = u16::from_le_bytes(reader.read_array()?);
-        let mut read_string = || {
-            let length = reader.read_u16_le()?;
-            Some(decode_utf16(reader.read_bytes(length * 2)?))
-        };
-        let server = read_string()?;
+        let server = reader.read_utf16_string()?;
         Some(Self {
             server,
             port,
-            database: read_string().filter(|database| !database.is_empty()),
+            database: reader
+                .read_utf16_string()
+                .filter(|database| !database.is_empty()),
         })
     }
 }

@@ -6,6 +6,8 @@ use std::io;
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::reader::ByteReader;
+
 pub(super) const TABULAR_RESULT: u8 = 0x04;
 pub(super) const LOGIN7: u8 = 0x10;
 pub(super) const PRELOGIN: u8 = 0x12;
@@ -15,6 +17,7 @@ pub(super) const HEADER_LEN: usize = 8;
 /// Maximum packet size, in bytes, until the login has negotiated another.
 const MAX_PACKET_LEN: usize = 4_096;
 const END_OF_MESSAGE: u8 = 1;
+const FEATURE_TERMINATOR: u8 = 0xff;
 
 /// A received message, with its packet headers.
 #[derive(Debug, Clone)]
@@ -122,10 +125,31 @@ pub(super) fn encode_utf16(text: &str) -> Vec<u8> {
 }
 
 pub(super) fn decode_utf16(bytes: &[u8]) -> String {
-    let units = bytes
+    let units: Vec<u16> = bytes
         .chunks_exact(2)
-        .map(|pair| u16::from_le_bytes([pair[0], pair[1]]));
-    char::decode_utf16(units)
-        .map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER))
-        .collect()
+        .map(|pair| u16::from_le_bytes([pair[0], pair[1]]))
+        .collect();
+    String::from_utf16_lossy(&units)
+}
+
+impl ByteReader<'_> {
+    /// Reads a `US_VARCHAR`: a 16-bit number of UTF-16 code units, and the text.
+    pub(super) fn read_utf16_string(&mut self) -> Option<String> {
+        let length = self.read_u16_le()?;
+        Some(decode_utf16(self.read_bytes(length * 2)?))
+    }
+
+    /// Reads a list of feature extensions, or of their acknowledgments, up to and including its
+    /// terminator. Returns the features' IDs.
+    pub(super) fn read_feature_ids(&mut self) -> Option<Vec<u8>> {
+        let mut ids = Vec::new();
+        loop {
+            match self.read_u8()? {
+                FEATURE_TERMINATOR => return Some(ids),
+                id => ids.push(id),
+            }
+            let length = self.read_u32_le()?;
+            self.read_bytes(length)?;
+        }
+    }
 }
