@@ -14,6 +14,8 @@ use md5::{Digest, Md5};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
+use crate::reader::ByteReader;
+
 const SIGNATURE: &[u8; 8] = b"NTLMSSP\0";
 /// The flags that the client negotiates: `NEGOTIATE_UNICODE`, `REQUEST_TARGET`, `NTLM`,
 /// `ALWAYS_SIGN`, `EXTENDED_SESSIONSECURITY` and `128` (MS-NLMP, section 2.2.2.5).
@@ -148,24 +150,25 @@ struct Challenge<'a> {
 
 impl<'a> Challenge<'a> {
     fn parse(message: &'a [u8]) -> Option<Self> {
-        if !message.starts_with(&[SIGNATURE, &2_u32.to_le_bytes()[..]].concat()) {
+        let mut reader = ByteReader(message.strip_prefix(SIGNATURE)?);
+        if reader.read_u32_le()? != 2 {
             return None;
         }
-        let flags = u32::from_le_bytes(message.get(20..24)?.try_into().ok()?);
-        let server_challenge = message.get(24..32)?.try_into().ok()?;
-        let length = read_u16_le(message.get(40..42)?);
-        let offset = message.get(44..48)?.try_into().ok()?;
-        let offset = usize::try_from(u32::from_le_bytes(offset)).ok()?;
-        let mut rest = message.get(offset..offset.checked_add(length)?)?;
+        let _target_name = reader.read_bytes(8)?;
+        let flags = u32::from_le_bytes(reader.read_array()?);
+        let server_challenge = reader.read_array()?;
+        let _reserved = reader.read_bytes(8)?;
+        let length = reader.read_u16_le()?;
+        let _max_length = reader.read_u16_le()?;
+        let offset = reader.read_u32_le()?;
+        let mut pairs = ByteReader(message.get(offset..)?.get(..length)?);
         let mut target_info = Vec::new();
-        while let Some((head, more)) = rest.split_at_checked(4) {
-            let id = u16::from_le_bytes([head[0], head[1]]);
+        while let Some([a, b, c, d]) = pairs.read_array() {
+            let id = u16::from_le_bytes([a, b]);
             if id == av_id::EOL {
                 break;
             }
-            let (value, after) = more.split_at_checked(read_u16_le(&head[2..]))?;
-            target_info.push((id, value));
-            rest = after;
+            target_info.push((id, pairs.read_bytes(u16::from_le_bytes([c, d]).into())?));
         }
         let time = target_info.iter().find(|(id, _)| *id == av_id::TIMESTAMP);
         let time = time.and_then(|(_, value)| (*value).try_into().ok());
@@ -215,10 +218,6 @@ impl<'a> Challenge<'a> {
         add(av_id::EOL, &[]);
         encoded
     }
-}
-
-fn read_u16_le(bytes: &[u8]) -> usize {
-    usize::from(u16::from_le_bytes([bytes[0], bytes[1]]))
 }
 
 fn encode_utf16(text: &str) -> Vec<u8> {
