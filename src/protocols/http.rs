@@ -60,6 +60,11 @@ pub const CALLER_HEADER: HeaderName = HeaderName::from_static("warren-caller");
 pub const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
 /// Holds the message of an error from Warren, because the response to `HEAD` has no body.
 pub const ERROR_HEADER: HeaderName = HeaderName::from_static("warren-error");
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
 /// Maximum size of a request body on a reused connection, in bytes. It fits in a TCP receive
 /// window, so a live host acknowledges it even while the application is not reading.
 const MAX_REUSE_BODY_LEN: u64 = 64 << 10;

@@ -12,8 +12,9 @@ use hyper::{
 use thiserror::Error;
 
 use super::{
-    CALLER_HEADER, expects_continue, header_tokens, is_refused_method, is_upgrade_request,
-    remove_untrusted_headers,
+    CALLER_HEADER, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, expects_continue, header_tokens,
+    is_refused_method, is_upgrade_request, remove_untrusted_headers,
+    untrusted_headers::remove_where,
 };
 
 /// Headers that frame a request, or that override its host, path or method at some servers. Names
@@ -54,9 +55,6 @@ const RESERVED_HEADERS: [&str; 31] = [
 /// Protocols to which a connection may not be upgraded, because later HTTP requests would pass
 /// unchecked.
 const REFUSED_UPGRADES: [&str; 4] = ["h2", "h2c", "http", "tls"];
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Where and how the agent sends a request.
 #[derive(Debug, Clone, Copy)]
@@ -153,14 +151,7 @@ pub fn sanitize_credentialed_request(
         .map(|name| headers.get(&name).cloned().map(|value| (name, value)));
     remove_untrusted_headers(headers);
     headers.extend(caller.into_iter().flatten());
-    let reserved: Vec<HeaderName> = headers
-        .keys()
-        .filter(|name| is_reserved_header(name))
-        .cloned()
-        .collect();
-    for name in reserved {
-        headers.remove(name);
-    }
+    remove_where(headers, is_reserved_header);
     if route.preserve_host {
         headers.insert(FORWARDED_HOST, host.clone());
         if let Some(proto) = proto {

@@ -10,15 +10,15 @@ use hyper::{
 use warren_core::net::caller_address::address_at_site;
 
 use super::{
-    CALLER_HEADER, OriginRewriter, contains_token, expects_continue, header_tokens,
-    is_upgrade_request, remove_hop_by_hop, remove_untrusted_headers, requires_http2,
-    rewrite_values, untrusted_headers::is_untrusted_header,
+    CALLER_HEADER, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, OriginRewriter, contains_token,
+    expects_continue, header_tokens, is_upgrade_request, remove_hop_by_hop,
+    remove_untrusted_headers, requires_http2, rewrite_values,
+    untrusted_headers::is_untrusted_header,
 };
 
 /// WebDAV headers that contain URLs on the same server (RFC 4918, sections 10.3 and 10.4).
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
 const IF: HeaderName = HeaderName::from_static("if");
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The identity of a request's sender, which is forwarded to the application.
 #[derive(Debug, Clone, Copy)]
@@ -128,14 +128,8 @@ impl OriginRewriter {
         // Otherwise `X-Forwarded-Host` would contradict the rewritten `Host`, which confuses some
         // applications.
         if self.preserves_host {
-            set(
-                HeaderName::from_static("x-forwarded-proto"),
-                self.public.scheme(),
-            );
-            set(
-                HeaderName::from_static("x-forwarded-host"),
-                self.public.authority(),
-            );
+            set(FORWARDED_PROTO, self.public.scheme());
+            set(FORWARDED_HOST, self.public.authority());
         }
     }
 }

@@ -109,7 +109,9 @@ fn is_tunneled_method(value: &HeaderValue) -> bool {
 
 /// Removes a header, including variant spellings of its name such as `_` for `-`.
 pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
-    remove_where(headers, |found| eq_normalized(found, name.as_str()));
+    remove_where(headers, |found| {
+        eq_normalized(found.as_str(), name.as_str())
+    });
 }
 
 /// Removes the headers with which a caller could impersonate a proxy, override the request's URL or
@@ -120,7 +122,7 @@ pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
     };
     let kept: Vec<HeaderName> = headers.keys().filter(is_harmless).cloned().collect();
     remove_where(headers, |name| {
-        is_untrusted_header(name) && !kept.iter().any(|kept| kept == name)
+        is_untrusted_header(name.as_str()) && !kept.contains(name)
     });
 }
 
@@ -137,10 +139,10 @@ pub(super) fn is_untrusted_header(name: &str) -> bool {
             .any(|known| name != *known && eq_normalized(name, known))
 }
 
-fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {
+pub(super) fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
     let names: Vec<HeaderName> = headers
         .keys()
-        .filter(|name| is_removed(name.as_str()))
+        .filter(|name| is_removed(name))
         .cloned()
         .collect();
     for name in &names {
