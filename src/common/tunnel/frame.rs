@@ -22,7 +22,7 @@ mod open;
 #[cfg(test)]
 mod tests;
 
-pub use codes::{CloseReason, FrameType, OpenResult, ResetReason, ResumeResult, SessionKind};
+pub use codes::{CloseReason, OpenResult, ResetReason, ResumeResult, SessionKind};
 pub use decode::{DecodeError, FrameDecoder};
 pub use encode::{encode, encode_data_header};
 pub use hello::{Hello, VERSION};
@@ -60,13 +60,22 @@ pub struct ResumePoint {
 }
 
 /// A tunnel frame. Offsets count bytes from the start of one direction of a session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+///
+/// Each discriminant is the type code on the wire, which never changes its meaning once released.
+#[derive(Debug, Clone, PartialEq, Eq, strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(FrameType),
+    doc = "The type of a frame.",
+    derive(strum::FromRepr, strum::IntoStaticStr, strum::VariantArray),
+    strum(serialize_all = "snake_case", const_into_str)
+)]
+#[repr(u8)]
 pub enum Frame {
-    Hello(Hello),
+    Hello(Hello) = 1,
     Open {
         session: u64,
         request: OpenRequest,
-    },
+    } = 2,
     OpenAck {
         session: u64,
         result: OpenResult,
@@ -76,12 +85,12 @@ pub enum Frame {
         /// gateway rather than the caller. At most [`MAX_PREFACE_LEN`], and 0 if the gateway sent
         /// no preface.
         preface: u16,
-    },
+    } = 3,
     Data {
         session: u64,
         offset: u64,
         bytes: Bytes,
-    },
+    } = 4,
     /// Acknowledges that the reader has consumed all bytes before `consumed`, and lets the peer
     /// send up to `consumed + window`. The fin counts as one byte, so `consumed` is the stream
     /// length plus one at EOF.
@@ -89,40 +98,40 @@ pub enum Frame {
         session: u64,
         consumed: u64,
         window: u32,
-    },
+    } = 5,
     /// Closes one direction of a session. `offset` is the total length of that direction.
     Fin {
         session: u64,
         offset: u64,
-    },
+    } = 6,
     Reset {
         session: u64,
         reason: ResetReason,
         detail: String,
-    },
+    } = 7,
     Ping {
         nonce: u64,
-    },
+    } = 8,
     Pong {
         nonce: u64,
         /// The sender's monotonic clock in microseconds, if both sides support bulk connections.
         clock_us: Option<u64>,
-    },
+    } = 9,
     /// Asks the peer to open no new sessions. Sessions still open at the deadline are reset.
     Drain {
         deadline_ms: u32,
         detail: String,
-    },
+    } = 10,
     /// Closes the tunnel. It is the last frame that its sender transmits.
     Close {
         reason: CloseReason,
         detail: String,
-    },
+    } = 11,
     /// Sent by the gateway to resume a session from a failed tunnel on this one.
     Resume {
         session: u64,
         point: ResumePoint,
-    },
+    } = 12,
     ResumeAck {
         session: u64,
         result: ResumeResult,
@@ -130,43 +139,43 @@ pub enum Frame {
         /// The length of the agent's preface. It repeats the value in [`Frame::OpenAck`], which may
         /// have been lost when the previous tunnel failed.
         preface: u16,
-    },
+    } = 13,
     /// Announces that the sender has stopped using the tunnel numbered `connection_seq`, and
     /// ignores frames still in flight on it. When an agent sends this, the gateway resumes the
     /// abandoned tunnel's sessions.
     Abandon {
         connection_seq: u64,
-    },
+    } = 14,
     /// Tells the agent that the gateway has sent every `Resume` for the abandoned tunnel numbered
     /// `connection_seq`. That tunnel's remaining sessions have ended.
     ResumeDone {
         connection_seq: u64,
-    },
+    } = 15,
     /// The number of bulk connections that the sender could use now. The side that dials opens
     /// them.
     BulkDemand {
         connections: u16,
-    },
+    } = 16,
     /// The total amount of session data that the sender has received on this bulk connection, in
     /// bytes.
     BulkAck {
         received: u64,
-    },
+    } = 17,
     /// Asks the peer to close a session between two transactions. A peer that cannot do that
     /// ignores it.
     Retire {
         session: u64,
         detail: String,
-    },
+    } = 18,
     /// The sender has handed over to its successor, which new sessions should use. Open sessions
     /// continue.
-    Handover,
+    Handover = 19,
 }
 
 impl Frame {
     /// The frame type's name, for logs and errors.
     pub fn name(&self) -> &'static str {
-        self.frame_type().as_str()
+        self.frame_type().into_str()
     }
 
     /// The ID of the frame's session, or 0 for a tunnel-level frame.
@@ -196,27 +205,6 @@ impl Frame {
 
     /// The type code in the frame's header.
     pub fn frame_type(&self) -> FrameType {
-        use FrameType as T;
-        match self {
-            Self::Hello(_) => T::Hello,
-            Self::Open { .. } => T::Open,
-            Self::OpenAck { .. } => T::OpenAck,
-            Self::Data { .. } => T::Data,
-            Self::Credit { .. } => T::Credit,
-            Self::Fin { .. } => T::Fin,
-            Self::Reset { .. } => T::Reset,
-            Self::Ping { .. } => T::Ping,
-            Self::Pong { .. } => T::Pong,
-            Self::Drain { .. } => T::Drain,
-            Self::Close { .. } => T::Close,
-            Self::Resume { .. } => T::Resume,
-            Self::ResumeAck { .. } => T::ResumeAck,
-            Self::Abandon { .. } => T::Abandon,
-            Self::ResumeDone { .. } => T::ResumeDone,
-            Self::BulkDemand { .. } => T::BulkDemand,
-            Self::BulkAck { .. } => T::BulkAck,
-            Self::Retire { .. } => T::Retire,
-            Self::Handover => T::Handover,
-        }
+        self.into()
     }
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use strum::VariantArray;
 use warren_tunnel::{
     frame::{
         CloseReason, Frame, FrameType, Hello, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN,
@@ -23,7 +24,7 @@ pub(crate) fn frames() -> Vec<Seed> {
             .iter()
             .map(Frame::frame_type)
             .collect::<Vec<_>>(),
-        FrameType::ALL,
+        FrameType::VARIANTS,
         "one of each kind, in order"
     );
     let mut seeds = Vec::new();
@@ -298,8 +299,8 @@ fn malformed_frames() -> Vec<(&'static str, Vec<u8>)> {
             "session-unexpected",
             with_byte(&Frame::Ping { nonce: 1 }, 15, 7),
         ),
-        ("short", raw_frame(FrameType::Fin.code(), 1, &[0; 7])),
-        ("data-empty", raw_frame(FrameType::Data.code(), 1, &[0; 8])),
+        ("short", raw_frame(FrameType::Fin as u8, 1, &[0; 7])),
+        ("data-empty", raw_frame(FrameType::Data as u8, 1, &[0; 8])),
         ("code", with_byte(&open, 16, 200)),
         ("utf8", with_byte(&reset, 19, 0xff)),
         ("text-short", with_byte(&reset, 18, 4)),
@@ -307,7 +308,7 @@ fn malformed_frames() -> Vec<(&'static str, Vec<u8>)> {
         (
             "caller-long",
             raw_frame(
-                FrameType::Open.code(),
+                FrameType::Open as u8,
                 1,
                 &[&[0; 37][..], &[0, 65], &[b'a'; 65]].concat(),
             ),
@@ -322,7 +323,7 @@ fn future_version_frames() -> Vec<(&'static str, Vec<u8>)> {
     let longer = |frame: &Frame, more: &[u8]| {
         let bytes = encode_frames([frame]);
         raw_frame(
-            frame.frame_type().code(),
+            frame.frame_type() as u8,
             frame.session() as u8,
             &[&bytes[16..], more].concat(),
         )
@@ -344,7 +345,7 @@ fn future_version_frames() -> Vec<(&'static str, Vec<u8>)> {
         (
             "hello-of-other-versions",
             raw_frame(
-                FrameType::Hello.code(),
+                FrameType::Hello as u8,
                 0,
                 &[&[0, 2, 0, 3][..], &[0; 8], &[9; 3]].concat(),
             ),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use strum::VariantArray;
 use warren_tunnel::{
     frame::{
         CloseReason, Frame, FrameDecoder, FrameType, OpenRequest, OpenResult, ResetReason,
@@ -199,7 +200,7 @@ impl Simulation {
     fn generate_frame(&mut self, script: &mut Script<'_>) -> Frame {
         let session = script.pick(&IDS);
         let detail = "said the peer".to_owned();
-        match script.pick(FrameType::ALL) {
+        match script.pick(FrameType::VARIANTS) {
             FrameType::Hello => self.endpoint.new_tunnel(1, self.now).1,
             FrameType::Open => {
                 let mut request = OpenRequest::resource("r");
@@ -265,7 +266,7 @@ impl Simulation {
             },
             FrameType::ResumeAck => Frame::ResumeAck {
                 session,
-                result: script.pick(ResumeResult::ALL),
+                result: script.pick(ResumeResult::VARIANTS),
                 point: self.generate_resume_point(script, session),
                 preface: 0,
             },

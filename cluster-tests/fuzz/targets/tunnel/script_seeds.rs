@@ -1,5 +1,6 @@
 //! Seed scripts for the `tunnel_machine` and `tunnel_peer` targets.
 
+use strum::VariantArray;
 use warren_tunnel::frame::FrameType;
 
 use super::Seed;
@@ -219,7 +220,7 @@ pub(crate) fn machine_seeds() -> Vec<Seed> {
 pub(crate) fn peer_seeds() -> Vec<Seed> {
     const FIRST: u8 = 0;
     const DRAIN_OUTPUT: u8 = 27;
-    let frame = |kind: FrameType| [0, FIRST, FIRST, kind.code() - FrameType::ALL[0].code()];
+    let frame = |kind: FrameType| [0, FIRST, FIRST, kind as u8 - FrameType::VARIANTS[0] as u8];
     let mut seeds = Vec::new();
     for (role, name) in [(0, "agent"), (1, "gateway")] {
         let start = [0, 0, 0, role];
@@ -238,9 +239,9 @@ pub(crate) fn peer_seeds() -> Vec<Seed> {
             .concat(),
         };
         let live = [&start[..], &open].concat();
-        for kind in FrameType::ALL {
+        for kind in FrameType::VARIANTS {
             seeds.push((
-                format!("{name}-{}", kind.as_str()),
+                format!("{name}-{}", kind.into_str()),
                 [&live[..], &frame(*kind), &[0; 6], &[DRAIN_OUTPUT]].concat(),
             ));
         }
@@ -269,7 +270,7 @@ pub(crate) fn peer_seeds() -> Vec<Seed> {
                 &[DRAIN_OUTPUT],
             ]
             .concat();
-            seeds.push((format!("{name}-lost-then-{}", kind.as_str()), resumed));
+            seeds.push((format!("{name}-lost-then-{}", kind.into_str()), resumed));
         }
     }
     seeds

@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::{
-    CloseReason, Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN,
+    CloseReason, Frame, FrameType, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_DATA_LEN, MAX_NAME_LEN,
     OpenRequest, OpenResult, ResetReason, ResumeResult, SessionKind,
-    codes::{FrameType, SKIPPABLE},
+    codes::SKIPPABLE,
     field_reader::{Extensions, FieldReader},
 };
 
@@ -193,7 +193,7 @@ impl FrameDecoder {
 /// is not checked.
 fn skippable_len(head: &[u8]) -> Result<Option<usize>, DecodeError> {
     let code = head[0];
-    if code & SKIPPABLE == 0 || FrameType::from_code(code).is_some() {
+    if code & SKIPPABLE == 0 || FrameType::from_repr(code).is_some() {
         return Ok(None);
     }
     let length = (&head[4..]).get_u32();
@@ -217,8 +217,8 @@ struct FrameHeader {
 impl FrameHeader {
     fn parse(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let code = bytes.get_u8();
-        let kind = FrameType::from_code(code).ok_or(DecodeError::UnknownType(code))?;
-        let frame = kind.as_str();
+        let kind = FrameType::from_repr(code).ok_or(DecodeError::UnknownType(code))?;
+        let frame = kind.into_str();
         let flags = bytes.get_u8();
         let reserved = bytes.get_u16();
         let length = bytes.get_u32();
@@ -276,11 +276,11 @@ fn is_tunnel_level(kind: FrameType) -> bool {
 
 fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
     let session = head.session;
-    let f = &mut FieldReader::new(head.kind.as_str(), payload);
+    let f = &mut FieldReader::new(head.kind.into_str(), payload);
     Ok(match head.kind {
         FrameType::Hello => Frame::Hello(f.read_hello()?),
         FrameType::Open => {
-            let kind = f.read_code("kind", SessionKind::from_code)?;
+            let kind = f.read_code("kind", SessionKind::from_repr)?;
             let deadline = Duration::from_millis(f.u32("deadline")?.into());
             let min_revision = f.u64("min_revision")?;
             let trace = f.read_array("trace")?;
@@ -310,7 +310,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
         }
         FrameType::OpenAck => Frame::OpenAck {
             session,
-            result: f.read_code("result", OpenResult::from_code)?,
+            result: OpenResult::from_code(f.u8("result")?),
             window: f.u32("window")?,
             detail: f.read_detail()?,
             preface: f.read_extensions()?.preface,
@@ -332,7 +332,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
         },
         FrameType::Reset => Frame::Reset {
             session,
-            reason: f.read_code("reason", ResetReason::from_code)?,
+            reason: ResetReason::from_code(f.u8("reason")?),
             detail: f.read_detail()?,
         },
         FrameType::Ping => Frame::Ping {
@@ -347,7 +347,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             detail: f.read_detail()?,
         },
         FrameType::Close => Frame::Close {
-            reason: f.read_code("reason", CloseReason::from_code)?,
+            reason: CloseReason::from_code(f.u8("reason")?),
             detail: f.read_detail()?,
         },
         FrameType::Resume => Frame::Resume {
@@ -356,7 +356,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
         },
         FrameType::ResumeAck => Frame::ResumeAck {
             session,
-            result: f.read_code("result", ResumeResult::from_code)?,
+            result: f.read_code("result", ResumeResult::from_repr)?,
             point: f.read_resume_point()?,
             preface: f.read_extensions()?.preface,
         },

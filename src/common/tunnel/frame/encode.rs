@@ -3,8 +3,8 @@
 use bytes::{BufMut, BytesMut};
 
 use super::{
-    Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_NAME_LEN,
-    MAX_PUBLIC_ID_LEN, OpenRequest, ResumePoint, codes::FrameType, extension_type_codes,
+    Frame, FrameType, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN,
+    MAX_NAME_LEN, MAX_PUBLIC_ID_LEN, OpenRequest, ResumePoint, extension_type_codes,
 };
 
 /// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding
@@ -80,7 +80,7 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             preface,
             ..
         } => {
-            out.put_u8(result.code());
+            out.put_u8(*result as u8);
             put_resume_point(out, point);
             put_preface(out, *preface);
         }
@@ -109,7 +109,7 @@ pub(crate) fn truncate_utf8(text: &str, max: usize) -> &str {
 }
 
 fn put_header(out: &mut BytesMut, kind: FrameType, session: u64, length: u32) {
-    out.put_u8(kind.code());
+    out.put_u8(kind as u8);
     out.put_u8(0);
     out.put_u16(0);
     out.put_u32(length);
@@ -124,7 +124,7 @@ fn put_resume_point(out: &mut BytesMut, point: &ResumePoint) {
 }
 
 fn put_open(out: &mut BytesMut, request: &OpenRequest) {
-    out.put_u8(request.kind.code());
+    out.put_u8(request.kind as u8);
     out.put_u32(u32::try_from(request.deadline.as_millis()).unwrap_or(u32::MAX));
     out.put_u64(request.min_revision);
     out.put_slice(&request.trace);

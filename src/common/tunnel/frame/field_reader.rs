@@ -124,7 +124,7 @@ impl<'a> FieldReader<'a> {
         Ok(out)
     }
 
-    fn u8(&mut self, field: &'static str) -> Result<u8, DecodeError> {
+    pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, DecodeError> {
         Ok(self.read_bytes(field, 1)?.get_u8())
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use proptest::{collection::vec, prelude::*, sample::select};
+use strum::VariantArray;
 
 use super::*;
 
@@ -62,7 +63,7 @@ fn frame() -> impl Strategy<Value = Frame> {
     );
     let open = (
         session(),
-        select(SessionKind::ALL),
+        select(SessionKind::VARIANTS),
         "\\PC{0,60}",
         any::<(u32, u64, [u8; 16], [u8; 8])>(),
         ("[a-z0-9:.]{0,64}", "\\PC{0,30}", 0..=MAX_PREFACE_LEN),
@@ -86,9 +87,9 @@ fn frame() -> impl Strategy<Value = Frame> {
             },
         );
     // Includes codes that this release does not know.
-    let result = any::<u8>().prop_map(|code| OpenResult::from_code(code).unwrap());
-    let reset = any::<u8>().prop_map(|code| ResetReason::from_code(code).unwrap());
-    let close = any::<u8>().prop_map(|code| CloseReason::from_code(code).unwrap());
+    let result = any::<u8>().prop_map(OpenResult::from_code);
+    let reset = any::<u8>().prop_map(ResetReason::from_code);
+    let close = any::<u8>().prop_map(CloseReason::from_code);
     prop_oneof![
         hello,
         open,
@@ -136,7 +137,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         (session(), point()).prop_map(|(session, point)| Frame::Resume { session, point }),
         (
             session(),
-            select(ResumeResult::ALL),
+            select(ResumeResult::VARIANTS),
             point(),
             0..=MAX_PREFACE_LEN
         )
@@ -417,7 +418,7 @@ fn long_detail_is_truncated_at_char_boundary() {
 #[test]
 fn codes_are_stable_and_reversible() {
     for result in OpenResult::ALL {
-        assert_eq!(OpenResult::from_code(result.code()), Some(*result));
+        assert_eq!(OpenResult::from_code(result.code()), *result);
     }
     assert_eq!(
         (OpenResult::Internal.code(), OpenResult::Internal.as_str()),
@@ -441,8 +442,8 @@ fn codes_are_stable_and_reversible() {
         ),
         (200, "other")
     );
-    assert_eq!(CloseReason::from_code(200), Some(CloseReason::Other(200)));
-    assert_eq!(SessionKind::from_code(200), None);
+    assert_eq!(CloseReason::from_code(200), CloseReason::Other(200));
+    assert_eq!(SessionKind::from_repr(200), None);
 }
 
 #[test]
@@ -600,7 +601,7 @@ fn readme_frame_table_matches_encoder() {
     ];
     assert_eq!(
         frames.each_ref().map(Frame::frame_type),
-        FrameType::ALL,
+        FrameType::VARIANTS,
         "one of each kind"
     );
     let table = text
@@ -627,7 +628,7 @@ fn readme_frame_table_matches_encoder() {
     }
     let of_code = |frame: &Frame| {
         (
-            format!("{} `{}`", frame.frame_type().code(), frame.name()),
+            format!("{} `{}`", frame.frame_type() as u8, frame.name()),
             encoded(frame).len() - HEADER_LEN,
         )
     };

@@ -30,7 +30,7 @@ fn rewrite_as_next_version(batch: Vec<Bytes>) -> Vec<Bytes> {
         let start = out.len();
         out.extend_from_slice(frame);
         let body = start + HEADER_LEN;
-        match FrameType::from_code(frame[0]).unwrap() {
+        match FrameType::from_repr(frame[0]).unwrap() {
             FrameType::Data => continue,
             FrameType::OpenAck if out[body] != OpenResult::Ok.code() => out[body] = FUTURE_CODE,
             FrameType::Reset | FrameType::Close => out[body] = FUTURE_CODE,
