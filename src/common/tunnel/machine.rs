@@ -597,12 +597,6 @@ impl Tunnel {
         }
     }
 
-    /// Returns, on the gateway, the length of the agent's preface: the session's first received
-    /// bytes, which come from the agent itself rather than the target.
-    pub fn preface_len(&self, id: u64) -> u16 {
-        self.sessions.get(&id).map_or(0, |entry| entry.preface)
-    }
-
     /// The number of bytes that [`send`](Self::send) would accept now. If it is 0,
     /// [`TunnelEvent::Writable`] follows.
     ///

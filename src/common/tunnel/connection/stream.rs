@@ -221,18 +221,6 @@ impl SessionStream {
         self.session
     }
 
-    /// Returns the length of the agent's preface: the first received bytes, which come from the
-    /// agent itself rather than the target. Valid on the gateway once the open has succeeded. It is
-    /// 0 if the gateway sent no preface.
-    pub fn preface_len(&self) -> usize {
-        self.shared
-            .state
-            .lock()
-            .bundle
-            .preface_len(self.session)
-            .into()
-    }
-
     /// Replaces the configured resume timeout for a session that this side has just opened.
     pub fn set_resume_timeout(&self, timeout: Duration) {
         // The other side rejects a request that was delayed.

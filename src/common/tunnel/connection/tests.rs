@@ -757,7 +757,6 @@ async fn agent_can_read_preface_before_accepting() {
         };
         tokio::join!(send, accept);
         response.await.unwrap();
-        assert_eq!(gateway_stream.preface_len(), 0);
     }
 }
 

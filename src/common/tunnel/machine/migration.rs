@@ -200,7 +200,6 @@ impl Tunnel {
         &mut self,
         session: u64,
         result: ResumeResult,
-        preface: u16,
         point: ResumePoint,
         now: Instant,
     ) -> Result<(), ProtocolError> {
@@ -219,9 +218,6 @@ impl Tunnel {
                     .session
                     .resume(&point)
                     .map_err(|source| ProtocolError::Session { session, source })?;
-                if opening.is_some() {
-                    entry.preface = preface;
-                }
                 let next = match (result, opening) {
                     (ResumeResult::Pending, Some(deadline)) => SessionPhase::Opening { deadline },
                     (ResumeResult::Pending, None) => {

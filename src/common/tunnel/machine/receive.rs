@@ -61,9 +61,9 @@ impl Tunnel {
                 result,
                 window,
                 detail,
-                preface,
+                ..
             } => {
-                self.receive_open_ack(session, result, window, detail, preface)?;
+                self.receive_open_ack(session, result, window, detail)?;
             }
             Frame::Data {
                 session,
@@ -168,9 +168,9 @@ impl Tunnel {
                 session,
                 result,
                 point,
-                preface,
+                ..
             } => {
-                self.receive_resume_ack(session, result, preface, point, now)?;
+                self.receive_resume_ack(session, result, point, now)?;
             }
             Frame::Abandon { connection_seq } => self
                 .bundle_events
@@ -255,7 +255,6 @@ impl Tunnel {
         result: OpenResult,
         window: u32,
         detail: String,
-        preface: u16,
     ) -> Result<(), ProtocolError> {
         if self.role != TunnelRole::Gateway {
             return Err(ProtocolError::Direction("open_ack"));
@@ -268,7 +267,6 @@ impl Tunnel {
         }
         if result == OpenResult::Ok {
             entry.session.handle_window(window);
-            entry.preface = preface;
             self.set_phase(session, SessionPhase::Open);
             self.reassemble(session);
             self.schedule_send(session, Lane::Bulk);

@@ -33,9 +33,6 @@ pub(super) struct SessionEntry {
     pub(super) writer_blocked: bool,
     pub(super) credit_scheduled: CreditDue,
     pub(super) lane: Lane,
-    /// The length of the agent's preface: the first received bytes, which come from the agent
-    /// itself rather than the target. The gateway sets it when the open succeeds.
-    pub(super) preface: u16,
     /// The number of the last write batch that included this session, and how many frames the
     /// session had in it.
     pub(super) batch: (u64, u8),
@@ -103,7 +100,6 @@ impl SessionEntry {
             writer_blocked: false,
             credit_scheduled: CreditDue::No,
             lane: Lane::None,
-            preface: 0,
             batch: (0, 0),
             resume_timeout: None,
             is_open_delayed: false,

@@ -191,18 +191,6 @@ impl Bundle {
         self.unacknowledged(id) > 0 && tunnel.is_none_or(|one| one.liveness() != Liveness::Alive)
     }
 
-    /// See [`Tunnel::preface_len`].
-    pub fn preface_len(&self, id: u64) -> u16 {
-        match self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get(key))
-        {
-            Some(tunnel) => tunnel.preface_len(id),
-            None => self.parked.get(id).map_or(0, |entry| entry.preface),
-        }
-    }
-
     /// See [`Tunnel::finish`].
     pub fn finish(&mut self, id: u64) {
         match self.locate_session(id) {

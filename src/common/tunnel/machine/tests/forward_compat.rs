@@ -182,7 +182,6 @@ fn preface_read_before_accept_is_credited_after_ack() {
     };
     pair.agent.tunnel.accept(1);
     pair.inject_to_gateway(&ack);
-    assert_eq!(pair.gateway.tunnel.preface_len(1), 9);
     let frames = pair.agent.next_batch(pair.now);
     assert!(
         matches!(
