@@ -254,13 +254,6 @@ impl Tunnel {
         matches!(self.phase, TunnelPhase::Closing | TunnelPhase::Closed)
     }
 
-    /// Whether the tunnel has ended, but this session's data all arrived and can still be read.
-    pub fn is_readable_after_close(&self, id: u64) -> bool {
-        self.sessions
-            .get(&id)
-            .is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded)
-    }
-
     /// Whether the tunnel has nothing left to send, so that the connection can be closed.
     pub fn is_closed(&self) -> bool {
         self.phase == TunnelPhase::Closed
@@ -606,22 +599,6 @@ impl Tunnel {
     pub fn send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
         let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
         entry.send_capacity(&self.config)
-    }
-
-    /// Whether queued bytes are waiting to be sent. If so, [`TunnelEvent::Writable`] follows,
-    /// possibly before the queue is empty. Returns `false` for an unknown session.
-    pub fn has_backlog(&mut self, id: u64) -> bool {
-        self.sessions
-            .get_mut(&id)
-            .is_some_and(SessionEntry::has_backlog)
-    }
-
-    /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read,
-    /// or 0 for an unknown session.
-    pub fn unacknowledged(&self, id: u64) -> u64 {
-        self.sessions
-            .get(&id)
-            .map_or(0, |entry| entry.session.unacknowledged())
     }
 
     /// Queues as much of `bytes` as fits, and returns the number of bytes taken. If the queue is

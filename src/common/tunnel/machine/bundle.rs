@@ -374,14 +374,6 @@ impl Bundle {
 
     /// Returns the buffers of a session, whether it is on a tunnel or waiting for one.
     pub(crate) fn buffers_mut(&mut self, id: u64) -> Option<&mut SessionBuffers> {
-        let entry = match self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get_mut(key))
-        {
-            Some(tunnel) => tunnel.session_mut(id),
-            None => self.parked.get_mut(id),
-        };
-        entry.map(|entry| &mut entry.session)
+        self.entry_mut(id).map(|entry| &mut entry.session)
     }
 }

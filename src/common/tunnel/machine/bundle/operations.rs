@@ -111,18 +111,11 @@ impl Bundle {
             })
     }
 
-    /// See [`Tunnel::has_backlog`].
+    /// Whether queued bytes are waiting to be sent. If so,
+    /// [`TunnelEvent::Writable`](super::TunnelEvent::Writable) follows, possibly before the queue
+    /// is empty. Returns `false` for an unknown session.
     pub fn has_backlog(&mut self, id: u64) -> bool {
-        if let Some(tunnel) = self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get_mut(key))
-        {
-            return tunnel.has_backlog(id);
-        }
-        self.parked
-            .get_mut(id)
-            .is_some_and(|entry| entry.has_backlog())
+        self.entry_mut(id).is_some_and(SessionEntry::has_backlog)
     }
 
     /// See [`Tunnel::send`].
@@ -170,19 +163,11 @@ impl Bundle {
         }
     }
 
-    /// See [`Tunnel::unacknowledged`].
+    /// The number of bytes passed to [`send`](Self::send) that the peer's application has not read,
+    /// or 0 for an unknown session.
     pub fn unacknowledged(&self, id: u64) -> u64 {
-        match self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get(key))
-        {
-            Some(tunnel) => tunnel.unacknowledged(id),
-            None => self
-                .parked
-                .get(id)
-                .map_or(0, |entry| entry.session.unacknowledged()),
-        }
+        self.entry(id)
+            .map_or(0, |entry| entry.session.unacknowledged())
     }
 
     /// Whether the session has unacknowledged data, and no tunnel on which the peer responds.
@@ -236,19 +221,10 @@ impl Bundle {
         self.session_tunnels.remove(&id);
     }
 
-    /// See [`Tunnel::is_readable_after_close`].
+    /// Whether the session's tunnel has ended, but its data all arrived and can still be read.
     pub fn is_readable_after_close(&self, id: u64) -> bool {
-        match self
-            .session_tunnels
-            .get(&id)
-            .and_then(|key| self.tunnels.get(key))
-        {
-            Some(tunnel) => tunnel.is_readable_after_close(id),
-            None => self
-                .parked
-                .get(id)
-                .is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded),
-        }
+        self.entry(id)
+            .is_some_and(|entry| entry.phase == SessionPhase::TunnelEnded)
     }
 
     pub(super) fn remove_tunnel_if_empty(&mut self, key: TunnelKey) {
@@ -260,6 +236,22 @@ impl Bundle {
         {
             self.stopped.remove(&key);
             self.tunnels.remove(&key);
+        }
+    }
+
+    /// Returns a session, whether it is on a tunnel or waiting for one.
+    fn entry(&self, id: u64) -> Option<&SessionEntry> {
+        match self.tunnel_of(id).and_then(|key| self.tunnels.get(&key)) {
+            Some(tunnel) => tunnel.sessions.get(&id),
+            None => self.parked.get(id),
+        }
+    }
+
+    pub(super) fn entry_mut(&mut self, id: u64) -> Option<&mut SessionEntry> {
+        match self.locate_session(id) {
+            SessionLocation::Attached(tunnel) => tunnel.session_mut(id),
+            SessionLocation::Parked(entry) => Some(entry),
+            SessionLocation::Unknown => None,
         }
     }
 
