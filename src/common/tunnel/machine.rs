@@ -277,6 +277,18 @@ impl Tunnel {
         self.sessions.insert(id, entry);
     }
 
+    /// Returns the IDs of the sessions that match `filter`, in ascending order.
+    fn session_ids(&self, filter: impl Fn(&SessionEntry) -> bool) -> Vec<u64> {
+        let matching = self.sessions.iter().filter(|(_, entry)| filter(entry));
+        let mut ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    fn session_phase(&self, id: u64) -> Option<SessionPhase> {
+        self.sessions.get(&id).map(|entry| entry.phase)
+    }
+
     /// Changes a session's phase, and updates the counters and deadlines that depend on it.
     fn set_phase(&mut self, id: u64, phase: SessionPhase) {
         let Some(entry) = self.sessions.get_mut(&id) else {
@@ -385,8 +397,7 @@ impl Tunnel {
             } else {
                 0
             });
-        let mut ids: Vec<u64> = self.sessions.keys().copied().collect();
-        ids.sort_unstable();
+        let mut ids = self.session_ids(|entry| entry.phase != SessionPhase::TunnelEnded);
         if self.is_bulk() {
             self.bundle_events.push(BundleEvent::BulkChanged);
         } else if self.is_resumable {
@@ -408,7 +419,6 @@ impl Tunnel {
             });
         }
         let cause = reason.reset_reason();
-        ids.retain(|id| self.sessions[id].phase != SessionPhase::TunnelEnded);
         for session in ids {
             let entry = self.sessions.get(&session);
             if entry.is_some_and(|entry| !entry.released && entry.is_fully_delivered()) {
@@ -551,11 +561,7 @@ impl Tunnel {
 
     /// Agent: accepts a session, typically once the target is connected.
     pub fn accept(&mut self, id: u64) {
-        if self
-            .sessions
-            .get(&id)
-            .is_some_and(|entry| entry.phase == SessionPhase::Offered)
-        {
+        if self.session_phase(id) == Some(SessionPhase::Offered) {
             self.set_phase(id, SessionPhase::Open);
             let window = self.config.initial_window;
             let result = OpenResult::Ok;
@@ -580,11 +586,7 @@ impl Tunnel {
     /// Agent: rejects a session with a reason.
     pub fn reject(&mut self, id: u64, result: OpenResult, detail: &str) {
         debug_assert_ne!(result, OpenResult::Ok, "use accept() to accept a session");
-        if self
-            .sessions
-            .get(&id)
-            .is_some_and(|entry| entry.phase == SessionPhase::Offered)
-        {
+        if self.session_phase(id) == Some(SessionPhase::Offered) {
             self.remove_session(id);
             self.queue_open_rejection(id, result, detail);
         }
@@ -646,7 +648,7 @@ impl Tunnel {
 
     /// Resets the session immediately, in both directions.
     pub fn reset(&mut self, id: u64, reason: ResetReason, detail: &str) {
-        match self.sessions.get(&id).map(|entry| entry.phase) {
+        match self.session_phase(id) {
             None => {}
             Some(SessionPhase::TunnelEnded) => self.remove_session(id),
             Some(_) => self.reset_session(id, reason, detail),
@@ -655,11 +657,7 @@ impl Tunnel {
 
     /// Asks the peer to close an open session between two transactions.
     pub fn request_retirement(&mut self, id: u64, detail: &str) {
-        if self
-            .sessions
-            .get(&id)
-            .is_some_and(|entry| entry.phase == SessionPhase::Open)
-        {
+        if self.session_phase(id) == Some(SessionPhase::Open) {
             self.lanes.push_control(Frame::Retire {
                 session: id,
                 detail: detail.to_owned(),

@@ -113,10 +113,7 @@ impl Bundle {
         let is_abandoned = self.abandoned.is_abandoned_by_peer(tunnel.connection_seq());
         self.tunnels.insert(key, tunnel);
         if is_abandoned {
-            self.with_tunnel(key, now, |tunnel| {
-                tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER)
-            });
-            self.modified.push(key);
+            self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
         } else {
             self.abandon_suspect_tunnels(now);
             self.migrate_to(key);
@@ -154,6 +151,12 @@ impl Bundle {
         }
         self.distribute_segments(Some(now));
         Some(result)
+    }
+
+    /// Closes a tunnel as a side effect, so that its driver has to be woken.
+    fn close_tunnel(&mut self, key: TunnelKey, reason: CloseReason, detail: &str, now: Instant) {
+        self.with_tunnel(key, now, |tunnel| tunnel.close(reason, detail));
+        self.modified.push(key);
     }
 
     /// Handles one frame from the peer.
@@ -318,8 +321,7 @@ impl Bundle {
         let detail = "the peer process restarted";
         let keys: Vec<_> = self.tunnels.keys().copied().collect();
         for key in keys {
-            self.with_tunnel(key, now, |tunnel| tunnel.close(CloseReason::Fenced, detail));
-            self.modified.push(key);
+            self.close_tunnel(key, CloseReason::Fenced, detail, now);
         }
         self.reset_parked(ResetReason::PeerRestarted, detail, now);
     }

@@ -60,11 +60,7 @@ impl Tunnel {
 
     /// Removes and returns the sessions that were retained when the tunnel ended, ordered by ID.
     pub(super) fn take_resumable_sessions(&mut self) -> Vec<(u64, SessionEntry)> {
-        let resumable = |(id, entry): (&u64, &SessionEntry)| {
-            (entry.phase != SessionPhase::TunnelEnded).then_some(*id)
-        };
-        let mut ids: Vec<u64> = self.sessions.iter().filter_map(resumable).collect();
-        ids.sort_unstable();
+        let ids = self.session_ids(|entry| entry.phase != SessionPhase::TunnelEnded);
         ids.into_iter()
             .filter_map(|id| Some((id, self.detach_session(id)?)))
             .collect()

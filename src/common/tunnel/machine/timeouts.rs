@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use warren_core::message_formatting::display_duration;
 
-use super::{CreditDue, Liveness, Tunnel, TunnelEvent, TunnelPhase, TunnelRole};
+use super::{CreditDue, Liveness, SessionEntry, Tunnel, TunnelEvent, TunnelPhase, TunnelRole};
 use crate::frame::{CloseReason, Frame, OpenResult, ResetReason, SessionKind};
 
 /// The reset message for a session that outlasts a drain.
@@ -77,14 +77,7 @@ impl Tunnel {
     }
 
     fn reset_sessions_that_forbid_delay(&mut self) {
-        let mut ids: Vec<u64> = self
-            .sessions
-            .iter()
-            .filter(|(_, entry)| entry.forbids_delay())
-            .map(|(id, _)| *id)
-            .collect();
-        ids.sort_unstable();
-        for id in ids {
+        for id in self.session_ids(SessionEntry::forbids_delay) {
             self.reset_session(
                 id,
                 ResetReason::TunnelLost,
@@ -141,14 +134,7 @@ impl Tunnel {
         };
         // Set first, so that the resets below do not also emit `Drained`.
         drain.done = true;
-        let is_resource = |entry: &super::SessionEntry| entry.kind == SessionKind::Resource;
-        let mut ids: Vec<u64> = self
-            .sessions
-            .iter()
-            .filter(|(_, entry)| is_resource(entry))
-            .map(|(id, _)| *id)
-            .collect();
-        ids.sort_unstable();
+        let ids = self.session_ids(|entry| entry.kind == SessionKind::Resource);
         for id in &ids {
             self.reset_session(*id, ResetReason::Draining, DRAIN_TIMEOUT_DETAIL);
         }

@@ -143,10 +143,7 @@ impl Bundle {
         let suspects: Vec<_> = self.tunnels.iter().filter_map(suspect).collect();
         for key in suspects {
             let detail = "moved sessions from an unresponsive tunnel to another tunnel";
-            self.with_tunnel(key, now, |tunnel| {
-                tunnel.close(CloseReason::ConnectionLost, detail)
-            });
-            self.modified.push(key);
+            self.close_tunnel(key, CloseReason::ConnectionLost, detail, now);
         }
     }
 
@@ -220,10 +217,7 @@ impl Bundle {
         let Some(key) = self.tunnels.iter().find_map(is_abandoned) else {
             return;
         };
-        self.with_tunnel(key, now, |tunnel| {
-            tunnel.close(CloseReason::ConnectionLost, ABANDONED_BY_PEER)
-        });
-        self.modified.push(key);
+        self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
     }
 
     /// Handles `ResumeDone` on the agent: resets the sessions from tunnel `connection_seq` that the
