@@ -444,7 +444,7 @@ impl Tunnel {
         else {
             return;
         };
-        let due = entry.session.credit_due();
+        let due = entry.session.recv.credit_due();
         if due == entry.credit_scheduled {
             return;
         }
@@ -575,7 +575,7 @@ impl Tunnel {
             });
             // Bytes that were read before accepting are acknowledged only now.
             if let Some(entry) = self.sessions.get_mut(&id)
-                && entry.session.credit_due() != CreditDue::No
+                && entry.session.recv.credit_due() != CreditDue::No
             {
                 entry.credit_scheduled = CreditDue::Now;
                 self.lanes.push_credit(id);
@@ -611,7 +611,7 @@ impl Tunnel {
     /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
         let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
-        let was_idle = entry.session.queued_len() == 0;
+        let was_idle = entry.session.send.queued_len() == 0;
         let count = entry.send(bytes, &self.config)?;
         let lane = if was_idle && count <= MAX_SPARSE_BYTES {
             Lane::Sparse
@@ -641,7 +641,7 @@ impl Tunnel {
             .get_mut(&id)
             .filter(|entry| entry.phase != SessionPhase::TunnelEnded)
         {
-            entry.session.finish();
+            entry.session.send.finish();
             self.schedule_send(id, Lane::Sparse);
         }
     }
@@ -679,7 +679,7 @@ impl Tunnel {
                 "the agent dropped the session request",
             ),
             SessionPhase::Open | SessionPhase::Resuming { opening: None }
-                if entry.session.is_send_finished() && entry.session.has_received_fin() =>
+                if entry.session.send.is_finished() && entry.session.recv.has_received_fin() =>
             {
                 entry.released = true;
                 entry.session.discard_received();

@@ -49,10 +49,13 @@ pub enum SessionViolation {
 }
 
 /// Both directions of one session. Dropping it releases its memory from the budget.
+///
+/// Operations that change the amount of buffered data are methods of this type, which keeps the
+/// budget current. The others are called on `send` or `recv`.
 #[derive(Debug)]
 pub struct SessionBuffers {
-    send: SendSide,
-    recv: RecvSide,
+    pub(crate) send: SendSide,
+    pub(crate) recv: RecvSide,
     budget: Budget,
 }
 
@@ -82,21 +85,11 @@ impl SessionBuffers {
         old.release_growth(grown);
     }
 
-    /// This side's receive state, from which the peer retransmits.
-    pub(crate) fn resume_point(&mut self) -> ResumePoint {
-        self.recv.resume_point()
-    }
-
     /// Rewinds the sending direction to the peer's resume point.
     pub(crate) fn resume(&mut self, point: &ResumePoint) -> Result<(), SessionViolation> {
         let freed = self.send.rewind(point)?;
         self.budget.release(freed);
         Ok(())
-    }
-
-    /// Sends the data from `offset` again, except for what the peer has already acknowledged.
-    pub(crate) fn retransmit_from(&mut self, offset: u64) {
-        self.send.retransmit_from(offset);
     }
 
     /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the
@@ -105,29 +98,6 @@ impl SessionBuffers {
         let count = self.send.push(bytes, queue_limit);
         self.budget.charge(count);
         count
-    }
-
-    /// Closes the sending direction after the queued bytes.
-    pub(crate) fn finish(&mut self) {
-        self.send.finish();
-    }
-
-    /// The number of queued bytes that the window allows to be sent now.
-    pub(crate) fn sendable_len(&self) -> usize {
-        self.send.sendable_len()
-    }
-
-    pub(crate) fn fin_sendable(&self) -> bool {
-        self.send.fin_sendable()
-    }
-
-    /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
-    pub(crate) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
-        self.send.next_data(max, out)
-    }
-
-    pub(crate) fn next_fin(&mut self) -> u64 {
-        self.send.next_fin()
     }
 
     pub(crate) fn handle_credit(
@@ -156,10 +126,6 @@ impl SessionBuffers {
         Ok(())
     }
 
-    pub(crate) fn handle_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
-        self.recv.handle_fin(offset)
-    }
-
     /// Handles data from the session's own tunnel, where it may be duplicated or ahead of data that
     /// is still on a bulk connection.
     pub(crate) fn handle_unordered_data(
@@ -172,11 +138,11 @@ impl SessionBuffers {
         }
         // The higher limit makes a bulk connection fail first, which ends no session.
         self.buffer_data(offset, bytes, 2 * self.recv.max_fragments())?;
-        self.reassemble();
+        self.recv.reassemble();
         Ok(())
     }
 
-    /// Buffers data from a bulk connection. Only [`Self::reassemble`] makes it readable.
+    /// Buffers data from a bulk connection. Only [`RecvSide::reassemble`] makes it readable.
     pub(crate) fn handle_bulk_data(
         &mut self,
         offset: u64,
@@ -188,14 +154,8 @@ impl SessionBuffers {
     /// Handles a fin that may be ahead of data that is still on a bulk connection.
     pub(crate) fn handle_unordered_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
         self.recv.buffer_fin(offset)?;
-        self.reassemble();
+        self.recv.reassemble();
         Ok(())
-    }
-
-    /// Makes readable the buffered data that is next in order. Returns whether there was any, or a
-    /// fin.
-    pub(crate) fn reassemble(&mut self) -> bool {
-        self.recv.reassemble()
     }
 
     fn buffer_data(
@@ -217,11 +177,6 @@ impl SessionBuffers {
         Some(bytes)
     }
 
-    /// Returns the first chunk of unread bytes without consuming it.
-    pub(crate) fn peek(&mut self) -> Option<Bytes> {
-        self.recv.peek()
-    }
-
     /// Discards the unread bytes and counts them as consumed, because the reader is gone.
     pub(crate) fn discard_received(&mut self) {
         let count = self.recv.discard();
@@ -231,17 +186,6 @@ impl SessionBuffers {
     /// The number of received bytes that have not been read.
     pub(crate) fn unread_len(&self) -> usize {
         (self.recv.received() - self.recv.consumed()) as usize
-    }
-
-    /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next
-    /// credit then passes that pace on to the peer. Returns the bytes by which such credits have
-    /// enlarged the peer's window since the last call.
-    pub(crate) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
-        self.recv.pace_next_credit(allowance)
-    }
-
-    pub(crate) fn credit_due(&self) -> CreditDue {
-        self.recv.credit_due()
     }
 
     /// Returns the `consumed` and `window` fields of the next credit frame.
@@ -254,28 +198,9 @@ impl SessionBuffers {
         self.recv.next_credit(now, rtt, max_window, &self.budget)
     }
 
-    /// The number of unsent bytes.
-    pub(crate) fn queued_len(&self) -> usize {
-        self.send.queued_len()
-    }
-
     /// The number of queued or sent bytes that the peer has not consumed.
     pub(crate) fn unacknowledged(&self) -> u64 {
         self.send.held_bytes() as u64
-    }
-
-    pub(crate) fn is_send_finished(&self) -> bool {
-        self.send.is_finished()
-    }
-
-    /// Whether the peer's fin has arrived.
-    pub(crate) fn has_received_fin(&self) -> bool {
-        self.recv.has_received_fin()
-    }
-
-    /// Whether the peer's fin has arrived and all data has been read.
-    pub(crate) fn is_read_to_end(&self) -> bool {
-        self.recv.is_read_to_end()
     }
 
     /// Whether both directions are closed and fully acknowledged.
@@ -283,21 +208,6 @@ impl SessionBuffers {
         self.send.is_fin_acknowledged()
             && self.recv.is_read_to_end()
             && self.recv.credit_due() == CreditDue::No
-    }
-
-    /// The number of bytes sent.
-    pub fn sent(&self) -> u64 {
-        self.send.sent()
-    }
-
-    /// The number of bytes received.
-    pub fn received(&self) -> u64 {
-        self.recv.received()
-    }
-
-    /// The number of received bytes that the reader has taken.
-    pub fn consumed(&self) -> u64 {
-        self.recv.consumed()
     }
 }
 

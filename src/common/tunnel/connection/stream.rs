@@ -132,7 +132,7 @@ impl SessionStream {
             return Poll::Ready(max);
         };
         let allowance = ready!(flow.poll_allowance(cx, buffers.unread_len()));
-        flow.add_debt(buffers.pace_next_credit(allowance));
+        flow.add_debt(buffers.recv.pace_next_credit(allowance));
         Poll::Ready(allowance.min(max))
     }
 
@@ -262,7 +262,7 @@ impl SessionStream {
                 if let Some(bytes) = state
                     .bundle
                     .buffers_mut(self.session)
-                    .and_then(|buffers| buffers.peek())
+                    .and_then(|buffers| buffers.recv.peek())
                 {
                     return Poll::Ready(Ok(FirstRead::Data(bytes)));
                 }

@@ -153,11 +153,11 @@ impl BulkSenders {
 
     pub(super) fn route(&self, id: u64, entry: &SessionEntry) -> BulkRoute {
         let stays = self.offload == Offload::None || self.offload == Offload::AllExcept(id);
-        if stays || !is_bulk_sender(entry) || entry.session.sendable_len() == 0 {
+        if stays || !is_bulk_sender(entry) || entry.session.send.sendable_len() == 0 {
             BulkRoute::Tunnel
         } else if entry.phase == SessionPhase::Open {
             BulkRoute::BulkConnection
-        } else if entry.session.sent() < BULK_THRESHOLD {
+        } else if entry.session.send.sent() < BULK_THRESHOLD {
             // The peer may need the first bytes to accept the session.
             BulkRoute::Tunnel
         } else {
@@ -334,7 +334,7 @@ impl Tunnel {
                 || self
                     .sessions
                     .get(id)
-                    .is_some_and(|entry| entry.session.sendable_len() > 0)
+                    .is_some_and(|entry| entry.session.send.sendable_len() > 0)
         });
         *is_loaded = !senders.is_empty();
     }
@@ -347,7 +347,7 @@ impl Tunnel {
             };
             entry.lane = Lane::None;
             let mut chunks = Vec::new();
-            let (offset, len) = entry.session.next_data(max, &mut chunks);
+            let (offset, len) = entry.session.send.next_data(max, &mut chunks);
             self.schedule_send(session, Lane::Bulk);
             self.wake_writer(session);
             if len > 0 {
@@ -365,7 +365,7 @@ impl Tunnel {
     /// Sends a session's data again from `offset`, because a bulk connection may have lost it.
     pub(super) fn retransmit_from(&mut self, id: u64, offset: u64) {
         if let Some(entry) = self.sessions.get_mut(&id) {
-            entry.session.retransmit_from(offset);
+            entry.session.send.retransmit_from(offset);
             self.schedule_send(id, Lane::Bulk);
         }
     }
@@ -391,7 +391,7 @@ impl Tunnel {
             .sessions
             .get_mut(&id)
             .filter(|entry| entry.phase == SessionPhase::Open);
-        if entry.is_some_and(|entry| entry.session.reassemble()) {
+        if entry.is_some_and(|entry| entry.session.recv.reassemble()) {
             self.wake_reader(id);
         }
     }

@@ -365,7 +365,7 @@ impl Bundle {
         let capacity = self.send_capacity(id)?;
         let is_window_full = self
             .buffers_mut(id)
-            .is_some_and(|one| one.queued_len() > one.sendable_len());
+            .is_some_and(|one| one.send.queued_len() > one.send.sendable_len());
         // `has_backlog` also asks for a `Writable` event.
         Ok(if is_window_full && self.has_backlog(id) {
             0

@@ -91,7 +91,7 @@ impl Tunnel {
         entry.phase = SessionPhase::Resuming {
             opening: entry.phase.open_deadline(),
         };
-        let point = entry.session.resume_point();
+        let point = entry.session.recv.resume_point();
         self.insert_session(id, entry);
         self.lanes
             .push_control(Frame::Resume { session: id, point });
@@ -121,7 +121,7 @@ impl Tunnel {
         } else {
             ResumeResult::Ok
         };
-        let point = entry.session.resume_point();
+        let point = entry.session.recv.resume_point();
         self.insert_session(id, entry);
         self.lanes.push_control(Frame::ResumeAck {
             session: id,
@@ -238,7 +238,7 @@ impl Tunnel {
                 self.continue_after_resume(session, now);
             }
             // Each side has received all of the other's data.
-            (ResumeResult::Finished, None) if entry.session.has_received_fin() => {
+            (ResumeResult::Finished, None) if entry.session.recv.has_received_fin() => {
                 let released = entry.released;
                 self.set_phase(session, SessionPhase::TunnelEnded);
                 if released {

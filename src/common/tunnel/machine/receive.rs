@@ -74,7 +74,7 @@ impl Tunnel {
                     return Ok(());
                 };
                 let violation = |source| ProtocolError::Session { session, source };
-                let had_fin = entry.session.has_received_fin();
+                let had_fin = entry.session.recv.has_received_fin();
                 match is_unordered {
                     true => entry
                         .session
@@ -110,7 +110,7 @@ impl Tunnel {
                 };
                 let result = match is_unordered {
                     true => entry.session.handle_unordered_fin(offset),
-                    false => entry.session.handle_fin(offset),
+                    false => entry.session.recv.handle_fin(offset),
                 };
                 result.map_err(|source| ProtocolError::Session { session, source })?;
                 self.wake_reader(session);

@@ -128,20 +128,20 @@ impl SessionEntry {
     /// Whether the local application has closed its direction and read to EOF. The peer may not
     /// know yet.
     pub(super) fn is_finished_locally(&self) -> bool {
-        self.session.is_send_finished() && self.session.is_read_to_end()
+        self.session.send.is_finished() && self.session.recv.is_read_to_end()
     }
 
     /// Whether the session is established and each side has received all of the other's data.
     pub(super) fn is_fully_delivered(&self) -> bool {
         let answered = !self.phase.is_pending_open();
-        answered && self.session.has_received_fin() && self.session.unacknowledged() == 0
+        answered && self.session.recv.has_received_fin() && self.session.unacknowledged() == 0
     }
 
     /// Whether the session would complete normally, rather than be reset, if it were released now.
     pub(super) fn can_close_cleanly(&self) -> bool {
         self.phase != SessionPhase::TunnelEnded
-            && self.session.is_send_finished()
-            && self.session.has_received_fin()
+            && self.session.send.is_finished()
+            && self.session.recv.has_received_fin()
     }
 
     /// The current limit on unsent bytes.
@@ -159,7 +159,7 @@ impl SessionEntry {
     pub(super) fn send_queue_len(&self) -> usize {
         match self.session.budget().is_exhausted() {
             true => usize::try_from(self.session.unacknowledged()).unwrap_or(usize::MAX),
-            false => self.session.queued_len(),
+            false => self.session.send.queued_len(),
         }
     }
 
@@ -175,7 +175,7 @@ impl SessionEntry {
 
     /// Whether queued bytes are waiting to be sent.
     pub(super) fn has_backlog(&mut self) -> bool {
-        self.writer_blocked = self.check_writable().is_ok() && self.session.queued_len() > 0;
+        self.writer_blocked = self.check_writable().is_ok() && self.session.send.queued_len() > 0;
         self.writer_blocked
     }
 
@@ -191,7 +191,7 @@ impl SessionEntry {
             .saturating_sub(self.send_queue_len());
         let count = self
             .session
-            .push(bytes, self.session.queued_len() + capacity);
+            .push(bytes, self.session.send.queued_len() + capacity);
         self.writer_blocked = count == 0 && !bytes.is_empty();
         Ok(count)
     }
@@ -200,7 +200,7 @@ impl SessionEntry {
     pub(super) fn recv(&mut self, max: usize, now: Instant) -> RecvOutcome {
         match self.session.read(max, now) {
             Some(bytes) => RecvOutcome::Bytes(bytes),
-            None if self.session.is_read_to_end() => RecvOutcome::Finished,
+            None if self.session.recv.is_read_to_end() => RecvOutcome::Finished,
             None => {
                 self.reader_blocked = true;
                 RecvOutcome::WouldBlock
@@ -211,7 +211,7 @@ impl SessionEntry {
     fn check_writable(&self) -> Result<(), SessionSendError> {
         match self.phase {
             SessionPhase::TunnelEnded => Err(SessionSendError::Gone),
-            _ if self.session.is_send_finished() => Err(SessionSendError::Finished),
+            _ if self.session.send.is_finished() => Err(SessionSendError::Finished),
             _ => Ok(()),
         }
     }

@@ -198,7 +198,7 @@ impl Tunnel {
         let is_resuming = matches!(entry.phase, SessionPhase::Resuming { .. });
         if is_resuming
             || entry.lane != Lane::None
-            || (entry.session.sendable_len() == 0 && !entry.session.fin_sendable())
+            || (entry.session.send.sendable_len() == 0 && !entry.session.send.fin_sendable())
         {
             return;
         }
@@ -386,15 +386,20 @@ impl Tunnel {
         if self.bulk_senders.route(id, entry) != BulkRoute::Tunnel {
             return 0;
         }
-        let count = entry.session.sendable_len().min(max).min(max_frame);
+        let count = entry.session.send.sendable_len().min(max).min(max_frame);
         if count > 0 {
             self.lanes.frames += 1;
-            encode_data_header(id, entry.session.sent(), count, &mut self.lanes.scratch);
+            encode_data_header(
+                id,
+                entry.session.send.sent(),
+                count,
+                &mut self.lanes.scratch,
+            );
             self.lanes.move_encoded_to(out);
-            entry.session.next_data(count, out);
+            entry.session.send.next_data(count, out);
         }
-        if entry.session.fin_sendable() {
-            let offset = entry.session.next_fin();
+        if entry.session.send.fin_sendable() {
+            let offset = entry.session.send.next_fin();
             self.lanes.encode_frame(&Frame::Fin {
                 session: id,
                 offset,

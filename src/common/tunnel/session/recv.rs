@@ -29,7 +29,7 @@ const MIN_PACED_STEP: u32 = 1024;
 ///        │uncredited│←── queue ───▶│  free window  │
 /// ```
 #[derive(Debug)]
-pub(super) struct RecvSide {
+pub(crate) struct RecvSide {
     queue: ChunkQueue,
     received: u64,
     consumed: u64,
@@ -108,7 +108,7 @@ impl RecvSide {
         Ok(())
     }
 
-    pub(super) fn handle_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
+    pub(crate) fn handle_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
         if let Some(fin) = self.fin {
             return Err(SessionViolation::AfterFin { fin });
         }
@@ -179,7 +179,7 @@ impl RecvSide {
     }
 
     /// Moves what is next in order out of the reorder buffer. Returns whether there was anything.
-    pub(super) fn reassemble(&mut self) -> bool {
+    pub(crate) fn reassemble(&mut self) -> bool {
         let Some(reorder) = &mut self.reorder else {
             return false;
         };
@@ -217,7 +217,8 @@ impl RecvSide {
         Some(bytes)
     }
 
-    pub(super) fn peek(&mut self) -> Option<Bytes> {
+    /// Returns the first chunk of unread bytes without consuming it.
+    pub(crate) fn peek(&mut self) -> Option<Bytes> {
         self.queue.peek()
     }
 
@@ -229,7 +230,7 @@ impl RecvSide {
         count
     }
 
-    pub(super) fn credit_due(&self) -> CreditDue {
+    pub(crate) fn credit_due(&self) -> CreditDue {
         let uncredited = self.credit_offset() - self.credited;
         if uncredited == 0 {
             CreditDue::No
@@ -248,7 +249,10 @@ impl RecvSide {
         })
     }
 
-    pub(super) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
+    /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next
+    /// credit then passes that pace on to the peer. Returns the bytes by which such credits have
+    /// enlarged the peer's window since the last call.
+    pub(crate) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
         self.paced_step = u32::try_from(allowance)
             .unwrap_or(u32::MAX)
             .clamp(MIN_PACED_STEP, MAX_CREDIT_STEP);
@@ -295,7 +299,7 @@ impl RecvSide {
 
     /// Returns the receive state from which the peer resumes sending on a new tunnel. The bytes
     /// consumed so far count as credited, and the throughput measurement restarts.
-    pub(super) fn resume_point(&mut self) -> ResumePoint {
+    pub(crate) fn resume_point(&mut self) -> ResumePoint {
         // The peer sends its fin again unless the resume point reports it.
         if let Some(reorder) = &mut self.reorder {
             reorder.fin = None;
@@ -312,19 +316,21 @@ impl RecvSide {
     }
 
     /// Whether the fin has arrived, even if data is still unread.
-    pub(super) fn has_received_fin(&self) -> bool {
+    pub(crate) fn has_received_fin(&self) -> bool {
         self.fin.is_some()
     }
 
     /// Whether the fin has arrived and all data has been read.
-    pub(super) fn is_read_to_end(&self) -> bool {
+    pub(crate) fn is_read_to_end(&self) -> bool {
         self.fin == Some(self.consumed)
     }
 
+    /// The number of bytes received.
     pub(super) fn received(&self) -> u64 {
         self.received
     }
 
+    /// The number of received bytes that the reader has taken.
     pub(super) fn consumed(&self) -> u64 {
         self.consumed
     }

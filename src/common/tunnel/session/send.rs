@@ -13,7 +13,7 @@ use crate::frame::ResumePoint;
 ///        │←─ retained ──▶│←─ queued … (may be sent up to limit)
 /// ```
 #[derive(Debug)]
-pub(super) struct SendSide {
+pub(crate) struct SendSide {
     queued: ChunkQueue,
     /// Kept for retransmission if the session resumes on another tunnel.
     retained: ChunkQueue,
@@ -66,25 +66,26 @@ impl SendSide {
         count
     }
 
-    pub(super) fn finish(&mut self) {
+    /// Closes the sending direction after the queued bytes.
+    pub(crate) fn finish(&mut self) {
         if self.fin == FinState::Open {
             self.fin = FinState::Queued;
         }
     }
 
     /// The number of queued bytes that the window allows to be sent now.
-    pub(super) fn sendable_len(&self) -> usize {
+    pub(crate) fn sendable_len(&self) -> usize {
         usize::try_from(self.limit - self.sent)
             .unwrap_or(usize::MAX)
             .min(self.queued.len())
     }
 
-    pub(super) fn fin_sendable(&self) -> bool {
+    pub(crate) fn fin_sendable(&self) -> bool {
         self.fin == FinState::Queued && self.queued.is_empty()
     }
 
     /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
-    pub(super) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
+    pub(crate) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
         let offset = self.sent;
         let count = max.min(self.sendable_len());
         let mut left = count;
@@ -99,7 +100,7 @@ impl SendSide {
     }
 
     /// Marks the fin as sent. Returns the length of this direction.
-    pub(super) fn next_fin(&mut self) -> u64 {
+    pub(crate) fn next_fin(&mut self) -> u64 {
         self.fin = FinState::Sent;
         self.sent
     }
@@ -164,7 +165,7 @@ impl SendSide {
     }
 
     /// Requeues the unacknowledged bytes from `offset` on.
-    pub(super) fn retransmit_from(&mut self, offset: u64) {
+    pub(crate) fn retransmit_from(&mut self, offset: u64) {
         self.seek(offset.clamp(self.acked, self.sent));
     }
 
@@ -189,7 +190,7 @@ impl SendSide {
             .max(consumed.saturating_add(window.min(MAX_SEND_WINDOW).into()));
     }
 
-    pub(super) fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.fin != FinState::Open
     }
 
@@ -202,11 +203,13 @@ impl SendSide {
         self.fin == FinState::Acknowledged
     }
 
-    pub(super) fn queued_len(&self) -> usize {
+    /// The number of unsent bytes.
+    pub(crate) fn queued_len(&self) -> usize {
         self.queued.len()
     }
 
-    pub(super) fn sent(&self) -> u64 {
+    /// The number of bytes sent.
+    pub(crate) fn sent(&self) -> u64 {
         self.sent
     }
 

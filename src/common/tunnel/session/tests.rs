@@ -14,7 +14,7 @@ fn session() -> (SessionBuffers, Budget) {
 
 fn take_sendable(session: &mut SessionBuffers, max: usize) -> (u64, Vec<u8>) {
     let mut out = Vec::new();
-    let (offset, count) = session.next_data(max, &mut out);
+    let (offset, count) = session.send.next_data(max, &mut out);
     let bytes = out.concat();
     assert_eq!(bytes.len(), count);
     (offset, bytes)
@@ -26,13 +26,16 @@ fn sends_within_queue_and_credit() {
     let mut bytes = Bytes::from(vec![7; 300]);
     assert_eq!(session.push(&mut bytes, 250), 250);
     assert_eq!(bytes.len(), 50, "the rest stays with the writer");
-    assert_eq!(session.sendable_len(), 100);
+    assert_eq!(session.send.sendable_len(), 100);
     assert_eq!(take_sendable(&mut session, 60), (0, vec![7; 60]));
     assert_eq!(take_sendable(&mut session, 60), (60, vec![7; 40]));
-    assert_eq!(session.sendable_len(), 0);
+    assert_eq!(session.send.sendable_len(), 0);
     assert_eq!(budget.held_bytes(), 250, "sent bytes are retained");
     session.handle_credit(30, 200).unwrap();
-    assert_eq!((session.sendable_len(), budget.held_bytes()), (130, 220));
+    assert_eq!(
+        (session.send.sendable_len(), budget.held_bytes()),
+        (130, 220)
+    );
     drop(session);
     assert_eq!(budget.held_bytes(), 0);
 }
@@ -43,7 +46,7 @@ fn smaller_window_does_not_lower_send_limit() {
     session.push(&mut Bytes::from(vec![0; 100]), 1000);
     take_sendable(&mut session, 10);
     session.handle_credit(10, 5).unwrap();
-    assert_eq!(session.sendable_len(), 90);
+    assert_eq!(session.send.sendable_len(), 90);
 }
 
 #[test]
@@ -99,19 +102,19 @@ fn gaps_duplicates_and_overruns_are_rejected() {
         })
     );
     assert_eq!(
-        session.handle_fin(9),
+        session.recv.handle_fin(9),
         Err(SessionViolation::Offset {
             offset: 9,
             expected: 10
         })
     );
-    session.handle_fin(10).unwrap();
+    session.recv.handle_fin(10).unwrap();
     assert_eq!(
         session.handle_data(10, Bytes::from_static(b"x")),
         Err(SessionViolation::AfterFin { fin: 10 })
     );
     assert_eq!(
-        session.handle_fin(10),
+        session.recv.handle_fin(10),
         Err(SessionViolation::AfterFin { fin: 10 })
     );
     assert_eq!(budget.held_bytes(), 10);
@@ -121,17 +124,17 @@ fn gaps_duplicates_and_overruns_are_rejected() {
 fn credit_is_due_at_quarter_window_and_eof() {
     let (mut session, _) = session();
     session.handle_data(0, Bytes::from(vec![0; 500])).unwrap();
-    assert_eq!(session.credit_due(), CreditDue::No);
+    assert_eq!(session.recv.credit_due(), CreditDue::No);
     session.read(249, Instant::now()).unwrap();
-    assert_eq!(session.credit_due(), CreditDue::Later);
+    assert_eq!(session.recv.credit_due(), CreditDue::Later);
     session.read(1, Instant::now()).unwrap();
-    assert_eq!(session.credit_due(), CreditDue::Now);
+    assert_eq!(session.recv.credit_due(), CreditDue::Now);
     assert_eq!(session.next_credit(Instant::now(), None, 4000), (250, 1000));
-    assert_eq!(session.credit_due(), CreditDue::No);
-    session.handle_fin(500).unwrap();
+    assert_eq!(session.recv.credit_due(), CreditDue::No);
+    session.recv.handle_fin(500).unwrap();
     session.read(249, Instant::now()).unwrap();
     session.read(1, Instant::now()).unwrap();
-    assert_eq!(session.credit_due(), CreditDue::Now);
+    assert_eq!(session.recv.credit_due(), CreditDue::Now);
 }
 
 #[test]
@@ -141,9 +144,9 @@ fn large_window_is_credited_every_mebibyte() {
         .handle_data(0, Bytes::from(vec![0; 1 << 20]))
         .unwrap();
     session.read((1 << 20) - 1, Instant::now()).unwrap();
-    assert_eq!(session.credit_due(), CreditDue::Later);
+    assert_eq!(session.recv.credit_due(), CreditDue::Later);
     session.read(1, Instant::now()).unwrap();
-    assert_eq!(session.credit_due(), CreditDue::Now);
+    assert_eq!(session.recv.credit_due(), CreditDue::Now);
 }
 
 /// Consumes `windows` × 1,000 bytes, taking `each` per 1,000, with a credit every 250 bytes.
@@ -159,7 +162,7 @@ fn consume(
     for _ in 0..windows * 4 {
         *now += each / 4;
         session
-            .handle_data(session.received(), Bytes::from(vec![0; 250]))
+            .handle_data(session.recv.received(), Bytes::from(vec![0; 250]))
             .unwrap();
         session.read(250, *now).unwrap();
         window = session.next_credit(*now, Some(rtt), 4000).1;

@@ -180,7 +180,7 @@ impl Bundle {
     pub fn finish(&mut self, id: u64) {
         match self.locate_session(id) {
             SessionLocation::Attached(tunnel) => tunnel.finish(id),
-            SessionLocation::Parked(entry) => entry.session.finish(),
+            SessionLocation::Parked(entry) => entry.session.send.finish(),
             SessionLocation::Unknown => {}
         }
     }

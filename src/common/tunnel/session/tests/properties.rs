@@ -174,7 +174,7 @@ proptest! {
         let mut limit = u64::from(window);
         for step in steps {
             match step {
-                SendStep::Push { .. } if session.is_send_finished() => {}
+                SendStep::Push { .. } if session.send.is_finished() => {}
                 SendStep::Push { len, queue_limit } => {
                     let mut bytes = pattern(written, len);
                     let count = session.push(&mut bytes, queue_limit);
@@ -201,13 +201,13 @@ proptest! {
                         prop_assert_eq!(session.handle_credit(consumed, u32::MAX), refused);
                     }
                 }
-                SendStep::Finish => session.finish(),
+                SendStep::Finish => session.send.finish(),
             }
-            prop_assert_eq!(session.sent(), sent);
-            prop_assert_eq!(session.queued_len() as u64, written - sent);
+            prop_assert_eq!(session.send.sent(), sent);
+            prop_assert_eq!(session.send.queued_len() as u64, written - sent);
             prop_assert_eq!(session.unacknowledged(), written - acked);
-            prop_assert_eq!(session.sendable_len() as u64, (written - sent).min(limit - sent));
-            prop_assert_eq!(session.fin_sendable(), session.is_send_finished() && written == sent);
+            prop_assert_eq!(session.send.sendable_len() as u64, (written - sent).min(limit - sent));
+            prop_assert_eq!(session.send.fin_sendable(), session.send.is_finished() && written == sent);
             prop_assert_eq!(budget.held_bytes() as u64, written - acked);
         }
         drop(session);
@@ -245,7 +245,7 @@ proptest! {
                 RecvStep::Gap { by } => {
                     let result = session.handle_data(received + by, Bytes::from_static(b"x"));
                     prop_assert_eq!(result, offset_of(received + by));
-                    prop_assert_eq!(session.handle_fin(received + by), offset_of(received + by));
+                    prop_assert_eq!(session.recv.handle_fin(received + by), offset_of(received + by));
                 }
                 RecvStep::Repeat { by } => {
                     if let Some(offset) = received.checked_sub(by) {
@@ -280,17 +280,17 @@ proptest! {
                     prop_assert!(promised >= limit, "{promised} after {limit}");
                     prop_assert!(promised <= limit.max(consumed + u64::from(max_window.max(initial))));
                     limit = promised;
-                    prop_assert_eq!(session.credit_due(), CreditDue::No);
+                    prop_assert_eq!(session.recv.credit_due(), CreditDue::No);
                 }
                 RecvStep::Fin if fin.is_none() => {
                     fin = Some(received);
-                    prop_assert_eq!(session.handle_fin(received), Ok(()));
+                    prop_assert_eq!(session.recv.handle_fin(received), Ok(()));
                 }
-                RecvStep::Fin => prop_assert_eq!(session.handle_fin(received), offset_of(received)),
+                RecvStep::Fin => prop_assert_eq!(session.recv.handle_fin(received), offset_of(received)),
             }
-            prop_assert_eq!((session.received(), session.consumed()), (received, consumed));
-            prop_assert_eq!(session.has_received_fin(), fin.is_some());
-            prop_assert_eq!(session.is_read_to_end(), fin == Some(consumed));
+            prop_assert_eq!((session.recv.received(), session.recv.consumed()), (received, consumed));
+            prop_assert_eq!(session.recv.has_received_fin(), fin.is_some());
+            prop_assert_eq!(session.recv.is_read_to_end(), fin == Some(consumed));
             prop_assert_eq!(budget.held_bytes() as u64, received - consumed);
             prop_assert!(budget.window_growth() <= budget_limit / 2);
             prop_assert!(budget.window_growth() <= max_window.saturating_sub(initial) as usize);

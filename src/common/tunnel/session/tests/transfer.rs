@@ -56,14 +56,14 @@ proptest! {
         for step in &before {
             direction.step(step)?;
         }
-        direction.sender.finish();
+        direction.sender.send.finish();
         for step in &after {
             direction.step(step)?;
         }
         direction.run_to_completion()?;
         let TransferModel { sender, receiver, sender_budget, receiver_budget, written, .. } = direction;
-        prop_assert_eq!((sender.sent(), receiver.consumed()), (written, written));
-        prop_assert!(receiver.is_read_to_end());
+        prop_assert_eq!((sender.send.sent(), receiver.recv.consumed()), (written, written));
+        prop_assert!(receiver.recv.is_read_to_end());
         prop_assert_eq!((sender.unacknowledged(), sender_budget.held_bytes(), receiver_budget.held_bytes()), (0, 0, 0));
         drop(receiver);
         prop_assert_eq!(receiver_budget.window_growth(), 0);
@@ -76,10 +76,10 @@ proptest! {
         let mut max_sent = 0;
         for step in &before {
             direction.step(step)?;
-            max_sent = direction.sender.sent().max(max_sent);
+            max_sent = direction.sender.send.sent().max(max_sent);
         }
         let sender = &mut direction.sender;
-        let sent = sender.sent();
+        let sent = sender.send.sent();
         let acked = direction.written - sender.unacknowledged();
         let point = |received, consumed, finished| ResumePoint { received, consumed, window: 0, finished };
         let wrong = match which {
@@ -92,8 +92,8 @@ proptest! {
             _ => point(sent, sent, true),
         };
         prop_assert!(sender.resume(&wrong).is_err(), "{wrong:?} at {acked}, {sent}");
-        prop_assert_eq!((sender.sent(), direction.written - sender.unacknowledged()), (sent, acked));
-        direction.sender.finish();
+        prop_assert_eq!((sender.send.sent(), direction.written - sender.unacknowledged()), (sent, acked));
+        direction.sender.send.finish();
         direction.run_to_completion()?;
     }
 }
@@ -137,7 +137,7 @@ impl TransferModel {
 
     fn step(&mut self, step: &TransferStep) -> Result<(), TestCaseError> {
         match *step {
-            TransferStep::Push(_) if self.sender.is_send_finished() => {}
+            TransferStep::Push(_) if self.sender.send.is_finished() => {}
             TransferStep::Push(len) => {
                 let count = self
                     .sender
@@ -150,9 +150,9 @@ impl TransferModel {
                     self.frames
                         .push_back(InFlightFrame::Data(offset, bytes.into()));
                 }
-                if self.sender.fin_sendable() {
+                if self.sender.send.fin_sendable() {
                     self.frames
-                        .push_back(InFlightFrame::Fin(self.sender.next_fin()));
+                        .push_back(InFlightFrame::Fin(self.sender.send.next_fin()));
                 }
             }
             TransferStep::Deliver => match self.frames.pop_front() {
@@ -160,7 +160,7 @@ impl TransferModel {
                     prop_assert_eq!(self.receiver.handle_data(at, bytes), Ok(()))
                 }
                 Some(InFlightFrame::Fin(at)) => {
-                    prop_assert_eq!(self.receiver.handle_fin(at), Ok(()))
+                    prop_assert_eq!(self.receiver.recv.handle_fin(at), Ok(()))
                 }
                 None => {}
             },
@@ -218,9 +218,9 @@ impl TransferModel {
         fresh.charge(taken);
         prop_assert_eq!((fresh.held_bytes(), fresh.window_growth()), (held, grown));
         self.receiver_budget = fresh;
-        let point = self.receiver.resume_point();
+        let point = self.receiver.recv.resume_point();
         prop_assert_eq!(self.sender.resume(&point), Ok(()));
-        prop_assert_eq!(self.sender.sent(), self.receiver.received());
+        prop_assert_eq!(self.sender.send.sent(), self.receiver.recv.received());
         prop_assert_eq!(self.sender.unacknowledged(), self.written - self.read);
         Ok(())
     }
@@ -232,7 +232,7 @@ impl TransferModel {
             self.step(&TransferStep::Transmit(usize::MAX))?;
             self.step(&TransferStep::Deliver)?;
             self.step(&TransferStep::Take(usize::MAX))?;
-            if self.receiver.credit_due() == CreditDue::Now {
+            if self.receiver.recv.credit_due() == CreditDue::Now {
                 self.step(&TransferStep::Credit {
                     after_ms: 1,
                     rtt_ms: 20,
@@ -240,7 +240,9 @@ impl TransferModel {
             }
             self.step(&TransferStep::DeliverCredit)?;
             let idle = self.frames.is_empty() && self.credits.is_empty();
-            if idle && self.receiver.is_read_to_end() && self.receiver.credit_due() == CreditDue::No
+            if idle
+                && self.receiver.recv.is_read_to_end()
+                && self.receiver.recv.credit_due() == CreditDue::No
             {
                 return Ok(());
             }
