@@ -29,7 +29,7 @@ pub enum WebSocketSide {
 }
 
 /// The supported frame opcodes (RFC 6455, section 5.2).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub enum Opcode {
     Continuation = 0,

@@ -47,7 +47,7 @@ pub struct PeerDrain {
 }
 
 /// The observable state of a tunnel. See [`TunnelHandle::status`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TunnelStatus {
     /// The peer's hello, once the tunnel is ready.
     pub peer: Option<Hello>,
@@ -58,19 +58,6 @@ pub struct TunnelStatus {
     /// Set when this side's drain has completed, to the number of sessions that it reset.
     pub drained: Option<usize>,
     pub closed: Option<TunnelClosed>,
-}
-
-impl Default for TunnelStatus {
-    fn default() -> Self {
-        Self {
-            peer: None,
-            liveness: Liveness::Alive,
-            peer_drain: None,
-            has_peer_handed_over: false,
-            drained: None,
-            closed: None,
-        }
-    }
 }
 
 /// A snapshot of a tunnel's counters.

@@ -30,8 +30,9 @@ impl From<TunnelRole> for WebSocketSide {
 }
 
 /// The peer's health, derived from how long it has been silent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {
+    #[default]
     Alive,
     /// Silent for [`Config::suspect_timeout`]. The tunnel gets no new sessions.
     Suspect,

@@ -28,7 +28,7 @@ const MIN_PACED_STEP: u32 = 1024;
 /// ───────┼──────────┼──────────────┼───────────────┼───────▶ offset
 ///        │uncredited│←── queue ───▶│  free window  │
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RecvSide {
     queue: ChunkQueue,
     received: u64,
@@ -67,18 +67,10 @@ pub(crate) enum CreditDue {
 impl RecvSide {
     pub(super) fn new(window: u32) -> Self {
         Self {
-            queue: ChunkQueue::default(),
-            received: 0,
-            consumed: 0,
-            credited: 0,
             limit: window.into(),
             window,
             initial_window: window,
-            measurement_start: None,
-            fin: None,
-            reorder: None,
-            paced_step: 0,
-            paced_growth: 0,
+            ..Self::default()
         }
     }
 
@@ -87,15 +79,7 @@ impl RecvSide {
         offset: u64,
         bytes: Bytes,
     ) -> Result<(), SessionViolation> {
-        if let Some(fin) = self.fin {
-            return Err(SessionViolation::AfterFin { fin });
-        }
-        if offset != self.received {
-            return Err(SessionViolation::Offset {
-                offset,
-                expected: self.received,
-            });
-        }
+        self.check_in_order(offset)?;
         let end = offset.saturating_add(bytes.len() as u64);
         if end > self.limit {
             return Err(SessionViolation::OverWindow {
@@ -109,6 +93,12 @@ impl RecvSide {
     }
 
     pub(crate) fn handle_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
+        self.check_in_order(offset)?;
+        self.fin = Some(offset);
+        Ok(())
+    }
+
+    fn check_in_order(&self, offset: u64) -> Result<(), SessionViolation> {
         if let Some(fin) = self.fin {
             return Err(SessionViolation::AfterFin { fin });
         }
@@ -118,7 +108,6 @@ impl RecvSide {
                 expected: self.received,
             });
         }
-        self.fin = Some(offset);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use crate::frame::ResumePoint;
 /// ───────┼───────────────┼──────────────────┼───────▶ offset
 ///        │←─ retained ──▶│←─ queued … (may be sent up to limit)
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SendSide {
     queued: ChunkQueue,
     /// Kept for retransmission if the session resumes on another tunnel.
@@ -27,8 +27,9 @@ pub(crate) struct SendSide {
     fin: FinState,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum FinState {
+    #[default]
     Open,
     Queued,
     Sent,
@@ -43,13 +44,8 @@ const MAX_SEND_WINDOW: u32 = 32 << 20;
 impl SendSide {
     pub(super) fn new(window: u32) -> Self {
         Self {
-            queued: ChunkQueue::default(),
-            retained: ChunkQueue::default(),
-            sent: 0,
-            max_sent: 0,
-            acked: 0,
             limit: window.min(MAX_SEND_WINDOW).into(),
-            fin: FinState::Open,
+            ..Self::default()
         }
     }
 

@@ -132,14 +132,8 @@ impl WebSocketDecoder {
         if first & 0x70 != 0 {
             return Err(WebSocketError::Reserved(first & 0x70));
         }
-        let opcode = match first & 0x0f {
-            0 => Opcode::Continuation,
-            2 => Opcode::Binary,
-            8 => Opcode::Close,
-            9 => Opcode::Ping,
-            10 => Opcode::Pong,
-            other => return Err(WebSocketError::Opcode(other)),
-        };
+        let code = first & 0x0f;
+        let opcode = Opcode::from_repr(code).ok_or(WebSocketError::Opcode(code))?;
         match (self.side, masked) {
             (WebSocketSide::Server, false) => return Err(WebSocketError::NotMasked),
             (WebSocketSide::Client, true) => return Err(WebSocketError::Masked),
