@@ -47,7 +47,7 @@ pub use handshake::NegotiatedTunnel;
 pub use open::{DelayedOpenError, IncomingSession, OpenError, PendingOpen};
 pub use retirement::RetirementHandle;
 pub use session_slot::SessionMeter;
-pub use stream::{SessionError, SessionInfo, SessionResetter, SessionStream};
+pub use stream::{SessionError, SessionResetter, SessionStream};
 use websocket_io::Transport;
 
 /// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its

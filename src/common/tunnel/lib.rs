@@ -37,8 +37,8 @@ pub mod websocket_transport;
 
 pub use connection::{
     Bundles, DelayedOpenError, Driver, FirstRead, IncomingSession, NegotiatedTunnel, OpenError,
-    PeerDrain, PendingOpen, RetirementHandle, SessionError, SessionInfo, SessionMeter,
-    SessionResetter, SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
+    PeerDrain, PendingOpen, RetirementHandle, SessionError, SessionMeter, SessionResetter,
+    SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
 };
 pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 pub use machine::{Config, Liveness, MAX_BULK_CONNECTIONS, TunnelRole};

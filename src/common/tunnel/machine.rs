@@ -234,11 +234,6 @@ impl Tunnel {
         self.pending_opens
     }
 
-    /// Whether this side has started a drain.
-    pub fn is_draining(&self) -> bool {
-        self.drain.is_some()
-    }
-
     /// Whether the peer has announced a drain.
     pub fn is_peer_draining(&self) -> bool {
         self.peer_draining

@@ -67,16 +67,12 @@ pub struct TunnelStats {
     /// Smoothed round-trip time, or `None` before the first pong.
     pub rtt: Option<Duration>,
     pub sessions: usize,
-    /// Sessions whose open is not acknowledged yet. Included in `sessions`.
-    pub pending_opens: usize,
     pub has_resource_session: bool,
     /// Sessions of the whole bundle that are waiting for a tunnel.
     pub parked: usize,
     /// Bytes received, including WebSocket and frame headers but not TLS overhead.
     pub bytes_in: u64,
     pub bytes_out: u64,
-    pub peer: Option<Hello>,
-    pub draining: bool,
     pub peer_draining: bool,
 }
 
@@ -328,13 +324,10 @@ impl TunnelHandle {
             liveness: tunnel.map_or(Liveness::Dead, Tunnel::liveness),
             rtt: tunnel.and_then(Tunnel::rtt),
             sessions: tunnel.map_or(0, Tunnel::session_count),
-            pending_opens: tunnel.map_or(0, Tunnel::pending_opens),
             has_resource_session: tunnel.is_some_and(Tunnel::has_resource_session),
             parked,
             bytes_in,
             bytes_out,
-            peer: tunnel.and_then(Tunnel::peer).copied(),
-            draining: tunnel.is_some_and(Tunnel::is_draining),
             peer_draining: tunnel.is_some_and(Tunnel::is_peer_draining),
         }
     }

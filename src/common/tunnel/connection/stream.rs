@@ -61,12 +61,6 @@ impl From<SessionError> for io::Error {
     }
 }
 
-/// The connection info of a tonic service that runs over a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SessionInfo {
-    pub session: u64,
-}
-
 /// A bidirectional session. `shutdown` closes only the sending direction. Dropping the stream
 /// before both directions have closed resets the session.
 ///
@@ -718,11 +712,7 @@ impl Drop for SessionStream {
 }
 
 impl tonic::transport::server::Connected for SessionStream {
-    type ConnectInfo = SessionInfo;
+    type ConnectInfo = ();
 
-    fn connect_info(&self) -> SessionInfo {
-        SessionInfo {
-            session: self.session,
-        }
-    }
+    fn connect_info(&self) {}
 }
