@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -134,15 +134,10 @@ impl SharedBundle {
 
     /// Adds a tunnel to the bundle.
     pub(super) fn join(&self, tunnel: Tunnel) -> TunnelKey {
-        let (key, wakers) = {
-            let mut state = self.state.lock();
-            let key = state.bundle.join(tunnel, now());
-            state.tunnels.insert(key, TunnelState::default());
-            let mut wakers = Vec::new();
-            state.collect_modified_drivers(&mut wakers);
-            (key, wakers)
-        };
-        wakers.into_iter().for_each(Waker::wake);
+        let mut state = self.state.lock();
+        let key = state.bundle.join(tunnel, now());
+        state.tunnels.insert(key, TunnelState::default());
+        unlock_and_wake_drivers(state, None);
         key
     }
 
@@ -154,11 +149,7 @@ impl SharedBundle {
     ) -> T {
         let mut state = self.state.lock();
         let result = operation(&mut state);
-        let mut wakers = Vec::new();
-        let driver = state.driver_to_wake(key);
-        state.collect_modified_drivers(&mut wakers);
-        drop(state);
-        driver.into_iter().chain(wakers).for_each(Waker::wake);
+        unlock_and_wake_drivers(state, Some(key));
         result
     }
 
@@ -172,11 +163,7 @@ impl SharedBundle {
         let mut state = self.state.lock();
         let tunnel_key = state.bundle.tunnel_of(session);
         let result = operation(&mut state);
-        let driver = tunnel_key.and_then(|key| state.driver_to_wake(key));
-        let mut wakers = Vec::new();
-        state.collect_modified_drivers(&mut wakers);
-        drop(state);
-        driver.into_iter().chain(wakers).for_each(Waker::wake);
+        unlock_and_wake_drivers(state, tunnel_key);
         result
     }
 
@@ -204,6 +191,16 @@ impl SharedBundle {
             resume_timeout::spawn_expiry_task(self.clone());
         }
     }
+}
+
+/// Wakes the drivers that have work: that of tunnel `key`, and those of the tunnels that were
+/// modified as a side effect.
+fn unlock_and_wake_drivers(mut state: MutexGuard<'_, BundleState>, key: Option<TunnelKey>) {
+    let driver = key.and_then(|key| state.driver_to_wake(key));
+    let mut wakers = Vec::new();
+    state.collect_modified_drivers(&mut wakers);
+    drop(state);
+    driver.into_iter().chain(wakers).for_each(Waker::wake);
 }
 
 impl BundleState {
