@@ -18,14 +18,14 @@ use warren_core::net::tcp_stats::TunnelTcpStats;
 use warren_net::handover::Generation;
 
 use super::{
-    Driver, NegotiatedTunnel, TunnelClosed, TunnelHandle, attach_tunnel,
+    Driver, NegotiatedTunnel, Transport, TunnelClosed, TunnelHandle, attach_tunnel,
     bundle_state::{SharedBundle, now},
     handshake,
     tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
     frame::{Hello, ResetReason},
-    machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, TunnelRole},
+    machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, Tunnel, TunnelRole},
     memory_budget::Budget,
     websocket::WebSocketSide,
 };
@@ -99,23 +99,11 @@ impl Bundles {
         read_buf: Bytes,
         hello: Hello,
     ) -> Result<NegotiatedTunnel<S>, TunnelClosed> {
-        let BundlesInner {
-            role,
-            side,
-            config,
-            process_budget,
-            ..
-        } = &*self.inner;
-        handshake::handshake(
-            stream,
-            read_buf,
-            *role,
-            *side,
-            config.clone(),
-            hello,
-            process_budget,
-        )
-        .await
+        let inner = &self.inner;
+        let wire = Transport::new(stream, read_buf, inner.side);
+        let budget = inner.process_budget.child(inner.config.budget);
+        let tunnel = Tunnel::new(inner.config.clone(), inner.role, hello, budget, now());
+        handshake::handshake(wire, tunnel).await
     }
 
     /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions

@@ -94,23 +94,16 @@ impl TunnelHandle {
     ///
     /// Fails if the tunnel is closed, for example because the hello timed out.
     pub async fn ready(&self) -> Result<Hello, TunnelClosed> {
-        let mut status = self.status();
-        let change = status
+        // This cannot fail, because `self` holds the sender.
+        let _ = self
+            .status()
             .wait_for(|status| status.peer.is_some() || status.closed.is_some())
             .await;
-        let current = change.map_or_else(
-            |_| self.signals.status.borrow().clone(),
-            |status| status.clone(),
-        );
-        match current {
-            TunnelStatus {
-                closed: Some(closed),
-                ..
-            } => Err(closed),
-            TunnelStatus {
-                peer: Some(peer), ..
-            } => Ok(peer),
-            TunnelStatus { .. } => {
+        let status = self.signals.status.borrow();
+        match (&status.closed, status.peer) {
+            (Some(closed), _) => Err(closed.clone()),
+            (None, Some(peer)) => Ok(peer),
+            (None, None) => {
                 unreachable!("wait_for only returns once the tunnel is ready or closed")
             }
         }

@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 
-use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::timeout,
@@ -13,9 +12,7 @@ use super::{Transport, TunnelClosed, bundle_state::now};
 use crate::{
     congestion_control,
     frame::{CloseReason, Frame, Hello},
-    machine::{Config, Tunnel, TunnelEvent, TunnelRole},
-    memory_budget::Budget,
-    websocket::WebSocketSide,
+    machine::{Tunnel, TunnelEvent, TunnelRole},
 };
 
 /// Size limit of the first batch, which holds only the hello.
@@ -59,25 +56,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> NegotiatedTunnel<S> {
     }
 }
 
-/// Sends the hello and waits up to [`Config::hello_timeout`] for the peer's.
+/// Sends the hello and waits up to [`crate::Config::hello_timeout`] for the peer's.
 pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: S,
-    read_buf: Bytes,
-    role: TunnelRole,
-    side: WebSocketSide,
-    config: Config,
-    hello: Hello,
-    process_budget: &Budget,
+    mut wire: Transport<S>,
+    mut tunnel: Tunnel,
 ) -> Result<NegotiatedTunnel<S>, TunnelClosed> {
-    let hello_timeout = config.hello_timeout;
-    let mut wire = Transport::new(stream, read_buf, side);
-    let mut tunnel = Tunnel::new(
-        config.clone(),
-        role,
-        hello,
-        process_budget.child(config.budget),
-        now(),
-    );
+    let hello_timeout = tunnel.config().hello_timeout;
     let mut frames = Vec::new();
     let result = timeout(
         hello_timeout,

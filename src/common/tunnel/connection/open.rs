@@ -152,7 +152,14 @@ impl IncomingSession {
         let mut remaining = usize::from(self.request.preface);
         let mut preface = BytesMut::with_capacity(remaining);
         while remaining > 0 {
-            let chunk = poll_fn(|cx| self.poll_preface(cx, remaining)).await?;
+            let chunk = self.read_early_data(remaining).await?;
+            if chunk.is_empty() {
+                return Err(SessionError {
+                    reason: ResetReason::CallerDisconnected,
+                    detail: "session closed before its preface was complete".to_owned(),
+                    by_peer: true,
+                });
+            }
             remaining -= chunk.len();
             preface.extend_from_slice(&chunk);
         }
@@ -166,30 +173,17 @@ impl IncomingSession {
     ///
     /// Fails if the session is reset.
     pub async fn read_early_data(&self, max: usize) -> Result<Bytes, SessionError> {
-        poll_fn(|cx| self.poll_early_data(cx, max)).await
-    }
-
-    fn poll_preface(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
-        self.poll_early_data(cx, max)
-            .map(|received| match received {
-                Ok(bytes) if bytes.is_empty() => Err(SessionError {
-                    reason: ResetReason::CallerDisconnected,
-                    detail: "session closed before its preface was complete".to_owned(),
-                    by_peer: true,
-                }),
-                received => received,
+        poll_fn(|cx| {
+            self.shared.with_session(self.session, |state| {
+                match state.bundle.recv(self.session, max, now()) {
+                    RecvOutcome::Bytes(bytes) => Poll::Ready(Ok(bytes)),
+                    RecvOutcome::Finished => Poll::Ready(Ok(Bytes::new())),
+                    RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+                    RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
+                }
             })
-    }
-
-    fn poll_early_data(&self, cx: &Context<'_>, max: usize) -> Poll<Result<Bytes, SessionError>> {
-        self.shared.with_session(self.session, |state| {
-            match state.bundle.recv(self.session, max, now()) {
-                RecvOutcome::Bytes(bytes) => Poll::Ready(Ok(bytes)),
-                RecvOutcome::Finished => Poll::Ready(Ok(Bytes::new())),
-                RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
-                RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
-            }
         })
+        .await
     }
 
     /// Accepts the session. Data that arrived with the open is readable immediately.
