@@ -97,7 +97,6 @@ async fn run_splice(
     mut socket: TcpStream,
     on_socket_loss: ResetReason,
 ) -> SpliceReport {
-    let meter = session.meter();
     if RESETS_WHEN_KILLED {
         reset_on_close(&socket, session.id());
     }
@@ -107,20 +106,31 @@ async fn run_splice(
         }
         end => end,
     };
+    finish_splice(&session, &socket, end, on_socket_loss).await
+}
+
+/// Passes the way in which one side has ended on to the other.
+async fn finish_splice(
+    session: &SessionStream,
+    socket: &TcpStream,
+    end: SpliceOutcome,
+    on_socket_loss: ResetReason,
+) -> SpliceReport {
     match &end {
         SpliceOutcome::Finished if RESETS_WHEN_KILLED => {
             // Restore a normal close, so that buffered bytes are still delivered. This fails only
             // if the socket is already closed.
-            let _ = SockRef::from(&socket).set_linger(None);
+            let _ = SockRef::from(socket).set_linger(None);
         }
         SpliceOutcome::Finished => {}
-        SpliceOutcome::Session(_) => reset_on_close(&socket, session.id()),
+        SpliceOutcome::Session(_) => reset_on_close(socket, session.id()),
         SpliceOutcome::Socket(error) => {
             let detail = error.to_string();
-            wait_until_delivered(&session).await;
+            wait_until_delivered(session).await;
             session.reset(on_socket_loss, &detail);
         }
     }
+    let meter = session.meter();
     SpliceReport {
         to_socket: meter.received(),
         from_socket: meter.sent(),
@@ -256,19 +266,26 @@ async fn copy_from_socket(
         if count == 0 {
             return finish();
         }
-        if count == read_size {
-            read_size = (read_size * 2).min(MAX_READ_SIZE);
-        } else {
+        if count < read_size {
             // The socket is most likely empty.
             short_read.record_short_read();
-            if count < read_size / 4 {
-                read_size = (read_size / 2).max(MIN_READ_SIZE);
-            }
         }
+        read_size = next_read_size(read_size, count);
         session
             .send_bytes(buffer.freeze())
             .await
             .map_err(outcome_from_send_error)?;
+    }
+}
+
+/// Adapts the size of reads after one of `read_size` has returned `count` bytes.
+fn next_read_size(read_size: usize, count: usize) -> usize {
+    if count == read_size {
+        (read_size * 2).min(MAX_READ_SIZE)
+    } else if count < read_size / 4 {
+        (read_size / 2).max(MIN_READ_SIZE)
+    } else {
+        read_size
     }
 }
 

@@ -8,7 +8,6 @@ use std::{
 };
 
 use bytes::BytesMut;
-use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split},
     time::timeout,
@@ -16,9 +15,9 @@ use tokio::{
 use warren_net::tls::SocketStream;
 
 use super::{
-    FLUSH_TIMEOUT, MAX_READ_SIZE, MAX_WRITE_SIZE, MIN_READ_SIZE, RESETS_WHEN_KILLED, SpliceOutcome,
-    SpliceReport, YIELD_AFTER_BYTES, is_remote_socket_failure, outcome_from_send_error,
-    reset_on_close, wait_until_delivered, write_all,
+    FLUSH_TIMEOUT, MAX_WRITE_SIZE, MIN_READ_SIZE, RESETS_WHEN_KILLED, SpliceOutcome, SpliceReport,
+    YIELD_AFTER_BYTES, finish_splice, is_remote_socket_failure, next_read_size,
+    outcome_from_send_error, reset_on_close, write_all,
 };
 use crate::{connection::SessionStream, frame::ResetReason};
 
@@ -29,34 +28,13 @@ pub async fn splice_stream(
     stream: impl SocketStream,
     on_socket_loss: ResetReason,
 ) -> SpliceReport {
-    let meter = session.meter();
-    let id = session.id();
     if RESETS_WHEN_KILLED {
-        reset_on_close(stream.socket(), id);
+        reset_on_close(stream.socket(), session.id());
     }
     let (mut read, mut write) = split(stream);
     let end = copy_bidirectional(&session, &mut read, &mut write).await;
     let stream = read.unsplit(write);
-    match &end {
-        SpliceOutcome::Finished => {
-            if RESETS_WHEN_KILLED {
-                // Restore a normal close, so that buffered bytes are still delivered. This fails
-                // only if the socket is already closed.
-                let _ = SockRef::from(stream.socket()).set_linger(None);
-            }
-        }
-        SpliceOutcome::Session(_) => reset_on_close(stream.socket(), id),
-        SpliceOutcome::Socket(error) => {
-            let detail = error.to_string();
-            wait_until_delivered(&session).await;
-            session.reset(on_socket_loss, &detail);
-        }
-    }
-    SpliceReport {
-        to_socket: meter.received(),
-        from_socket: meter.sent(),
-        end,
-    }
+    finish_splice(&session, stream.socket(), end, on_socket_loss).await
 }
 
 async fn copy_bidirectional<S: SocketStream>(
@@ -109,11 +87,7 @@ async fn copy_from_stream(
         }
         // A large read suggests that more is coming.
         is_busy = count >= MIN_READ_SIZE;
-        if count == read_size {
-            read_size = (read_size * 2).min(MAX_READ_SIZE);
-        } else if count < read_size / 4 {
-            read_size = (read_size / 2).max(MIN_READ_SIZE);
-        }
+        read_size = next_read_size(read_size, count);
         session
             .send_bytes(buffer.freeze())
             .await
