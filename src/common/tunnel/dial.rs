@@ -15,7 +15,7 @@ use http_body_util::Empty;
 use hyper::{
     Request, StatusCode, Uri,
     client::conn::http1,
-    header::{self, HeaderMap},
+    header::{self, HeaderMap, HeaderName},
 };
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -131,8 +131,7 @@ pub async fn dial(
     tls: impl Into<DialTls>,
     connector: &dyn Connector,
 ) -> Result<DialedStream, DialError> {
-    let gateway = TunnelUrl::parse(url)?;
-    connect_and_upgrade(&gateway, gateway.server_name()?, tls.into(), connector).await
+    dial_with_headers(url, tls, connector, HeaderMap::new()).await
 }
 
 /// Like [`dial`], with additional headers in the upgrade request.
@@ -146,11 +145,8 @@ pub async fn dial_with_headers(
     connector: &dyn Connector,
     headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    let gateway = TunnelUrl {
-        headers,
-        ..TunnelUrl::parse(url)?
-    };
-    connect_and_upgrade(&gateway, gateway.server_name()?, tls.into(), connector).await
+    let name = TunnelUrl::parse(url)?.server_name()?;
+    dial_with_server_name(url, name, tls, connector, headers).await
 }
 
 /// Like [`dial_with_headers`], but verifies the certificate against `name` instead of the URL's
@@ -166,26 +162,9 @@ pub async fn dial_with_server_name(
     connector: &dyn Connector,
     headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    connect_and_upgrade(
-        &TunnelUrl {
-            headers,
-            ..TunnelUrl::parse(url)?
-        },
-        name,
-        tls.into(),
-        connector,
-    )
-    .await
-}
-
-async fn connect_and_upgrade(
-    gateway: &TunnelUrl,
-    name: ServerName<'static>,
-    tls: DialTls,
-    connector: &dyn Connector,
-) -> Result<DialedStream, DialError> {
-    let stream = connect_tls(gateway, name, tls, connector, UPGRADE_ALPN).await?;
-    Box::pin(request_upgrade(gateway, stream)).await
+    let gateway = TunnelUrl::parse(url)?;
+    let stream = connect_tls(&gateway, name, tls.into(), connector, UPGRADE_ALPN).await?;
+    Box::pin(request_upgrade(&gateway, headers, stream)).await
 }
 
 async fn connect_tls(
@@ -218,10 +197,8 @@ async fn open_websocket(
             url: format!("wss://{}", gateway.authority),
         });
     };
-    // The load balancer reads this request, so it must not carry a token.
     let outer = TunnelUrl {
         path,
-        headers: HeaderMap::new(),
         ..gateway.clone()
     };
     let opening = async {
@@ -238,7 +215,9 @@ async fn open_websocket(
             UPGRADE_ALPN,
         )
         .await?;
-        let DialedStream { stream, read_buf } = request_upgrade(&outer, stream).await?;
+        // The load balancer reads this request, so it must not carry a token.
+        let DialedStream { stream, read_buf } =
+            request_upgrade(&outer, HeaderMap::new(), stream).await?;
         websocket_transport::open(stream, &read_buf, WebSocketSide::Client).map_err(|_| {
             DialError::NotAGateway {
                 host: outer.host.clone(),
@@ -274,14 +253,28 @@ struct TunnelUrl {
     path: String,
     /// The path of the outer WebSocket, if the scheme is `wss`.
     websocket_path: Option<String>,
-    /// Additional request headers, such as a caller's `Authorization`.
-    headers: HeaderMap,
 }
 
 impl TunnelUrl {
     fn server_name(&self) -> Result<ServerName<'static>, DialError> {
         ServerName::try_from(self.host.clone()).map_err(|_| DialError::Url {
             url: format!("https://{}", self.authority),
+        })
+    }
+
+    fn build_request(
+        &self,
+        headers: &[(HeaderName, &str)],
+    ) -> Result<Request<Empty<Bytes>>, DialError> {
+        let mut request = Request::get(&self.path)
+            .header(header::HOST, &self.authority)
+            // Web application firewalls block requests without one.
+            .header(header::USER_AGENT, "warren");
+        for (name, value) in headers {
+            request = request.header(name, *value);
+        }
+        request.body(Empty::new()).map_err(|_| DialError::Url {
+            url: format!("https://{}{}", self.authority, self.path),
         })
     }
 
@@ -310,7 +303,6 @@ impl TunnelUrl {
             path: path(accept_websocket::PATH),
             websocket_path: (uri.scheme_str() == Some("wss"))
                 .then(|| path(websocket_transport::PATH)),
-            headers: HeaderMap::new(),
         })
     }
 }
@@ -335,9 +327,10 @@ async fn tls_handshake(
     }
 }
 
-/// Sends the upgrade request and takes the stream back from hyper.
+/// Sends the upgrade request with additional `headers`, and takes the stream back from hyper.
 async fn request_upgrade(
     gateway: &TunnelUrl,
+    headers: HeaderMap,
     stream: TlsStream,
 ) -> Result<DialedStream, DialError> {
     let upgrade_failed =
@@ -346,19 +339,13 @@ async fn request_upgrade(
         .await
         .map_err(upgrade_failed)?;
     let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
-    let mut request = Request::get(&gateway.path)
-        .header(header::HOST, &gateway.authority)
-        // Web application firewalls block requests without one.
-        .header(header::USER_AGENT, "warren")
-        .header(header::CONNECTION, "upgrade")
-        .header(header::UPGRADE, "websocket")
-        .header(header::SEC_WEBSOCKET_VERSION, "13")
-        .header(header::SEC_WEBSOCKET_KEY, &key)
-        .body(Empty::<Bytes>::new())
-        .map_err(|_| DialError::Url {
-            url: format!("https://{}{}", gateway.authority, gateway.path),
-        })?;
-    request.headers_mut().extend(gateway.headers.clone());
+    let mut request = gateway.build_request(&[
+        (header::CONNECTION, "upgrade"),
+        (header::UPGRADE, "websocket"),
+        (header::SEC_WEBSOCKET_VERSION, "13"),
+        (header::SEC_WEBSOCKET_KEY, &key),
+    ])?;
+    request.headers_mut().extend(headers);
     let exchange = async {
         let response = sender.send_request(request).await.map_err(upgrade_failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -6,9 +6,7 @@
 //! ```
 //! No tunnel is established, because it would replace one of the running agent's tunnels.
 
-use bytes::Bytes;
-use http_body_util::Empty;
-use hyper::{Request, Response, body::Incoming, client::conn::http1, header};
+use hyper::{Response, body::Incoming, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use warren_net::{tls::TlsStream, transport::Transport};
@@ -93,14 +91,7 @@ async fn send_probe_request(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(request_failed)?;
-    let request = Request::get(&gateway.path)
-        .header(header::HOST, &gateway.authority)
-        .header(header::USER_AGENT, "warren")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|_| DialError::Url {
-            url: format!("https://{}{}", gateway.authority, gateway.path),
-        })?;
+    let request = gateway.build_request(&[(header::CONNECTION, "close")])?;
     let exchange = async {
         Ok(read_probe_response(sender.send_request(request).await.map_err(request_failed)?).await)
     };
