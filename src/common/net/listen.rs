@@ -12,10 +12,7 @@ use std::{
 };
 
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::sleep,
-};
+use tokio::{net::TcpListener, time::sleep};
 
 use crate::sampled;
 
@@ -49,15 +46,6 @@ pub fn bind_with(
         ),
         opened => opened,
     }
-}
-
-/// Accepts a connection. An IPv4 client of a dual-stack listener gets its IPv4 address, not the
-/// IPv4-mapped one (RFC 4291, section 2.5.5.2), so that policies, limits and logs see one spelling.
-/// Cancel safe.
-pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-    let (socket, mut from) = listener.accept().await?;
-    from.set_ip(from.ip().to_canonical());
-    Ok((socket, from))
 }
 
 /// Calls `accept` until it returns a connection, and logs the errors. Cancel safe if `accept` is.
@@ -144,17 +132,20 @@ fn open_listener(
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpStream;
+
     use super::*;
+    use crate::listener::Listener;
 
     #[tokio::test]
     async fn ipv6_wildcard_accepts_ipv4_clients_with_their_ipv4_address() {
-        let listener = bind("[::]:0".parse().unwrap()).unwrap();
+        let listener = Listener::private(bind("[::]:0".parse().unwrap()).unwrap()).unwrap();
         let bound = listener.local_addr().unwrap();
         let client = TcpStream::connect(local_client_address(bound))
             .await
             .unwrap();
         assert_eq!(
-            accept(&listener).await.unwrap().1,
+            listener.accept().await.unwrap().1,
             client.local_addr().unwrap()
         );
         assert_eq!(bind(bound).unwrap_err().kind(), io::ErrorKind::AddrInUse);

@@ -146,8 +146,10 @@ impl Listener {
         self.socket.local_addr()
     }
 
-    /// Like [`listen::accept`], but waits while this process is on [`Sharing::Standby`]. Cancel
-    /// safe.
+    /// Accepts a connection, but waits while this process is on [`Sharing::Standby`]. Cancel safe.
+    ///
+    /// An IPv4 client of a dual-stack listener gets its IPv4 address, not the IPv4-mapped one (RFC
+    /// 4291, section 2.5.5.2), so that policies, limits and logs see one spelling.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         loop {
             let accepting = poll_fn(|context| {

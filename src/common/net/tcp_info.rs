@@ -24,14 +24,10 @@ pub struct TcpInfo {
     pub congestion_control: String,
     /// The smoothed round-trip time (RFC 6298, section 2).
     pub rtt: Duration,
-    /// The maximum segment size, in bytes.
-    pub mss: u32,
     /// Data segments sent, including retransmissions. Wraps around.
     pub segments_sent: u32,
     /// Segments retransmitted. Wraps around.
     pub segments_retransmitted: u32,
-    /// Bytes that the peer has acknowledged.
-    pub bytes_acked: u64,
     /// Bytes that have been written, and that the peer has not acknowledged.
     pub bytes_queued: u32,
 }
@@ -85,15 +81,8 @@ mod tests {
 
         let info = TcpEndpoints::of(&client).unwrap().info().unwrap();
         assert_eq!(info.congestion_control, "reno");
-        // The SYN counts as one byte.
-        assert_eq!(
-            (
-                info.bytes_acked,
-                info.segments_sent - info.segments_retransmitted
-            ),
-            (1001, 1)
-        );
-        assert!(info.mss >= 536 && !info.rtt.is_zero(), "{info:?}");
+        assert_eq!(info.segments_sent - info.segments_retransmitted, 1);
+        assert!(!info.rtt.is_zero(), "{info:?}");
 
         let closed = TcpEndpoints {
             peer: ([127, 0, 0, 1], 1).into(),

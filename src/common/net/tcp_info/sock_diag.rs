@@ -92,10 +92,8 @@ fn decode_reply(reply: &[u8]) -> Option<TcpInfo> {
         congestion_control: String::from_utf8_lossy(name)
             .trim_end_matches('\0')
             .to_owned(),
-        mss: u32_at(16)?,
         rtt: Duration::from_micros(u32_at(68)?.into()),
         segments_retransmitted: u32_at(100)?,
-        bytes_acked: u64::from_ne_bytes(field(info, 120)?),
         bytes_queued: u32::from_ne_bytes(field(reply, HEADER_SIZE + WRITE_QUEUE_OFFSET)?),
         segments_sent: u32_at(156)?,
     })
