@@ -5,8 +5,7 @@ use std::sync::{Arc, OnceLock};
 use aws_lc_rs::digest;
 use rustls::{
     ClientConfig, RootCertStore, SupportedProtocolVersion,
-    client::Resumption,
-    crypto::aws_lc_rs::default_provider,
+    client::{Resumption, danger::ServerCertVerifier},
     version::{TLS12, TLS13},
 };
 use rustls_pki_types::{ServerName, TrustAnchor};
@@ -19,7 +18,7 @@ use super::{
     secret_policy_verifier::PolicyVerifier,
     stream::TlsStream,
     system_roots::{current_system_roots, system_roots},
-    verify::{CertVerification, RootsOrigin, ca_verifier, verifier},
+    verify::{CertVerification, PROVIDER, RootsOrigin, ca_verifier, verifier},
 };
 
 /// Performs a TLS 1.2 or 1.3 client handshake with `host`. Has no timeout.
@@ -56,7 +55,7 @@ pub async fn connect_with_client_cert(
     if let Some(ClientCertificate { resolver, anchors }) = client_cert {
         config.client_auth_cert_resolver = resolver;
         if let Some(policy) = anchors {
-            let inner = verifier(verification, Arc::new(default_provider()))?;
+            let inner = verifier(verification)?;
             let combined = Arc::new(PolicyVerifier {
                 inner,
                 policy,
@@ -90,10 +89,8 @@ pub fn tls12_client_config(
     verification: &CertVerification,
 ) -> Result<(Arc<ClientConfig>, ServerName<'static>), TargetTlsError> {
     let name = server_name(host)?;
-    Ok((
-        Arc::new(config_for_versions(verification, &[&TLS12])?),
-        name,
-    ))
+    let config = build_config(verifier(verification)?, &[&TLS12], None)?;
+    Ok((Arc::new(config), name))
 }
 
 /// Builds a configuration for TLS 1.2 and 1.3 without a client certificate.
@@ -105,12 +102,7 @@ pub fn client_config(
     verification: &CertVerification,
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
-    let mut config = config_for_versions(verification, &[&TLS13, &TLS12])?;
-    config.alpn_protocols = alpn
-        .into_iter()
-        .map(|name| name.as_bytes().to_vec())
-        .collect();
-    Ok(config)
+    build_config(verifier(verification)?, &[&TLS13, &TLS12], alpn)
 }
 
 /// Like [`client_config`] with [`CertVerification::SystemRoots`], but rereads the system trust
@@ -146,30 +138,28 @@ fn config_with_system_roots(
     roots: Arc<RootCertStore>,
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
-    let verifier = ca_verifier(roots, RootsOrigin::System, Arc::new(default_provider()))?;
-    // No certificate matches this pin, which is replaced below.
-    let mut config = client_config(&CertVerification::Pin([0; 32]), alpn)?;
-    config.dangerous().set_certificate_verifier(verifier);
-    Ok(config)
+    let verifier = ca_verifier(roots, RootsOrigin::System)?;
+    build_config(verifier, &[&TLS13, &TLS12], alpn)
 }
 
 fn server_name(host: &str) -> Result<ServerName<'static>, TargetTlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| TargetTlsError::Name(host.to_owned()))
 }
 
-fn config_for_versions(
-    verification: &CertVerification,
+fn build_config(
+    verifier: Arc<dyn ServerCertVerifier>,
     versions: &[&'static SupportedProtocolVersion],
+    alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
-    let provider = Arc::new(default_provider());
-    let verifier = verifier(verification, provider.clone())?;
-    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+    let builder =
+        ClientConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(versions);
     let builder =
         builder.map_err(|error| TargetTlsError::Handshake(TlsFailure::from_rustls(&error)))?;
     let mut config = builder
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
+    config.alpn_protocols = Vec::from_iter(alpn.map(Vec::from));
     // A resumed session presents no certificate to verify.
     config.resumption = Resumption::disabled();
     Ok(config)

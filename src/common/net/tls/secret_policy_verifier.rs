@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use rustls::{
     Error,
     client::danger::{ServerCertVerified, ServerCertVerifier},
-    crypto::aws_lc_rs::default_provider,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_core::secret_policy::{SecretPolicy, ServerPin};
@@ -94,14 +93,9 @@ fn verify_chain(
     {
         return Ok(());
     }
-    let provider = Arc::new(default_provider());
     let verifier = match &policy.server_ca {
-        Some(pem) => {
-            parse_roots(pem).and_then(|roots| ca_verifier(roots, RootsOrigin::Configured, provider))
-        }
-        None if policy.server_pins.is_empty() => {
-            ca_verifier(system_roots(), RootsOrigin::System, provider)
-        }
+        Some(pem) => parse_roots(pem).and_then(|roots| ca_verifier(roots, RootsOrigin::Configured)),
+        None if policy.server_pins.is_empty() => ca_verifier(system_roots(), RootsOrigin::System),
         None => return Err(wrong_pin(leaf)),
     };
     let verifier = verifier.map_err(|_| TlsFailure::UnknownIssuer)?;

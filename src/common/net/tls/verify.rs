@@ -1,6 +1,6 @@
 //! Server certificate verification: by CA, by pinned fingerprint, or not at all.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use aws_lc_rs::digest;
 use rustls::{
@@ -26,6 +26,9 @@ use super::{
 #[cfg(test)]
 mod tests;
 
+pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(default_provider()));
+
 /// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CertVerification {
@@ -43,27 +46,19 @@ pub enum CertVerification {
 
 pub(super) fn verifier(
     verification: &CertVerification,
-    provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
-    let verifier: Arc<dyn ServerCertVerifier> = match verification {
-        CertVerification::None => Arc::new(PinVerifier {
-            pin: None,
-            provider,
-            allows_short_rsa: true,
-        }),
-        CertVerification::Pin(pin) => Arc::new(PinVerifier {
-            pin: Some(*pin),
-            provider,
-            allows_short_rsa: true,
-        }),
+    let pin = match verification {
+        CertVerification::None => None,
+        CertVerification::Pin(pin) => Some(*pin),
         CertVerification::Roots(pem) => {
-            ca_verifier(parse_roots(pem)?, RootsOrigin::Configured, provider)?
+            return ca_verifier(parse_roots(pem)?, RootsOrigin::Configured);
         }
-        CertVerification::SystemRoots => {
-            ca_verifier(system_roots(), RootsOrigin::System, provider)?
-        }
+        CertVerification::SystemRoots => return ca_verifier(system_roots(), RootsOrigin::System),
     };
-    Ok(verifier)
+    Ok(Arc::new(PinVerifier {
+        pin,
+        allows_short_rsa: true,
+    }))
 }
 
 pub(super) fn parse_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsError> {
@@ -83,26 +78,19 @@ pub fn with_self_signed_roots(
     strict: Arc<dyn ServerCertVerifier>,
     roots: Arc<RootCertStore>,
 ) -> Arc<dyn ServerCertVerifier> {
-    CaVerifier::wrap(
-        strict,
-        roots,
-        RootsOrigin::Gateway,
-        Arc::new(default_provider()),
-    )
+    CaVerifier::wrap(strict, roots, RootsOrigin::Gateway)
 }
 
 pub(super) fn ca_verifier(
     roots: Arc<RootCertStore>,
     origin: RootsOrigin,
-    provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
     let strict =
-        WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+        WebPkiServerVerifier::builder_with_provider(roots.clone(), PROVIDER.clone()).build();
     Ok(CaVerifier::wrap(
         strict.map_err(|_| TargetTlsError::Roots)?,
         roots,
         origin,
-        provider,
     ))
 }
 
@@ -136,7 +124,6 @@ impl CaVerifier {
         strict: Arc<dyn ServerCertVerifier>,
         roots: Arc<RootCertStore>,
         origin: RootsOrigin,
-        provider: Arc<CryptoProvider>,
     ) -> Arc<dyn ServerCertVerifier> {
         Arc::new(Self {
             strict,
@@ -144,7 +131,6 @@ impl CaVerifier {
             origin,
             signatures: PinVerifier {
                 pin: None,
-                provider,
                 allows_short_rsa: false,
             },
         })
@@ -174,7 +160,7 @@ impl ServerCertVerifier for CaVerifier {
         let Ok((_, leaf)) = X509Certificate::from_der(der) else {
             return Err(error);
         };
-        let algorithms = &self.signatures.provider.signature_verification_algorithms;
+        let algorithms = &PROVIDER.signature_verification_algorithms;
         let is_trusted = self.roots.roots.iter().any(|anchor| {
             has_anchor_key(&leaf, anchor)
                 || self.origin == RootsOrigin::Configured
@@ -210,7 +196,6 @@ impl ServerCertVerifier for CaVerifier {
 #[derive(Debug)]
 struct PinVerifier {
     pin: Option<[u8; 32]>,
-    provider: Arc<CryptoProvider>,
     allows_short_rsa: bool,
 }
 
@@ -223,7 +208,7 @@ impl PinVerifier {
         leaf: &[u8],
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
+        let algorithms = &PROVIDER.signature_verification_algorithms;
         match result {
             Err(Error::InvalidCertificate(_))
                 if is_signature_valid(
@@ -269,7 +254,7 @@ impl ServerCertVerifier for PinVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
+        let algorithms = &PROVIDER.signature_verification_algorithms;
         let result = verify_tls12_signature(message, leaf, signed, algorithms);
         self.fall_back_to_legacy(result, message, leaf, signed)
     }
@@ -280,13 +265,13 @@ impl ServerCertVerifier for PinVerifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
+        let algorithms = &PROVIDER.signature_verification_algorithms;
         let result = verify_tls13_signature(message, leaf, signed, algorithms);
         self.fall_back_to_legacy(result, message, leaf, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
+        PROVIDER
             .signature_verification_algorithms
             .supported_schemes()
     }

@@ -29,7 +29,7 @@ fn self_signed(params: CertificateParams) -> CertifiedIssuer<'static, KeyPair> {
 
 /// Returns `ok` or the error message.
 fn verify(leaf: &CertificateDer<'_>, ca: String, name: &str) -> String {
-    let verifier = verifier(&CertVerification::Roots(ca), Arc::new(default_provider())).unwrap();
+    let verifier = verifier(&CertVerification::Roots(ca)).unwrap();
     let result =
         verifier.verify_server_cert(leaf, &[], &name.try_into().unwrap(), &[], UnixTime::now());
     result.map_or_else(
