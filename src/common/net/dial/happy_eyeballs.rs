@@ -58,17 +58,14 @@ pub(super) fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr>
     let (first, second): (Vec<_>, Vec<_>) = addresses
         .into_iter()
         .partition(|address| address.is_ipv6() == first_is_v6);
-    let mut first = first.into_iter();
     let mut second = second.into_iter();
     let mut interleaved = Vec::new();
-    loop {
-        let one = first.next();
-        let other = second.next();
-        if one.is_none() && other.is_none() {
-            return interleaved;
-        }
-        interleaved.extend(one.into_iter().chain(other));
+    for address in first {
+        interleaved.push(address);
+        interleaved.extend(second.next());
     }
+    interleaved.extend(second);
+    interleaved
 }
 
 /// Prefers "connection refused", which proves that the host exists, over errors such as "no route
