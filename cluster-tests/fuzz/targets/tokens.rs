@@ -17,7 +17,7 @@ use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 use warren_core::id::{CustomerId, GroupId, TokenId};
 use warren_identity::{
-    Jwks, TokenKey, TokenVerifier, bearer_secret,
+    Jwks, TokenKey, bearer_secret,
     cookie::{BrowserSession, CookieKey},
     oidc_token_validation::ExpectedClaims,
 };
@@ -107,11 +107,13 @@ fn caller_seeds() -> Vec<Vec<u8>> {
 }
 
 fn check_registration(input: &[u8]) -> bool {
+    static TOKEN_KEY: LazyLock<TokenKey> = LazyLock::new(|| {
+        let pkcs8 = KEY.to_pkcs8v1().expect("encode the key");
+        TokenKey::from_pkcs8(pkcs8.as_ref()).expect("a valid key")
+    });
     let (token, is_signed) = build_token(Input(input));
-    let verifier =
-        TokenVerifier::from_public_key(KEY.public_key().as_ref().try_into().expect("32 bytes"));
     // The gateway formats the error for its response.
-    let Ok(claims) = verifier
+    let Ok(claims) = TOKEN_KEY
         .verify(&token, now())
         .map_err(|error| error.to_string())
     else {

@@ -124,7 +124,7 @@ impl TestSite {
         )
         .unwrap();
         let group = Group::open(options, Arc::new(dialer)).await.unwrap();
-        group.set_gateway_keys(&[*GATEWAY_KEY.verifier().public_key()]);
+        group.set_gateway_keys(&[*GATEWAY_KEY.public_key()]);
         let stop = CancellationToken::new();
         let mut listener = PeerListener::new(Some(socket), None, &identity).unwrap();
         let served = group.clone();

@@ -20,7 +20,7 @@ impl SigningKey for TokenKey {
 
 impl VerifyingKey for TokenKey {
     fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
-        GatewayKeys(&[*self.verifier().public_key()]).verify(message, signature)
+        GatewayKeys(&[*self.public_key()]).verify(message, signature)
     }
 }
 

@@ -50,7 +50,7 @@ pub use peer_identity::{
     GatewayIdentity, IdentityError, PeerIdentity, UnverifiedCertificate, Validity,
 };
 pub use private_key::{KeyError, PrivateKey};
-pub use registration_token::{TokenClaims, TokenError, TokenKey, TokenVerifier};
+pub use registration_token::{TokenClaims, TokenError, TokenKey};
 pub use s3_access_key::AccessKeys;
 pub use site_secret_encryption::{
     OpenedSecret, SiteKey, SiteKeyError, SitePublicKey, verify_site_key_proof,

@@ -114,7 +114,7 @@ pub struct TokenKey {
     pkcs8: Zeroizing<Vec<u8>>,
     pair: Ed25519KeyPair,
     encoding_key: EncodingKey,
-    verifier: TokenVerifier,
+    public: [u8; 32],
 }
 
 impl TokenKey {
@@ -140,6 +140,26 @@ impl TokenKey {
         Self::from_pkcs8(&operator_key.open(SEAL_PURPOSE, sealed)?)
     }
 
+    /// Loads a key in PKCS #8 format.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is not an Ed25519 key.
+    pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, TokenError> {
+        let pair = Ed25519KeyPair::from_pkcs8(pkcs8).map_err(|_| TokenError::Key)?;
+        let public = pair
+            .public_key()
+            .as_ref()
+            .try_into()
+            .map_err(|_| TokenError::Key)?;
+        Ok(Self {
+            pkcs8: Zeroizing::new(pkcs8.to_vec()),
+            pair,
+            encoding_key: EncodingKey::from_ed_der(pkcs8),
+            public,
+        })
+    }
+
     /// Derives the key for S3 credentials, which is the same on all gateways that share a store.
     pub fn access_keys(&self) -> AccessKeys {
         AccessKeys::new(&self.pkcs8)
@@ -160,9 +180,9 @@ impl TokenKey {
         &self.pair
     }
 
-    /// Returns the public half, which can verify tokens but not issue them.
-    pub fn verifier(&self) -> TokenVerifier {
-        self.verifier.clone()
+    /// Returns the raw Ed25519 public key.
+    pub fn public_key(&self) -> &[u8; 32] {
+        &self.public
     }
 
     /// Returns a signed token with these claims.
@@ -181,55 +201,6 @@ impl TokenKey {
         };
         jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &payload, &self.encoding_key)
             .map_err(|source| TokenError::Sign { source })
-    }
-
-    /// Verifies a token and returns its claims.
-    ///
-    /// # Errors
-    ///
-    /// See [`TokenVerifier::verify`].
-    pub fn verify(&self, text: &str, now: SystemTime) -> Result<TokenClaims, TokenError> {
-        self.verifier.verify(text, now)
-    }
-
-    fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, TokenError> {
-        let pair = Ed25519KeyPair::from_pkcs8(pkcs8).map_err(|_| TokenError::Key)?;
-        let public = pair.public_key().as_ref();
-        let verifier = TokenVerifier {
-            public: public.try_into().map_err(|_| TokenError::Key)?,
-        };
-        let encoding_key = EncodingKey::from_ed_der(pkcs8);
-        Ok(Self {
-            pkcs8: Zeroizing::new(pkcs8.to_vec()),
-            pair,
-            encoding_key,
-            verifier,
-        })
-    }
-}
-
-impl fmt::Debug for TokenKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TokenKey")
-            .field("verifier", &self.verifier)
-            .finish_non_exhaustive()
-    }
-}
-
-/// The public half of a [`TokenKey`].
-#[derive(Clone, PartialEq, Eq)]
-pub struct TokenVerifier {
-    public: [u8; 32],
-}
-
-impl TokenVerifier {
-    /// Returns the raw Ed25519 public key.
-    pub fn public_key(&self) -> &[u8; 32] {
-        &self.public
-    }
-
-    pub fn from_public_key(public: [u8; 32]) -> Self {
-        Self { public }
     }
 
     /// Verifies a token and returns its claims. Surrounding whitespace is ignored, and no clock
@@ -290,9 +261,9 @@ impl TokenVerifier {
     }
 }
 
-impl fmt::Debug for TokenVerifier {
+impl fmt::Debug for TokenKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TokenVerifier(Ed25519)")
+        f.write_str("TokenKey(Ed25519)")
     }
 }
 

@@ -34,7 +34,7 @@ impl TokenKey {
     /// Returns the revoked agent, if this key signed the proof for `group`.
     pub fn verify_revocation(&self, group: GroupId, proof: &[u8]) -> Option<AgentId> {
         let agent = claimed_agent(proof)?;
-        let key = UnparsedPublicKey::new(&ED25519, *self.verifier().public_key());
+        let key = UnparsedPublicKey::new(&ED25519, *self.public_key());
         key.verify(
             signing_input(group, agent).as_bytes(),
             proof.get(..SIGNATURE_BYTES)?,

@@ -436,7 +436,7 @@ impl EnrollmentService {
             bootstrap,
             peers: peers.collect(),
             epoch,
-            signers: vec![self.token_key.verifier().public_key().to_vec().into()],
+            signers: vec![self.token_key.public_key().to_vec().into()],
             log_holders: log_holders.iter().map(ToString::to_string).collect(),
         })
     }

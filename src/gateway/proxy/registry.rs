@@ -186,10 +186,7 @@ impl Registry {
 
     /// Returns the Ed25519 public key that verifies what gateways sign.
     pub(crate) fn signer_public_key(&self) -> Option<[u8; 32]> {
-        self.inner
-            .signer
-            .get()
-            .map(|key| *key.verifier().public_key())
+        self.inner.signer.get().map(|key| *key.public_key())
     }
 
     /// Returns the group as this gateway sees it, or `None` if none of its agents has connected

@@ -152,7 +152,7 @@ impl TestCluster {
         .await
         .unwrap();
         if self.has_gateway {
-            group.set_gateway_keys(&[*self.key.verifier().public_key()]);
+            group.set_gateway_keys(&[*self.key.public_key()]);
         }
         let cut = self.isolated.clone();
         let cut_ways = self.blocked_links.clone();

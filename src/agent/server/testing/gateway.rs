@@ -332,7 +332,7 @@ impl v1::enrollment_server::Enrollment for Enrollment {
             id: id.to_string(),
             address: address.clone(),
         });
-        let signers = vec![super::GATEWAY_KEY.verifier().public_key().to_vec().into()];
+        let signers = vec![super::GATEWAY_KEY.public_key().to_vec().into()];
         let response = v1::DiscoverResponse {
             bootstrap,
             peers: peers.collect(),

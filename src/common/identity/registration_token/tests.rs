@@ -49,7 +49,6 @@ fn claims_round_trip() {
     for claims in [claims(), org_only] {
         let text = key.issue(&claims).unwrap();
         assert_eq!(key.verify(&format!(" {text}\n"), at(NOW)).unwrap(), claims);
-        assert_eq!(key.verifier().verify(&text, at(NOW)).unwrap(), claims);
     }
 }
 
@@ -123,7 +122,7 @@ fn foreign_or_tampered_token_has_bad_signature() {
 fn other_algorithms_are_rejected() {
     let key = TokenKey::generate().unwrap();
     // Algorithm confusion: the public key is used as an HMAC secret.
-    let secret = EncodingKey::from_secret(key.verifier.public_key());
+    let secret = EncodingKey::from_secret(key.public_key());
     let forged = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &payload(), &secret).unwrap();
     assert!(matches!(
         key.verify(&forged, at(NOW)),

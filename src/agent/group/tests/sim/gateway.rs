@@ -54,7 +54,7 @@ struct GatewayState {
 impl SimGateway {
     pub(super) fn new() -> Self {
         let key = TokenKey::generate().unwrap();
-        let public_key = *key.verifier().public_key();
+        let public_key = *key.public_key();
         let mut controller = GroupController::new(GROUP, Arc::new(key));
         let now = Now {
             ms: 0,
