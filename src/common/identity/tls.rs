@@ -87,11 +87,7 @@ pub fn gateway_server_config(
     agents: Arc<TrustStore>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    mtls_server_config(
-        Arc::new(certificates.into()),
-        trust_store::ClientVerifier::optional(agents),
-        alpn,
-    )
+    mtls_server_config(Arc::new(certificates.into()), agents, None, alpn)
 }
 
 /// Builds the configuration for callers' connections, such as database logins. It requests no
@@ -143,15 +139,14 @@ pub fn peer_server_config(
     group: GroupId,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    mtls_server_config(
-        key,
-        trust_store::ClientVerifier::group_members(roots, group),
-        alpn,
-    )
+    mtls_server_config(key, roots, Some(group), alpn)
 }
 
 /// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the
 /// CLI.
+///
+/// A gateway that connects to a peer uses [`crate::ca::gateway_server_name`] as the server name, so
+/// that any other gateway is rejected.
 pub fn agent_client_config(
     roots: Arc<TrustStore>,
     key: Option<Arc<SwappableKey>>,
@@ -170,20 +165,6 @@ pub fn peer_client_config(
 ) -> Result<Arc<ClientConfig>, TlsError> {
     client_config(
         trust_store::ServerVerifier::new(roots, Some(group)),
-        Some(key),
-        alpn,
-    )
-}
-
-/// Builds the configuration for connecting to a peer gateway. Use
-/// [`crate::ca::gateway_server_name`] as the server name, so that any other gateway is rejected.
-pub fn peer_gateway_client_config(
-    key: Arc<SwappableKey>,
-    roots: Arc<TrustStore>,
-    alpn: &[&str],
-) -> Result<Arc<ClientConfig>, TlsError> {
-    client_config(
-        trust_store::ServerVerifier::new(roots, None),
         Some(key),
         alpn,
     )
@@ -323,13 +304,14 @@ fn alert_reason(alert: AlertDescription) -> &'static str {
 
 fn mtls_server_config(
     key: Arc<dyn ResolvesServerCert>,
-    verifier: Arc<trust_store::ClientVerifier>,
+    trust: Arc<TrustStore>,
+    group: Option<GroupId>,
     alpn: &[&str],
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|source| TlsError::Version { source })?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(Arc::new(trust_store::ClientVerifier { trust, group }))
         .with_cert_resolver(key);
     Ok(Arc::new(without_resumption(config, alpn)))
 }

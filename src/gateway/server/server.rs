@@ -756,7 +756,7 @@ impl GatewayComponents {
     fn build_peer_connector(&self, config: &GatewayConfig) -> Result<PeerConnector, TlsError> {
         let key = self.certificate.key.clone();
         let trust = self.state.trust.clone();
-        let tls = tls::peer_gateway_client_config(key, trust, &["http/1.1"])?;
+        let tls = tls::agent_client_config(trust, Some(key), &["http/1.1"])?;
         Ok(PeerConnector::new(
             self.peers.clone(),
             self.state.store.clone(),

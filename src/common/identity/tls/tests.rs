@@ -583,7 +583,7 @@ fn gateway_roots_combine_configured_and_enrollment_cas() {
 async fn peer_gateways_authenticate_by_id() {
     let pki = TestPki::new();
     let peer_gateway =
-        peer_gateway_client_config(gateway_key(&pki.authority), pki.trust.clone(), ALPN).unwrap();
+        agent_client_config(pki.trust.clone(), Some(gateway_key(&pki.authority)), ALPN).unwrap();
     let name = |id| gateway_server_name(GatewayId::from_random(id));
     let (server, client) = handshake(&pki.gateway_server(), &peer_gateway, name(1)).await;
     let server = server.unwrap();
@@ -601,9 +601,9 @@ async fn peer_gateways_authenticate_by_id() {
     let member = agent_server_name(AgentId::from_random(7));
     let (server, client) = handshake(&pki.peer_server(7), &peer_gateway, member).await;
     assert!(server.is_err() && client.is_err());
-    let outsider = peer_gateway_client_config(
-        gateway_key(&TestPki::new().authority),
+    let outsider = agent_client_config(
         pki.trust.clone(),
+        Some(gateway_key(&TestPki::new().authority)),
         ALPN,
     )
     .unwrap();

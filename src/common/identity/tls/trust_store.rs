@@ -159,37 +159,18 @@ impl Verifiers {
     }
 }
 
-/// Verifies client certificates, and optionally the client's group.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    trust: Arc<TrustStore>,
-    group: Option<GroupId>,
-    required: bool,
-}
-
-impl ClientVerifier {
-    /// Creates a verifier that accepts clients with a trusted certificate or with no certificate.
-    pub(super) fn optional(trust: Arc<TrustStore>) -> Arc<Self> {
-        Arc::new(Self {
-            trust,
-            group: None,
-            required: false,
-        })
-    }
-
-    /// Creates a verifier that accepts only agents of `group`.
-    pub(super) fn group_members(trust: Arc<TrustStore>, group: GroupId) -> Arc<Self> {
-        Arc::new(Self {
-            trust,
-            group: Some(group),
-            required: true,
-        })
-    }
+    pub(super) trust: Arc<TrustStore>,
+    /// If set, only agents of this group are accepted. Otherwise, a client may also present no
+    /// certificate.
+    pub(super) group: Option<GroupId>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.required
+        self.group.is_some()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
