@@ -9,7 +9,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, PublicKeyData,
+};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -103,16 +106,12 @@ impl CertificateAuthority {
     /// Creates a CA with a new root certificate that is valid for [`ROOT_LIFETIME`].
     pub fn generate(now: SystemTime) -> Result<Self, CaError> {
         let key = PrivateKey::generate()?;
-        let serial = serial::generate(now, 0);
-        let mut params = CertificateParams::default();
-        params.distinguished_name = rcgen::DistinguishedName::new();
+
         // Two roots exist during a rotation. Their names must differ, or a verifier may try the
         // wrong one.
         let name = format!("{ROOT_NAME_PREFIX} {:08x}", u32::from_be_bytes(random()));
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.serial_number = Some(serial);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut params = ca_params(&name, BasicConstraints::Constrained(0));
+        params.serial_number = Some(serial::generate(now, 0));
         params.not_before = (now - CLOCK_SKEW_ALLOWANCE).into();
         params.not_after = (now + ROOT_LIFETIME).into();
         let certificate = params
@@ -175,25 +174,14 @@ impl CertificateAuthority {
             .iter_common_name()
             .next()
             .and_then(|name| name.as_str().ok());
-        let mut params = CertificateParams::default();
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::CommonName, name.ok_or(CaError::InvalidRoot)?);
-        params.serial_number = Some(serial::generate(successor.validity.not_before, 0));
+        let name = name.ok_or(CaError::InvalidRoot)?;
         // No path length limit, because the successor will vouch for its own successor.
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut params = ca_params(name, BasicConstraints::Unconstrained);
+        params.serial_number = Some(serial::generate(successor.validity.not_before, 0));
         params.not_before = successor.validity.not_before.into();
         params.not_after = successor.validity.not_after.into();
-        let sign_error = |source| CaError::Sign { source };
-        let issuer =
-            Issuer::from_ca_cert_der(&self.certificate, self.key.pair()).map_err(sign_error)?;
         Ok(to_pem(
-            params
-                .signed_by(successor.key.pair(), &issuer)
-                .map_err(sign_error)?
-                .der(),
+            &self.sign_certificate(&params, successor.key.pair())?,
         ))
     }
 
@@ -230,6 +218,17 @@ impl CertificateAuthority {
         self.validity
     }
 
+    fn sign_certificate(
+        &self,
+        params: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<CertificateDer<'static>, CaError> {
+        let sign_error = |source| CaError::Sign { source };
+        let issuer =
+            Issuer::from_ca_cert_der(&self.certificate, self.key.pair()).map_err(sign_error)?;
+        Ok(params.signed_by(key, &issuer).map_err(sign_error)?.into())
+    }
+
     fn from_parts(key: PrivateKey, certificate: CertificateDer<'static>) -> Result<Self, CaError> {
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|_| CaError::InvalidRoot)?;
@@ -264,8 +263,30 @@ fn root_from_pem(pem: &str) -> Result<CertificateDer<'static>, CaError> {
     }
 }
 
+fn ca_params(common_name: &str, constraints: BasicConstraints) -> CertificateParams {
+    let mut params = params_with_name(common_name);
+    params.is_ca = IsCa::Ca(constraints);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn params_with_name(common_name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
+    params
+}
+
 fn to_pem(certificate: &CertificateDer<'_>) -> String {
-    issue::encode_pem("CERTIFICATE", certificate)
+    let body = STANDARD.encode(certificate);
+    let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
+    for line in body.as_bytes().chunks(64) {
+        text.extend(line.iter().map(|&byte| char::from(byte)));
+        text.push('\n');
+    }
+    text + "-----END CERTIFICATE-----\n"
 }
 
 #[cfg(test)]

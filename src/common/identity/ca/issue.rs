@@ -5,10 +5,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, PublicKeyData,
+    SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
 use warren_core::{
@@ -16,7 +15,9 @@ use warren_core::{
     id::{AgentId, GatewayId, GroupId},
 };
 
-use super::{AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, serial};
+use super::{
+    AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, params_with_name, serial, to_pem,
+};
 use crate::{
     peer_identity::{self, Validity},
     private_key::PrivateKey,
@@ -140,26 +141,12 @@ impl CertificateAuthority {
     }
 }
 
-pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {
-    let body = STANDARD.encode(der);
-    let mut text = format!("-----BEGIN {label}-----\n");
-    for line in body.as_bytes().chunks(64) {
-        text.extend(line.iter().map(|&byte| char::from(byte)));
-        text.push('\n');
-    }
-    text + &format!("-----END {label}-----\n")
-}
-
 fn leaf_params(
     common_name: &str,
     names: Vec<SanType>,
     usages: Vec<ExtendedKeyUsagePurpose>,
 ) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, common_name);
+    let mut params = params_with_name(common_name);
     params.subject_alt_names = names;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -195,12 +182,9 @@ fn sign(
     params.not_after = validity.not_after.into();
     params.serial_number = Some(serial);
 
-    let sign_error = |source| CaError::Sign { source };
-    let issuer = Issuer::from_ca_cert_der(&authority.certificate, authority.key.pair())
-        .map_err(sign_error)?;
-    let der: CertificateDer<'static> = params.signed_by(key, &issuer).map_err(sign_error)?.into();
+    let der = authority.sign_certificate(&params, key)?;
     Ok(IssuedCertificate {
-        pem: encode_pem("CERTIFICATE", &der),
+        pem: to_pem(&der),
         der,
         serial: serial_hex,
         validity,
