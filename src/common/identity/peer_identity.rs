@@ -142,14 +142,7 @@ impl PeerIdentity {
     /// Fails if the certificate is malformed, does not have exactly one agent URI, or is not valid
     /// at `now`.
     pub fn from_leaf(der: &[u8], now: SystemTime) -> Result<Self, IdentityError> {
-        let certificate = parse_certificate(der)?;
-        let (group, agent) = read_group_and_agent(&certificate)?;
-        let identity = Self {
-            group,
-            agent,
-            serial: hex_serial(certificate.raw_serial()),
-            validity: Validity::from_certificate(&certificate)?,
-        };
+        let identity = read_agent_identity(&parse_certificate(der)?)?;
         identity.check_validity(now)?;
         Ok(identity)
     }
@@ -217,9 +210,7 @@ impl UnverifiedCertificate {
     /// Fails if the certificate is malformed or does not have exactly one agent URI.
     pub fn parse(der: &[u8]) -> Result<Self, IdentityError> {
         let certificate = parse_certificate(der)?;
-        let (group, agent) = read_group_and_agent(&certificate)?;
-        let serial = hex_serial(certificate.raw_serial());
-        let validity = Validity::from_certificate(&certificate)?;
+        let identity = read_agent_identity(&certificate)?;
         let key_hash = digest::digest(
             &digest::SHA256,
             &certificate.public_key().subject_public_key.data,
@@ -229,12 +220,6 @@ impl UnverifiedCertificate {
             .and_then(|unit| unit.as_str().ok())
             .unwrap_or_default()
             .to_owned();
-        let identity = PeerIdentity {
-            group,
-            agent,
-            serial,
-            validity,
-        };
         Ok(Self {
             identity,
             key_hash: key_hash.as_ref().to_vec(),
@@ -301,10 +286,15 @@ fn parse_certificate(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
     }
 }
 
-fn read_group_and_agent(
-    certificate: &X509Certificate<'_>,
-) -> Result<(GroupId, AgentId), IdentityError> {
-    parse_agent_path(identity_uri_path(certificate)?).ok_or(IdentityError::NotAnAgent)
+fn read_agent_identity(certificate: &X509Certificate<'_>) -> Result<PeerIdentity, IdentityError> {
+    let path = identity_uri_path(certificate)?;
+    let (group, agent) = parse_agent_path(path).ok_or(IdentityError::NotAnAgent)?;
+    Ok(PeerIdentity {
+        group,
+        agent,
+        serial: hex_serial(certificate.raw_serial()),
+        validity: Validity::from_certificate(certificate)?,
+    })
 }
 
 /// Returns the part after [`URI_SCHEME`] in the certificate's only identity URI.
