@@ -3,7 +3,7 @@
 //! The database can go back in time, through a restore or a failover to a lagging replica. The
 //! journal does not. It rejects a revoked token whatever the database says, and it knows which
 //! revocations the database lacks, so that
-//! [`RevocationRepository`](crate::repository::revocations::RevocationRepository) can apply them
+//! [`RevocationRepository`](crate::repository::RevocationRepository) can apply them
 //! again.
 //!
 //! The file has one line per revocation: `CREATED_MS EFFECTIVE_S EXPIRES_S CREDENTIAL`, with `-`

@@ -3,7 +3,8 @@
 use warren_core::id::AgentId;
 
 use super::{
-    agents::{AgentRepository, mark_revoked, record_revocation},
+    AgentRepository,
+    agents::{mark_revoked, record_revocation},
     revocations,
 };
 use crate::{

@@ -6,25 +6,20 @@ use warren_core::{
 };
 
 use super::{
+    AgentRepository,
     metadata::{SET_METADATA, metadata_from_row},
     revocations,
 };
 use crate::{
     AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Updated,
     clock::{now_ms, now_s},
-    db::{Database, DbRow, Owner, Transaction, WriteLock, not_found, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
 /// Selects the agents of groups that have not been deleted.
 const SELECT: &str =
     "SELECT a.* FROM agents a JOIN groups g ON g.id = a.group_id AND g.deleted_s IS NULL";
 const REVOKE: &str = "revoke an agent";
-
-/// Repository returned by [`Store::agents`](crate::Store::agents).
-#[derive(Debug, Clone, Copy)]
-pub struct AgentRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl AgentRepository<'_> {
     /// Returns an agent, even a revoked one. A revocation that only the journal has counts too.

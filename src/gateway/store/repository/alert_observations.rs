@@ -2,19 +2,14 @@
 
 use warren_core::id::GatewayId;
 
+use super::ObservationRepository;
 use crate::{
     GatewayRecord, ObservationSummary, ObservationVersion, Result,
-    db::{Database, WriteLock, sql},
+    db::{WriteLock, sql},
 };
 
 /// Maximum number of observations in one statement.
 const BATCH_SIZE: usize = 100;
-
-/// Repository returned by [`Store::observations`](crate::Store::observations).
-#[derive(Debug, Clone, Copy)]
-pub struct ObservationRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl ObservationRepository<'_> {
     /// Saves the observations that have changed, as pairs of subject and text. The first version of

@@ -3,9 +3,10 @@
 
 use tokio::time::sleep;
 
+use super::AuditLogRepository;
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
-    db::{Database, DbRow, SqlExecutor, SqlValue, Transaction, WriteLock, sql},
+    db::{DbRow, SqlExecutor, SqlValue, Transaction, WriteLock, sql},
     retention::{BATCH_PAUSE, DELETE_BATCH_SIZE},
 };
 
@@ -26,12 +27,6 @@ const SEARCH: &str = "(lower(actor || ' ' || action || ' ' || subject || ' ' || 
         WHERE coalesce(c.name || '/', '') || g.name LIKE lower(?) ESCAPE '!') \
     OR (actor || subject LIKE '%agt-%' AND EXISTS (SELECT 1 FROM agents a WHERE a.group_id = audit.group_id \
         AND a.name LIKE lower(?) ESCAPE '!' AND audit.actor || ' ' || audit.subject LIKE '%' || a.id || '%')))";
-
-/// Repository returned by [`Store::audit_log`](crate::Store::audit_log).
-#[derive(Debug, Clone, Copy)]
-pub struct AuditLogRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl AuditLogRepository<'_> {
     /// Appends an entry.

@@ -4,31 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{CallerId, Name};
 
-use super::{revocations, users};
+use super::{CallerRepository, DedicatedPortRepository, revocations, users};
 use crate::{
     CallerRecord, Credential, PortRecord, ResourceGrant, Result, Revocation, StoreError,
     clock::now_ms,
-    db::{
-        Database, DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found,
-        sql,
-    },
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found, sql},
     retention::DELETE_BATCH_SIZE,
 };
 
 pub mod dedicated_ports;
 
-use dedicated_ports::DedicatedPortRepository;
-
 /// Selects callers together with the names of their customer and group.
 const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
      FROM callers u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
      LEFT JOIN customers o ON o.id = g.customer";
-
-/// Repository returned by [`Store::callers`](crate::Store::callers).
-#[derive(Debug, Clone, Copy)]
-pub struct CallerRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl CallerRepository<'_> {
     /// Creates a caller. Names are unique per scope, but an expired caller is replaced.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{AgentId, GatewayId};
 
-use super::agents::AgentRepository;
+use super::AgentRepository;
 use crate::{
     GatewayRecord, Result,
     db::{DbRow, Statement, sql},

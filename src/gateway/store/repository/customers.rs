@@ -3,23 +3,14 @@
 use warren_core::{id::CustomerId, limits::quota::Quotas, metadata::MetadataUpdate};
 
 use super::{
-    callers,
+    CustomerRepository, callers,
     metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row},
     users, webhooks,
 };
 use crate::{
     CustomerRecord, Keys, Result, StoreError, Updated,
-    db::{
-        Database, DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation,
-        not_found, sql,
-    },
+    db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
-
-/// Repository returned by [`Store::customers`](crate::Store::customers).
-#[derive(Debug, Clone, Copy)]
-pub struct CustomerRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl CustomerRepository<'_> {
     /// Creates a customer.

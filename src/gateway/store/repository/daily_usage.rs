@@ -4,9 +4,10 @@ use std::{collections::BTreeMap, ops::AddAssign};
 
 use warren_core::id::{CustomerId, GroupId};
 
+use super::DailyUsageRepository;
 use crate::{
     Result,
-    db::{Database, DbRow, sql},
+    db::{DbRow, sql},
 };
 
 /// The length of a day. Days are numbered from the Unix epoch, in UTC.
@@ -27,12 +28,6 @@ pub struct Usage {
     pub failed_sessions: u64,
     pub bytes_to_target: u64,
     pub bytes_to_caller: u64,
-}
-
-/// Repository returned by [`Store::daily_usage`](crate::Store::daily_usage).
-#[derive(Debug, Clone, Copy)]
-pub struct DailyUsageRepository<'a> {
-    pub(crate) db: &'a Database,
 }
 
 impl DailyUsageRepository<'_> {

@@ -2,10 +2,7 @@
 
 use warren_core::id::{AgentId, GroupId, TokenId};
 
-use super::{
-    agents::{AgentRepository, approval_from_row},
-    groups, registration_tokens,
-};
+use super::{AgentRepository, agents::approval_from_row, groups, registration_tokens};
 use crate::{
     Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result,
     StoreError, TokenState,

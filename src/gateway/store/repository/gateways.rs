@@ -2,20 +2,15 @@
 
 use warren_core::id::GatewayId;
 
+use super::GatewayRepository;
 use crate::{
     GatewayRecord, Result,
-    db::{Database, DbRow, Transaction, WriteLock, sql},
+    db::{DbRow, Transaction, WriteLock, sql},
 };
 
 const RETENTION_S: u64 = 86_400;
 /// Contacts that are older than this many seconds no longer count.
 const MAX_CONTACTS_AGE_S: u64 = 3;
-
-/// Repository returned by [`Store::gateways`](crate::Store::gateways).
-#[derive(Debug, Clone, Copy)]
-pub struct GatewayRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl GatewayRepository<'_> {
     /// Records that a gateway is running. If it is new or has changed, also

@@ -13,11 +13,11 @@ use warren_core::{
     id::{CustomerId, GroupId, Name},
 };
 
-use super::{audit_log, dedicated_ports, listeners, resource_metadata};
+use super::{GroupStateRepository, audit_log, dedicated_ports, listeners, resource_metadata};
 use crate::{
     AuditRecord, Keys, Result, StoreError,
     audit_writer::ProvisionalEntry,
-    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
 };
 
 const LOAD: &str = "read a group's config";
@@ -26,12 +26,6 @@ const COMMIT: &str = "commit a config change";
 /// latest change can always be rolled back.
 const MAX_HISTORY_ENTRIES: u64 = 100;
 const MAX_HISTORY_BYTES: u64 = 8 << 20;
-
-/// Repository returned by [`Store::group_states`](crate::Store::group_states).
-#[derive(Debug, Clone, Copy)]
-pub struct GroupStateRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 /// What the store has about a group. A new group has the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -10,29 +10,20 @@ use warren_core::{
 use warren_identity::bearer_secret::hash_secret;
 
 use super::{
-    agents, callers, lifecycle_events,
+    GroupRepository, agents, callers, lifecycle_events,
     metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row},
     registration_tokens, revocations, users,
 };
 use crate::{
     Credential, CustomerRef, GroupRecord, Keys, Result, Revocation, Scope, StoreError, Updated,
     clock::now_ms,
-    db::{
-        Database, DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation,
-        not_found, sql,
-    },
+    db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
 
 /// Selects the groups that have not been deleted, with their customers.
 const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.adopted, g.generation, g.expected_agents, \
     g.display_name, g.external_id, g.labels, c.id AS customer, c.name AS customer_name \
     FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL";
-
-/// Repository returned by [`Store::groups`](crate::Store::groups).
-#[derive(Debug, Clone, Copy)]
-pub struct GroupRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl GroupRepository<'_> {
     /// Creates a group. Names and external IDs are unique per customer, and among the groups

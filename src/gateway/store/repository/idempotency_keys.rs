@@ -1,18 +1,13 @@
 //! Idempotency keys and the responses that were saved for them.
 
+use super::IdempotencyKeyRepository;
 use crate::{
     IdempotencyState, IdempotentRequest, Result,
-    db::{Database, DbRow, sql},
+    db::{DbRow, sql},
     retention::DELETE_BATCH_SIZE,
 };
 
 const RETENTION_MS: u64 = 24 * 3_600 * 1_000;
-
-/// Repository returned by [`Store::idempotency_keys`](crate::Store::idempotency_keys).
-#[derive(Debug, Clone, Copy)]
-pub struct IdempotencyKeyRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl IdempotencyKeyRepository<'_> {
     /// Claims a key, or returns its state if it is already in use. Of several concurrent calls,

@@ -2,16 +2,11 @@
 
 use warren_core::id::GatewayId;
 
+use super::LeaseRepository;
 use crate::{
     Result,
-    db::{Database, Transaction, WriteLock, sql},
+    db::{Transaction, WriteLock, sql},
 };
-
-/// Repository returned by [`Store::lease`](crate::Store::lease).
-#[derive(Debug, Clone, Copy)]
-pub struct LeaseRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl LeaseRepository<'_> {
     /// Acquires or renews the lease for `ttl_s` seconds. Returns `false` while another gateway

@@ -9,14 +9,14 @@ use rand::Rng;
 use warren_core::id::{AgentId, GatewayId, GroupId};
 
 use super::{
-    leases::LeaseRepository,
+    LeaseRepository, LifecycleEventRepository,
     metadata::metadata_from_row,
     webhook_deliveries::{enqueue, event_from_row, schedule_oldest},
 };
 use crate::{
     Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
     LifecycleState, Result, Scope,
-    db::{Database, DbRow, SqlValue, Transaction, WriteLock, sql},
+    db::{DbRow, SqlValue, Transaction, WriteLock, sql},
 };
 
 /// Maximum number of events that one transaction deletes.
@@ -25,12 +25,6 @@ const PRUNE_BATCH: u32 = 500;
 /// delivery status.
 const PRUNABLE: &str =
     "FROM events WHERE id NOT IN (SELECT max(id) FROM events WHERE group_id = '' GROUP BY subject)";
-
-/// Repository returned by [`Store::lifecycle_events`](crate::Store::lifecycle_events).
-#[derive(Debug, Clone, Copy)]
-pub struct LifecycleEventRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 /// What one call of [`LifecycleEventRepository::prune`] deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

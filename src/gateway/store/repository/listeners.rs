@@ -7,21 +7,18 @@ use warren_core::{
     id::{GroupId, Name, Tenant},
 };
 
-use super::dedicated_ports::{MIN_REUSE_DELAY_S, longest_quarantine};
+use super::{
+    ListenerRepository,
+    dedicated_ports::{MIN_REUSE_DELAY_S, longest_quarantine},
+};
 use crate::{
     Result,
-    db::{Database, DbRow, Statement, Transaction, sql},
+    db::{DbRow, Statement, Transaction, sql},
 };
 
 /// How long the clients of a resource may still dial an address that it has lost, in seconds.
 pub const QUARANTINE_S: u64 = 24 * 3_600;
 const MOVE: &str = "assign listen addresses";
-
-/// Repository returned by [`Store::listeners`](crate::Store::listeners).
-#[derive(Debug, Clone, Copy)]
-pub struct ListenerRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 /// What a listen address leads to. That never changes while the address is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]

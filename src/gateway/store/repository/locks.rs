@@ -2,18 +2,12 @@
 
 use warren_core::id::{LockId, Tenant};
 
-use super::revocations;
+use super::{LockRepository, revocations};
 use crate::{
     Credential, LockRecord, Result, Revocation, StoreError,
     clock::now_ms,
-    db::{Database, DbRow, Transaction, WriteLock, sql},
+    db::{DbRow, Transaction, WriteLock, sql},
 };
-
-/// Repository returned by [`Store::locks`](crate::Store::locks).
-#[derive(Debug, Clone, Copy)]
-pub struct LockRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl LockRepository<'_> {
     /// Creates a lock.

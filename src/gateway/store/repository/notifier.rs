@@ -5,18 +5,10 @@ use std::collections::BTreeMap;
 use warren_core::id::GatewayId;
 
 use super::{
-    leases::LeaseRepository, lifecycle_events::next_event_id, webhook_deliveries::schedule_oldest,
+    LeaseRepository, NotifierRepository, lifecycle_events::next_event_id,
+    webhook_deliveries::schedule_oldest,
 };
-use crate::{
-    DeliveryRecord, Destination, Result,
-    db::{Database, sql},
-};
-
-/// Repository returned by [`Store::notifier`](crate::Store::notifier).
-#[derive(Debug, Clone, Copy)]
-pub struct NotifierRepository<'a> {
-    pub(crate) db: &'a Database,
-}
+use crate::{DeliveryRecord, Destination, Result, db::sql};
 
 impl NotifierRepository<'_> {
     /// Returns the fired alerts and those that wait to be batched, as opaque key-value pairs.

@@ -2,20 +2,14 @@
 
 use warren_core::id::{GroupId, TokenId};
 
-use super::{metadata::metadata_from_row, revocations, users};
+use super::{TokenRepository, metadata::metadata_from_row, revocations, users};
 use crate::{
     Credential, Result, Revocation, TokenRecord,
     clock::now_ms,
-    db::{Database, DbRow, Owner, SqlExecutor, Transaction, WriteLock, not_found, sql},
+    db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, not_found, sql},
 };
 
 const REVOKE: &str = "revoke a token";
-
-/// Repository returned by [`Store::tokens`](crate::Store::tokens).
-#[derive(Debug, Clone, Copy)]
-pub struct TokenRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl TokenRepository<'_> {
     /// Records a new token.

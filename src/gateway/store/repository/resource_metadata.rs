@@ -7,17 +7,11 @@ use warren_core::{
     metadata::{Metadata, MetadataUpdate},
 };
 
-use super::metadata::metadata_from_row;
+use super::{ResourceMetadataRepository, metadata::metadata_from_row};
 use crate::{
     Result, StoreError, Updated,
-    db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, sql},
 };
-
-/// Repository returned by [`Store::resource_metadata`](crate::Store::resource_metadata).
-#[derive(Debug, Clone, Copy)]
-pub struct ResourceMetadataRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl ResourceMetadataRepository<'_> {
     /// Returns the metadata of every resource that has any, by group and resource.

@@ -9,23 +9,20 @@
 
 use tokio::time::Instant;
 
-use super::{agents, callers, groups, locks, registration_tokens, usage, users, webhooks};
+use super::{
+    RevocationRepository, agents, callers, groups, locks, registration_tokens, usage, users,
+    webhooks,
+};
 use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
     clock::now_s,
-    db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, sql},
     retention::DELETE_BATCH_SIZE,
 };
 
 /// Maximum number of revocations that one transaction applies again. Their descriptions fit in one
 /// audit entry.
 const MAX_REAPPLIED: usize = 32;
-
-/// Repository returned by [`Store::revocations`](crate::Store::revocations).
-#[derive(Debug, Clone, Copy)]
-pub struct RevocationRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 /// Revocations that the database had lost, and now has again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,15 +1,10 @@
 //! Key-value settings that all gateways share, such as the sealed CA and signing keys.
 
+use super::SettingRepository;
 use crate::{
     Result, StoreError,
-    db::{Database, SqlExecutor, WriteLock, sql},
+    db::{SqlExecutor, WriteLock, sql},
 };
-
-/// Repository returned by [`Store::settings`](crate::Store::settings).
-#[derive(Debug, Clone, Copy)]
-pub struct SettingRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl SettingRepository<'_> {
     /// Returns the value of `key`.

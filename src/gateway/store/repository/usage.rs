@@ -7,10 +7,11 @@ use warren_core::{
     limits::quota::{Quota, QuotaExceeded},
 };
 
+use super::UsageRepository;
 use crate::{
     Result,
     clock::now_s,
-    db::{Database, SqlExecutor, Transaction, sql},
+    db::{SqlExecutor, Transaction, sql},
 };
 
 /// Selects the IDs of the tenant's groups.
@@ -75,12 +76,6 @@ fn with_account<T>(action: impl FnOnce(&TenantAccount) -> T) -> Option<T> {
         .try_with(|account| account.as_ref().map(action))
         .ok()
         .flatten()
-}
-
-/// Repository returned by [`Store::usage`](crate::Store::usage).
-#[derive(Debug, Clone, Copy)]
-pub struct UsageRepository<'a> {
-    pub(crate) db: &'a Database,
 }
 
 impl UsageRepository<'_> {

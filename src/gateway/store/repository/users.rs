@@ -4,20 +4,15 @@ use std::collections::BTreeSet;
 
 use warren_core::id::UserId;
 
-use super::revocations;
+use super::{ConsoleSessionRepository, UserRepository, revocations};
 use crate::{
     Creator, CustomerRef, GroupRef, PreviousToken, Result, Revocation, Scope, StoreError,
     UserRecord, UserToken,
     clock::now_ms,
-    db::{
-        Database, DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found,
-        sql,
-    },
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
 
 pub mod console_sessions;
-
-use console_sessions::ConsoleSessionRepository;
 
 /// SQL condition for global admins whose API token is valid at time `$2`. The last of them cannot
 /// be deleted. SSO users do not count, because the identity provider may be down.
@@ -29,12 +24,6 @@ pub(super) const USER_COLUMNS: &str =
     "u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name";
 pub(super) const USER_TABLES: &str = "users u LEFT JOIN customers c ON c.id = u.customer \
      LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer";
-
-/// Repository returned by [`Store::users`](crate::Store::users).
-#[derive(Debug, Clone, Copy)]
-pub struct UserRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl UserRepository<'_> {
     /// Creates a user. Names are unique per scope.

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use warren_core::id::{GatewayId, WebhookId};
 
-use super::leases::LeaseRepository;
+use super::{DeliveryRepository, LeaseRepository};
 use crate::{
     AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, EventId, EventRecord,
     Result,
-    db::{Database, DbRow, Transaction, WriteLock, sql},
+    db::{DbRow, Transaction, WriteLock, sql},
 };
 
 /// How long failed attempts are repeated, from the event or from a manual retry.
@@ -23,12 +23,6 @@ const MAX_WAIT_MS: u64 = 3_600_000;
 const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
     d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error, d.remaining \
     FROM deliveries d JOIN events e ON e.id = d.event WHERE d.destination = $1";
-
-/// Repository returned by [`Store::deliveries`](crate::Store::deliveries).
-#[derive(Debug, Clone, Copy)]
-pub struct DeliveryRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl DeliveryRepository<'_> {
     /// Returns a delivery with its event.

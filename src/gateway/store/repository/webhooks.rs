@@ -2,11 +2,11 @@
 
 use warren_core::id::WebhookId;
 
-use super::{revocations, users::creator_from_row};
+use super::{WebhookRepository, revocations, users::creator_from_row};
 use crate::{
     Credential, CustomerRef, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
     clock::now_ms,
-    db::{Database, DbRow, Owner, Transaction, WriteLock, not_found, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
 /// Maximum number of webhooks per customer, and of webhooks for all groups.
@@ -16,12 +16,6 @@ const SELECT: &str = "SELECT w.id, w.customer, c.name AS customer_name, w.url, w
     w.paused, w.created_s, w.secret, w.previous_secret, w.previous_expires_s, w.creator_id, w.creator_name \
     FROM webhooks w LEFT JOIN customers c ON c.id = w.customer";
 const DELETE: &str = "delete a webhook";
-
-/// Repository returned by [`Store::webhooks`](crate::Store::webhooks).
-#[derive(Debug, Clone, Copy)]
-pub struct WebhookRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl WebhookRepository<'_> {
     /// Creates a webhook.

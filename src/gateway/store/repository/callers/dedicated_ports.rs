@@ -15,7 +15,8 @@ use crate::{
     CallerRecord, DedicatedPort, Keys, PortActivity, PortChanges, PortHolder, PortRecord,
     PortSaveOutcome, QUARANTINE_S, Result, Revocation, Scope, StoreError,
     clock::now_ms,
-    db::{Database, DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
+    repository::DedicatedPortRepository,
 };
 
 /// Replaces the group of a port whose resource no longer exists.
@@ -27,12 +28,6 @@ pub const MIN_REUSE_DELAY_S: u64 = 2;
 const ACTIVITY_KEY: &str = "dedicated_port_activity";
 const VERSIONS_PER_SECOND: u64 = 1_000_000;
 const PORT_COLUMNS: &str = "port, group_id AS port_group, resource, tenant, version, released_s";
-
-/// Repository returned by [`Store::dedicated_ports`](crate::Store::dedicated_ports).
-#[derive(Debug, Clone, Copy)]
-pub struct DedicatedPortRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl DedicatedPortRepository<'_> {
     /// Creates `caller`, or replaces `previous` with it, and claims `ports` for it.

@@ -12,17 +12,12 @@ use super::{
 use crate::{
     Credential, Result, Revocation, UserRecord, UserToken,
     clock::now_ms,
-    db::{Database, DbRow, Owner, Transaction, WriteLock, sql},
+    db::{DbRow, Owner, Transaction, WriteLock, sql},
+    repository::ConsoleSessionRepository,
 };
 
 /// Maximum number of sessions per user. A further sign-in ends the oldest.
 pub const MAX_SESSIONS_PER_USER: u32 = 32;
-
-/// Repository returned by [`Store::console_sessions`](crate::Store::console_sessions).
-#[derive(Debug, Clone, Copy)]
-pub struct ConsoleSessionRepository<'a> {
-    pub(crate) db: &'a Database,
-}
 
 impl ConsoleSessionRepository<'_> {
     /// Starts the session `user.token` of an SSO user, and creates the user if necessary. The
