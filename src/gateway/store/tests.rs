@@ -205,6 +205,15 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
+/// Lists the ports that the table gives to a caller, even to one that no longer exists.
+async fn held_ports(store: &Store) -> Vec<u16> {
+    let text =
+        "SELECT port FROM ports WHERE caller IS NOT NULL ORDER BY caller, group_id, resource";
+    let held =
+        db::sql("list held ports", text).fetch_all(&store.database, |row| row.number("port"));
+    held.await.unwrap()
+}
+
 async fn create_customer(store: &Store, number: u64, text: &str) -> CustomerRecord {
     let customer = CustomerRecord::new(CustomerId::from_random(number), name(text), NOW);
     store.customers().create(&customer).await.unwrap();
@@ -409,8 +418,8 @@ async fn names_are_unique_per_owner_and_reusable_after_deletion(fixture: TestSto
         ));
     }
     let labels: Vec<_> = store
-        .groups()
-        .list()
+        .select_groups(&Scope::All)
+        .all()
         .await
         .unwrap()
         .iter()
@@ -438,8 +447,8 @@ async fn names_are_unique_per_owner_and_reusable_after_deletion(fixture: TestSto
     ));
     create_customer(store, 3, "acme").await;
     let names: Vec<_> = store
-        .customers()
-        .list()
+        .select_customers(&Scope::All)
+        .all()
         .await
         .unwrap()
         .into_iter()
@@ -993,8 +1002,8 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
     );
     let names = async || {
         store
-            .callers()
-            .list()
+            .select_callers(&Scope::All)
+            .all()
             .await
             .unwrap()
             .iter()
@@ -1655,13 +1664,30 @@ async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {
     let other = Store::open(&fixture.location).await.unwrap();
     let id = GroupId::from_random(1);
     let group = GroupRecord::new(id, "site".parse().unwrap(), None, NOW);
-    assert!(store.groups().list().await.unwrap().is_empty());
+    assert!(
+        store
+            .select_groups(&Scope::All)
+            .all()
+            .await
+            .unwrap()
+            .is_empty()
+    );
     other.groups().create(&group).await.unwrap();
     for _ in 0..2 {
-        assert_eq!(store.groups().list().await.unwrap()[0].id, id);
+        assert_eq!(
+            store.select_groups(&Scope::All).all().await.unwrap()[0].id,
+            id
+        );
     }
     other.groups().delete(id, NOW).await.unwrap();
-    assert!(store.groups().list().await.unwrap().is_empty());
+    assert!(
+        store
+            .select_groups(&Scope::All)
+            .all()
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }
 
 async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
@@ -1834,5 +1860,8 @@ async fn long_lived_caller_with_the_name_of_a_lease_is_kept_like_others(fixture:
     };
     store.callers().create(&caller).await.unwrap();
     store.delete_expired_traffic(NOW + 3_600).await.unwrap();
-    assert_eq!(store.callers().list().await.unwrap().len(), 1);
+    assert_eq!(
+        store.select_callers(&Scope::All).all().await.unwrap().len(),
+        1
+    );
 }

@@ -39,6 +39,7 @@ use warren_proxy::{
     testing,
     tunnels::{AgentTunnels, TunnelLimits},
 };
+use warren_store::Scope;
 use warren_tunnel::Hello;
 
 use super::fake_site::FakeSite;
@@ -168,7 +169,7 @@ impl TestGateway {
         let AdminContext {
             store, registry, ..
         } = &self.context;
-        for group in store.groups().list().await.unwrap() {
+        for group in store.select_groups(&Scope::All).all().await.unwrap() {
             registry.directory().set_group_record(&group);
         }
         let mut agents = store.agents().list().await.unwrap();

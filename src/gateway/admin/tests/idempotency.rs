@@ -2,7 +2,7 @@
 
 use axum::body::{Body, to_bytes};
 use serde_json::{Value, json};
-use warren_store::AuditFilter;
+use warren_store::{AuditFilter, Scope};
 
 use super::{gateway::TestGateway, rest::send_rest};
 
@@ -56,7 +56,14 @@ async fn retry_replays_first_response_on_any_gateway() {
         (201, true, first.clone())
     );
     assert_eq!(
-        gateway.context.store.tokens().list().await.unwrap().len(),
+        gateway
+            .context
+            .store
+            .select_tokens(&Scope::All)
+            .all()
+            .await
+            .unwrap()
+            .len(),
         1
     );
     assert_eq!(

@@ -10,7 +10,7 @@ use warren_core::{
 use warren_proxy::sessions::{
     ResourceKey, SessionFailure, SessionMeters, SessionOutcome, SessionRecorder,
 };
-use warren_store::{Store, UserRole, clock::now_s};
+use warren_store::{Scope, Store, UserRole, clock::now_s};
 
 use super::{
     fake_site::{FakeSite, site_public_key},
@@ -184,15 +184,15 @@ impl Tenant {
 
     /// Dumps everything that the store and the group hold about this tenant.
     async fn dump_state(&self, store: &Store) -> String {
-        let mut tokens = store.tokens().list().await.unwrap();
+        let mut tokens = store.select_tokens(&Scope::All).all().await.unwrap();
         tokens.retain(|token| token.group == self.site.group);
         let own = (
             store.agents().list_in_group(self.site.group).await.unwrap(),
             tokens,
         );
         let all = (
-            store.customers().list().await.unwrap(),
-            store.groups().list().await.unwrap(),
+            store.select_customers(&Scope::All).all().await.unwrap(),
+            store.select_groups(&Scope::All).all().await.unwrap(),
             store
                 .group_states()
                 .load(self.site.group, &Default::default())
@@ -200,8 +200,8 @@ impl Tenant {
                 .unwrap()
                 .config,
             store
-                .webhooks()
-                .list()
+                .select_webhooks(&Scope::All)
+                .all()
                 .await
                 .unwrap()
                 .into_iter()
@@ -210,7 +210,7 @@ impl Tenant {
         );
         let principals = (
             store.users().list().await.unwrap(),
-            store.callers().list().await.unwrap(),
+            store.select_callers(&Scope::All).all().await.unwrap(),
             store.locks().list_stored(None).await.unwrap(),
         );
         format!("{own:?}{all:?}{principals:?}{:?}", self.site.authors())

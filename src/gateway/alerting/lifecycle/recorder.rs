@@ -110,15 +110,11 @@ impl<'a> Recorder<'a> {
         let mut changed = self
             .refresh_resource_metadata(in_store.keys(Table::ResourceMetadata))
             .await?;
-        let deleted = match in_store.keys(Table::Groups) {
-            Keys::All => task.store.lifecycle_events().list_deleted_groups().await?,
-            Keys::Only(ids) => {
-                task.store
-                    .lifecycle_events()
-                    .filter_deleted_groups(&ids)
-                    .await?
-            }
-        };
+        let deleted = task
+            .store
+            .lifecycle_events()
+            .list_deleted_groups(&in_store.keys(Table::Groups))
+            .await?;
         in_store.finish();
         self.finished
             .retain(|id| task.registry.directory().is_stored(*id));

@@ -37,14 +37,6 @@ impl CallerRepository<'_> {
         tx.commit().await
     }
 
-    /// Lists callers by scope and name, including recently expired ones.
-    pub async fn list(self) -> Result<Vec<CallerRecord>> {
-        let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-        sql("list callers", format!("{SELECT} {order}"))
-            .fetch_all(self.db, caller_from_row)
-            .await
-    }
-
     /// Returns the caller whose token has this hash, even if it has expired.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.token_hash = $1");

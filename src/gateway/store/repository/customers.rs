@@ -125,16 +125,6 @@ impl CustomerRepository<'_> {
         fetch(self.db, id).await
     }
 
-    /// Lists customers by name.
-    pub async fn list(self) -> Result<Vec<CustomerRecord>> {
-        sql(
-            "list customers",
-            "SELECT * FROM customers WHERE deleted_s IS NULL ORDER BY name",
-        )
-        .fetch_all(self.db, customer_from_row)
-        .await
-    }
-
     /// Deletes a customer with its users, callers and webhooks.
     ///
     /// # Errors

@@ -122,13 +122,6 @@ impl GroupRepository<'_> {
         fetch(self.db, id).await
     }
 
-    /// Lists groups by customer and name.
-    pub async fn list(self) -> Result<Vec<GroupRecord>> {
-        sql("list groups", format!("{SELECT} ORDER BY g.sort_key"))
-            .fetch_all(self.db, group_from_row)
-            .await
-    }
-
     /// Lists those of `groups` that exist, in no order.
     pub async fn list_changed(self, groups: &Keys<GroupId>) -> Result<Vec<GroupRecord>> {
         sql("read groups", SELECT)

@@ -14,8 +14,8 @@ use super::{
     webhook_deliveries::{enqueue, event_from_row, schedule_oldest},
 };
 use crate::{
-    Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
-    LifecycleState, Result, Scope,
+    Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys,
+    LifecycleChange, LifecycleState, Result, Scope,
     db::{DbRow, SqlValue, Transaction, WriteLock, sql},
 };
 
@@ -53,20 +53,11 @@ impl LifecycleEventRepository<'_> {
         Ok(states.into_iter().collect())
     }
 
-    /// Lists the deleted groups whose last event has not been recorded yet.
-    pub async fn list_deleted_groups(self) -> Result<Vec<GroupId>> {
+    /// Lists the deleted ones of `groups` whose last event has not been recorded yet.
+    pub async fn list_deleted_groups(self, groups: &Keys<GroupId>) -> Result<Vec<GroupId>> {
         let text = "SELECT g.id FROM lifecycle_states s JOIN groups g ON g.id = s.group_id WHERE g.deleted_s IS NOT NULL";
         sql("list deleted groups", text)
-            .fetch_all(self.db, |row| row.parse("id"))
-            .await
-    }
-
-    /// Like [`Self::list_deleted_groups`], but only among `groups`.
-    pub async fn filter_deleted_groups(self, groups: &BTreeSet<GroupId>) -> Result<Vec<GroupId>> {
-        let text = "SELECT g.id FROM lifecycle_states s JOIN groups g ON g.id = s.group_id \
-            WHERE g.id IN (?) AND g.deleted_s IS NOT NULL";
-        sql("list deleted groups", text)
-            .fetch_by_keys(self.db, groups.iter().copied(), |row| row.parse("id"))
+            .fetch_changed(self.db, "g.id", groups, |row| row.parse("id"))
             .await
     }
 

@@ -60,17 +60,6 @@ impl TokenRepository<'_> {
         fetch(self.db, id).await
     }
 
-    /// Lists the tokens of all existing groups, newest first.
-    pub async fn list(self) -> Result<Vec<TokenRecord>> {
-        sql(
-            "list tokens",
-            "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.deleted_s IS NULL \
-             ORDER BY t.created_s DESC, t.id",
-        )
-        .fetch_all(self.db, token_from_row)
-        .await
-    }
-
     /// Invalidates all of a group's tokens, and revokes its agents that await approval. Returns the
     /// new token generation.
     ///

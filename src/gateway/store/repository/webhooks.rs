@@ -83,13 +83,6 @@ impl WebhookRepository<'_> {
             .await
     }
 
-    /// Lists webhooks by ID.
-    pub async fn list(self) -> Result<Vec<WebhookRecord>> {
-        sql("list webhooks", format!("{SELECT} ORDER BY w.id"))
-            .fetch_all(self.db, webhook_from_row)
-            .await
-    }
-
     /// Changes a webhook's settings, and makes its scheduled deliveries due at `now_ms`.
     pub async fn update(self, id: WebhookId, change: &WebhookChange, now_ms: u64) -> Result<()> {
         let op = "update a webhook";

@@ -103,8 +103,7 @@ pub(super) async fn deleted_resource_keeps_no_port_of_a_racing_caller(fixture: T
         }
     })
     .await;
-    let held = fixture.store.dedicated_ports().list_held(None).await;
-    assert_eq!(held.unwrap(), []);
+    assert_eq!(held_ports(&fixture.store).await, [0; 0]);
     let late = lease(&fixture.store, WRITERS + 1).await;
     assert!(matches!(late, Err(StoreError::NotFound { .. })), "{late:?}");
 }

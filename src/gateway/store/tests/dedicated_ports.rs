@@ -34,11 +34,6 @@ pub(super) fn port(port: u16, group: &GroupRecord, resource: &str) -> DedicatedP
     }
 }
 
-async fn held_ports(store: &Store) -> Vec<u16> {
-    let held = store.dedicated_ports().list_held(None).await.unwrap();
-    held.into_iter().map(|(_, held)| held.port).collect()
-}
-
 pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: TestStore) {
     let store = &fixture.store;
     let ports = fixture.store.dedicated_ports();
@@ -57,7 +52,7 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
     assert_eq!(ports.list_changed(&Keys::All).await.unwrap().records, saved);
     assert_eq!(claim(2, &acme, 0).await, PortSaveOutcome::PortTaken(1));
     assert_eq!(
-        store.callers().list().await.unwrap().len(),
+        store.select_callers(&Scope::All).all().await.unwrap().len(),
         1,
         "a failed claim leaves no caller behind"
     );
@@ -148,12 +143,15 @@ pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
     assert_eq!(
         (
             held_ports(store).await,
-            store.callers().list().await.unwrap().len()
+            store.select_callers(&Scope::All).all().await.unwrap().len()
         ),
         (vec![4, 5], 2)
     );
     ports.release_expired(0).await.unwrap();
-    assert_eq!(store.callers().list().await.unwrap(), [rotated]);
+    assert_eq!(
+        store.select_callers(&Scope::All).all().await.unwrap(),
+        [rotated]
+    );
 
     store.groups().delete(site.id, NOW).await.unwrap();
     assert!(held_ports(store).await.is_empty());

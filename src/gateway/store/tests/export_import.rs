@@ -99,15 +99,15 @@ async fn populate(store: &Store) {
 async fn read_everything(store: &Store) -> impl PartialEq + Debug {
     let settled = store.settings().get("authority").await.unwrap();
     let owners = (
-        store.customers().list().await.unwrap(),
-        store.groups().list().await.unwrap(),
+        store.select_customers(&Scope::All).all().await.unwrap(),
+        store.select_groups(&Scope::All).all().await.unwrap(),
         store.resource_metadata().list().await.unwrap(),
     );
     let mut enrolled = store.agents().list_changed(&Keys::All).await.unwrap();
     enrolled.sort_by_key(|agent| agent.id);
     let mut by_token = store.users().list_by_tokens(&all_hashes()).await.unwrap();
     by_token.sort_by_key(|user| user.token.hash);
-    let rest = store.tokens().list().await.unwrap();
+    let rest = store.select_tokens(&Scope::All).all().await.unwrap();
     (
         settled,
         owners,
@@ -124,7 +124,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
             .await
             .unwrap(),
         (store.users().list().await.unwrap(), by_token),
-        store.callers().list().await.unwrap(),
+        store.select_callers(&Scope::All).all().await.unwrap(),
         store
             .dedicated_ports()
             .list_changed(&Keys::All)
@@ -133,7 +133,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
             .records,
         store.notifier().load_state().await.unwrap(),
         (
-            store.webhooks().list().await.unwrap(),
+            store.select_webhooks(&Scope::All).all().await.unwrap(),
             store.deliveries().list_due(u64::MAX, 9, 9).await.unwrap(),
         ),
         store

@@ -101,10 +101,10 @@ async fn list_access(fixture: &TestStore, now_s: u64) -> Vec<String> {
     {
         access.push(format!("token {} {grants:?}", hash[0]));
     }
-    for (_, port) in store.dedicated_ports().list_held(None).await.unwrap() {
-        access.push(format!("port {}", port.port));
+    for port in held_ports(&store).await {
+        access.push(format!("port {port}"));
     }
-    for token in store.tokens().list().await.unwrap() {
+    for token in store.select_tokens(&Scope::All).all().await.unwrap() {
         let generation = store
             .groups()
             .get(token.group)
@@ -133,8 +133,8 @@ async fn list_access(fixture: &TestStore, now_s: u64) -> Vec<String> {
     );
     access.extend(
         store
-            .webhooks()
-            .list()
+            .select_webhooks(&Scope::All)
+            .all()
             .await
             .unwrap()
             .iter()

@@ -159,7 +159,7 @@ pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStor
     assert_eq!(
         store
             .lifecycle_events()
-            .list_deleted_groups()
+            .list_deleted_groups(&Keys::All)
             .await
             .unwrap(),
         [of_acme]
@@ -218,7 +218,13 @@ pub(super) async fn event_is_recorded_once_and_only_by_the_lease_holder(fixture:
         !record(store, group, 0, &["late"]).await,
         "a deleted group has no further events"
     );
-    assert!(events.list_deleted_groups().await.unwrap().is_empty());
+    assert!(
+        events
+            .list_deleted_groups(&Keys::All)
+            .await
+            .unwrap()
+            .is_empty()
+    );
     assert_eq!(events.list(&EventFilter::oldest(9)).await.unwrap().len(), 2);
 }
 

@@ -81,7 +81,7 @@ impl Ingress {
             for (_, held) in inner
                 .store
                 .dedicated_ports()
-                .list_held(Some(caller.id))
+                .list_held_by(vec![caller.id])
                 .await?
             {
                 missing.remove(&ResourceKey {

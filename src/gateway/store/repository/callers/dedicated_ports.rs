@@ -134,29 +134,6 @@ impl DedicatedPortRepository<'_> {
             .await
     }
 
-    /// Lists the ports that one caller has, or that any caller has.
-    pub async fn list_held(
-        self,
-        caller: Option<CallerId>,
-    ) -> Result<Vec<(CallerId, DedicatedPort)>> {
-        let select = |condition| {
-            let order = "ORDER BY caller, group_id, resource";
-            sql(
-                "list dedicated ports",
-                format!("SELECT {PORT_COLUMNS}, caller FROM ports WHERE {condition} {order}"),
-            )
-        };
-        let query = caller.map_or_else(
-            || select("caller IS NOT NULL"),
-            |id| select("caller = $1").bind(id),
-        );
-        query
-            .fetch_all(self.db, |row| {
-                Ok((row.parse("caller")?, port_from_row(row)?))
-            })
-            .await
-    }
-
     /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of
     /// `max_gap_s` since the last [`Self::save_activity`] counts as a gap.
     pub async fn read_activity(self, max_gap_s: u64) -> Result<Option<PortActivity>> {
