@@ -57,6 +57,11 @@ impl DbRow {
         number.try_into().map(Some).map_err(corrupt)
     }
 
+    /// Reads a boolean, which is stored as a number.
+    pub(crate) fn flag(&self, column: &'static str) -> Result<bool> {
+        Ok(self.number::<u32>(column)? > 0)
+    }
+
     pub(crate) fn hash(&self, column: &'static str) -> Result<[u8; 32]> {
         let bytes: Vec<u8> = self.get(column)?;
         let length = bytes.len();

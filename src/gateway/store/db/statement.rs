@@ -53,6 +53,11 @@ impl Statement {
         self
     }
 
+    /// Binds the text form of `value`, or NULL.
+    pub(crate) fn bind_optional(self, value: Option<impl ToString>) -> Self {
+        self.bind(value.map(|value| value.to_string()))
+    }
+
     /// Returns the number of affected rows.
     pub(crate) async fn execute(self, executor: impl Into<SqlExecutor<'_>>) -> Result<u64> {
         match executor.into() {
@@ -231,6 +236,7 @@ impl_from! {
     Option<String>: |text| Self::Text(text);
     String: |text| Some(text).into();
     &str: |text| text.to_owned().into();
+    &String: |text| text.clone().into();
     &Name: |name| name.as_str().into();
     AgentId: |id| id.to_string().into();
     CallerId: |id| id.to_string().into();
@@ -248,6 +254,7 @@ impl_from! {
     Option<u32>: |number| Self::Number(number.map(i64::from));
     u32: |number| Some(number).into();
     u16: |number| u32::from(number).into();
+    bool: |flag| u32::from(flag).into();
     Vec<u8>: |bytes| Self::Bytes(bytes);
     &[u8]: |bytes| bytes.to_vec().into();
     &[u8; 32]: |hash| hash.to_vec().into();

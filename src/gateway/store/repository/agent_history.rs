@@ -28,17 +28,17 @@ impl AgentRepository<'_> {
              WHERE id = $1 AND last_credential = $2 AND boot_id = $3 AND coalesce(cloned_s, 0) = $4",
         )
         .bind(before.id)
-        .bind(before.last_credential.as_str())
+        .bind(&before.last_credential)
         .bind(before.history.boot_id)
         .bind(before.cloned_s.unwrap_or(0))
-        .bind(after.last_credential.as_str())
+        .bind(&after.last_credential)
         .bind(after.last_credential_s)
         .bind(after.cloned_s)
         .bind(after.history.boot_id)
         .bind(after.history.boot_s)
         .bind(after.history.previous_boot_id)
         .bind(after.history.other_boot_id)
-        .bind(after.history.other_serial.as_str())
+        .bind(&after.history.other_serial)
         .bind(after.history.restored_s)
         .execute(self.db).await?;
         Ok(swapped > 0)
@@ -55,7 +55,7 @@ impl AgentRepository<'_> {
         let text = "UPDATE agents SET serial = $3, not_after_s = $4 WHERE id = $1 AND serial = $2";
         let statement = sql("adopt a certificate", text)
             .bind(agent.id)
-            .bind(agent.serial.as_str());
+            .bind(&agent.serial);
         Ok(statement
             .bind(serial)
             .bind(not_after_s)
@@ -124,8 +124,8 @@ impl AgentRepository<'_> {
         .bind(&agent.name)
         .bind(&agent.key_hash)
         .bind(now_s)
-        .bind(u32::from(agent.ephemeral))
-        .bind(u32::from(agent.allow_relay))
+        .bind(agent.ephemeral)
+        .bind(agent.allow_relay)
         .execute(&mut tx)
         .await?;
         if revocations::exists(&mut tx, &Credential::Agent(agent.id)).await? {

@@ -283,7 +283,7 @@ pub(super) async fn mark_revoked(tx: &mut Transaction, id: AgentId, now_s: u64) 
 fn state_from_row(row: &DbRow) -> Result<AgentState> {
     Ok(match row.number_optional("revoked_s")? {
         None => AgentState::Enrolled,
-        Some(at_s) if row.number::<u32>("swept")? > 0 => AgentState::Swept { at_s },
+        Some(at_s) if row.flag("swept")? => AgentState::Swept { at_s },
         Some(at_s) => AgentState::Revoked { at_s },
     })
 }
@@ -312,8 +312,8 @@ pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         cloned_s: row.number_optional("cloned_s")?,
         approval: approval_from_row(row)?,
         ca_generation: row.number("confirmed_generation")?,
-        ephemeral: row.number::<u32>("ephemeral")? > 0,
-        allow_relay: row.number::<u32>("allow_relay")? > 0,
+        ephemeral: row.flag("ephemeral")?,
+        allow_relay: row.flag("allow_relay")?,
         metadata: metadata_from_row(row)?,
         history: AgentHistory {
             key_hash: row.hash("key_hash")?.to_vec(),

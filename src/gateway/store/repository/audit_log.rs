@@ -292,12 +292,12 @@ async fn insert_row(
          VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) RETURNING number"),
     )
     .bind(entry.at_ms)
-    .bind(entry.actor.as_str())
-    .bind(entry.actor_id.as_str())
-    .bind(entry.address.as_str())
-    .bind(entry.action.as_str())
+    .bind(&entry.actor)
+    .bind(&entry.actor_id)
+    .bind(&entry.address)
+    .bind(&entry.action)
     .bind(subject)
-    .bind(entry.outcome.as_str())
+    .bind(&entry.outcome)
     .bind(changes)
     .bind(customer).bind(group).bind(source).fetch_optional(executor, |row| row.number::<u64>("number"))
     .await?;

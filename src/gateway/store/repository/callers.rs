@@ -86,7 +86,7 @@ impl CallerRepository<'_> {
             .bind(caller.id)
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
-            .bind(u32::from(caller.is_token_declared));
+            .bind(caller.is_token_declared);
         let tx = self
             .db
             .begin(
@@ -113,7 +113,7 @@ impl CallerRepository<'_> {
             .bind(caller.scram_verifier.clone())
             .bind(caller.id)
             .bind_creator(caller.creator.as_ref())
-            .bind(u32::from(caller.is_token_declared));
+            .bind(caller.is_token_declared);
         let mut tx = self
             .db
             .begin(
@@ -372,8 +372,8 @@ fn insert_row(caller: &CallerRecord, on_conflict: &str) -> Statement {
         .bind(caller.expires_s)
         .bind(caller.scram_verifier.clone())
         .bind_creator(caller.creator.as_ref())
-        .bind(caller.dedicated_port.as_ref().map(ToString::to_string))
-        .bind(u32::from(caller.is_token_declared))
+        .bind_optional(caller.dedicated_port.as_ref())
+        .bind(caller.is_token_declared)
         .bind(caller.scope.sort_key(caller.name.as_str()))
 }
 
@@ -405,7 +405,7 @@ pub(super) fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
         allow: grants_from_row(row)?,
         created_s: row.number("created_s")?,
         token_hash: row.hash("token_hash")?,
-        is_token_declared: row.number::<u32>("token_declared")? > 0,
+        is_token_declared: row.flag("token_declared")?,
         scram_verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
         creator: users::creator_from_row(row)?,

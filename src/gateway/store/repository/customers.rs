@@ -174,7 +174,7 @@ async fn check_external_id(tx: &mut Transaction, customer: &CustomerRecord) -> R
         "SELECT name FROM customers WHERE external_id = $1 AND external_id <> '' AND name <> $2 AND deleted_s IS NULL",
     );
     let holders = holders
-        .bind(customer.metadata.external_id.as_str())
+        .bind(&customer.metadata.external_id)
         .bind(&customer.name);
     ensure_external_id_is_free(tx, "customer", &customer.metadata.external_id, holders).await
 }

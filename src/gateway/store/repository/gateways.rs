@@ -24,9 +24,9 @@ impl GatewayRepository<'_> {
         );
         let refresh = sql(op, refresh)
             .bind(gateway.id)
-            .bind(gateway.url.as_str())
-            .bind(gateway.address.as_str())
-            .bind(gateway.version.as_str())
+            .bind(&gateway.url)
+            .bind(&gateway.address)
+            .bind(&gateway.version)
             .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
             .execute(self.db)
             .await?;
@@ -46,9 +46,9 @@ impl GatewayRepository<'_> {
         );
         sql(op, query)
             .bind(gateway.id)
-            .bind(gateway.url.as_str())
-            .bind(gateway.address.as_str())
-            .bind(gateway.version.as_str())
+            .bind(&gateway.url)
+            .bind(&gateway.address)
+            .bind(&gateway.version)
             .execute(&mut tx)
             .await?;
         delete_orphaned_rows(&mut tx).await?;

@@ -385,7 +385,7 @@ async fn append_history(
     sql(COMMIT, insert)
         .bind(head.group)
         .bind(head.version.revision)
-        .bind(head.author.as_str())
+        .bind(&head.author)
         .bind(head.at_ms)
         .bind((diff.len() + replaced.len()) as u64)
         .bind(diff)

@@ -51,12 +51,12 @@ impl GroupRepository<'_> {
         )
         .bind(group.id)
         .bind(&group.name)
-        .bind(group.customer.as_ref().map(|customer| customer.id.to_string()))
+        .bind_optional(group.customer.as_ref().map(|customer| customer.id))
         .bind(group.created_s)
         .bind(group.generation)
         .bind(group.expected_agents)
         .bind_metadata(&group.metadata)
-        .bind(u32::from(group.is_adopted))
+        .bind(group.is_adopted)
         .bind(Scope::from(group).sort_key(""))
         .execute(&mut tx)
         .await
@@ -283,7 +283,7 @@ async fn check_external_id(tx: &mut Transaction, group: &GroupRecord) -> Result<
          AND name <> $3 AND deleted_s IS NULL",
     )
     .bind(group.customer.as_ref().map(|customer| customer.id.to_string()).unwrap_or_default())
-    .bind(group.metadata.external_id.as_str())
+    .bind(&group.metadata.external_id)
     .bind(&group.name);
     ensure_external_id_is_free(tx, "group", &group.metadata.external_id, holders).await
 }
@@ -311,7 +311,7 @@ pub(super) fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
         name: row.parse("name")?,
         customer,
         created_s: row.number("created_s")?,
-        is_adopted: row.number::<u32>("adopted")? > 0,
+        is_adopted: row.flag("adopted")?,
         generation: row.number("generation")?,
         expected_agents: row.number("expected_agents")?,
         metadata: metadata_from_row(row)?,

@@ -120,10 +120,10 @@ impl LifecycleEventRepository<'_> {
                     .bind(id)
                     .bind(change.group)
                     .bind(event.kind)
-                    .bind(event.subject.as_str())
+                    .bind(&event.subject)
                     .bind(source)
                     .bind(now_ms)
-                    .bind(event.data.as_str())
+                    .bind(&event.data)
                     .execute(&mut tx)
                     .await?;
                 enqueue(&mut tx, id).await?;

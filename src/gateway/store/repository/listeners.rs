@@ -42,9 +42,7 @@ impl ListenerRepository<'_> {
     /// released dedicated ports from `low` to `high`.
     pub async fn list_retired(self, low: u16, high: u16) -> Result<Vec<RetiredPort>> {
         let select = "SELECT * FROM ports WHERE released_s IS NOT NULL AND (type IS NOT NULL OR port BETWEEN $1 AND $2)";
-        let select = sql("list retired ports", select)
-            .bind(u32::from(low))
-            .bind(u32::from(high));
+        let select = sql("list retired ports", select).bind(low).bind(high);
         select.fetch_all(self.db, retired_from_row).await
     }
 }
@@ -95,7 +93,7 @@ pub(super) async fn apply_change(
             .map(|host| host.to_string())
             .unwrap_or_default();
         let claim = sql(MOVE, claim)
-            .bind(u32::from(address.port))
+            .bind(address.port)
             .bind(host)
             .bind(group)
             .bind(name)

@@ -64,10 +64,10 @@ pub(super) async fn insert(tx: &mut Transaction, lock: &LockRecord) -> Result<bo
         "create a lock",
         "INSERT INTO locks (id, tenant, record) VALUES ($1, $2, $3) ON CONFLICT (id) DO NOTHING",
     );
-    let tenant = lock.tenant().map(|tenant| tenant.to_string());
+
     Ok(insert
         .bind(lock.id.to_string())
-        .bind(tenant)
+        .bind_optional(lock.tenant())
         .bind(record)
         .execute(tx)
         .await?

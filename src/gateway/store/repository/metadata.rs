@@ -14,8 +14,8 @@ impl Statement {
     /// Binds the display name, the external ID and the labels, in that order.
     pub(super) fn bind_metadata(self, metadata: &Metadata) -> Self {
         let labels = serde_json::Value::from_iter(metadata.labels.clone()).to_string();
-        self.bind(metadata.display_name.as_str())
-            .bind(metadata.external_id.as_str())
+        self.bind(&metadata.display_name)
+            .bind(&metadata.external_id)
             .bind(labels)
     }
 }

@@ -42,7 +42,7 @@ impl NotifierRepository<'_> {
         };
         for key in before.keys().filter(|key| !after.contains_key(*key)) {
             sql(op, "DELETE FROM notifier_state WHERE key = $1")
-                .bind(key.as_str())
+                .bind(key)
                 .execute(&mut tx)
                 .await?;
         }
@@ -53,8 +53,8 @@ impl NotifierRepository<'_> {
             let upsert = "INSERT INTO notifier_state (key, value) VALUES ($1, $2) \
                 ON CONFLICT (key) DO UPDATE SET value = excluded.value";
             sql(op, upsert)
-                .bind(key.as_str())
-                .bind(value.as_str())
+                .bind(key)
+                .bind(value)
                 .execute(&mut tx)
                 .await?;
         }
@@ -73,7 +73,7 @@ impl NotifierRepository<'_> {
             let insert = sql(op, insert).bind(id).bind(destination);
             insert
                 .bind(event.created_ms)
-                .bind(event.data.as_str())
+                .bind(&event.data)
                 .execute(&mut tx)
                 .await?;
             let queue = "INSERT INTO deliveries (destination, event, group_id, state, retry_until_ms) \

@@ -34,16 +34,16 @@ impl TokenRepository<'_> {
         )
         .bind(token.id)
         .bind(token.group)
-        .bind(token.customer.map(|customer| customer.to_string()))
+        .bind_optional(token.customer)
         .bind(token.created_s)
         .bind(token.expires_s)
         .bind(token.max_uses)
         .bind(token.generation)
-        .bind(u32::from(token.require_approval))
+        .bind(token.require_approval)
         .bind_creator(token.creator.as_ref())
-        .bind(u32::from(token.ephemeral))
-        .bind(u32::from(token.allow_relay))
-        .bind(u32::from(token.members_offline))
+        .bind(token.ephemeral)
+        .bind(token.allow_relay)
+        .bind(token.members_offline)
         .bind_metadata(&token.agent_metadata)
         .execute(&mut tx)
         .await?;
@@ -170,10 +170,10 @@ pub(super) fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
         uses: row.number("uses")?,
         generation: row.number("generation")?,
         revoked_s: row.number_optional("revoked_s")?,
-        require_approval: row.number::<u32>("require_approval")? > 0,
-        ephemeral: row.number::<u32>("ephemeral")? > 0,
-        allow_relay: row.number::<u32>("allow_relay")? > 0,
-        members_offline: row.number::<u32>("members_offline")? > 0,
+        require_approval: row.flag("require_approval")?,
+        ephemeral: row.flag("ephemeral")?,
+        allow_relay: row.flag("allow_relay")?,
+        members_offline: row.flag("members_offline")?,
         creator: users::creator_from_row(row)?,
         agent_metadata: metadata_from_row(row)?,
     })

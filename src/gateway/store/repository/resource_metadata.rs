@@ -81,7 +81,7 @@ impl ResourceMetadataRepository<'_> {
         )
         .bind(group)
         .bind(resource)
-        .bind(new.external_id.as_str())
+        .bind(&new.external_id)
         .fetch_optional(&mut tx, |row| row.parse("resource"))
         .await?;
         if let Some(holder) = holder.filter(keeps_id) {

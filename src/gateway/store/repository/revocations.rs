@@ -179,7 +179,7 @@ async fn insert(tx: &mut Transaction, revocation: &Revocation) -> Result<bool> {
         .bind(revocation.created_ms)
         .bind(revocation.effective_s)
         .bind(revocation.expires_s)
-        .bind(tenant.map(|tenant| tenant.to_string()))
+        .bind_optional(tenant)
         .execute(tx)
         .await?;
     Ok(inserted > 0)

@@ -355,11 +355,8 @@ impl Selection<'_, GroupRecord> {
     pub async fn find_by_ports(self, ports: &[u16]) -> Result<Vec<GroupRecord>> {
         let condition =
             "u.id IN (SELECT group_id FROM ports WHERE port IN (?) AND released_s IS NULL)";
-        self.find(
-            condition,
-            ports.iter().map(|port| u32::from(*port).into()).collect(),
-        )
-        .await
+        self.find(condition, ports.iter().map(|port| (*port).into()).collect())
+            .await
     }
 
     /// Reads the groups that have ServiceAccount rules.

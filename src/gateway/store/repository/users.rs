@@ -312,7 +312,7 @@ fn bind_token(statement: Statement, user: &UserRecord) -> Statement {
 impl Statement {
     /// Binds two values: `creator_id` and `creator_name`.
     pub(super) fn bind_creator(self, creator: Option<&Creator>) -> Self {
-        self.bind(creator.map(|creator| creator.id.to_string()))
+        self.bind_optional(creator.map(|creator| creator.id))
             .bind(creator.map(|creator| creator.name.clone()))
     }
 }

@@ -50,8 +50,8 @@ impl DeliveryRepository<'_> {
         );
         sql("list deliveries", text)
             .bind(destination)
-            .bind(state.map(|state| state.as_str().to_owned()))
-            .bind(before.map(|id| id.to_string()))
+            .bind_optional(state.map(DeliveryState::as_str))
+            .bind_optional(before)
             .bind(limit)
             .fetch_all(self.db, delivery_from_row)
             .await
@@ -138,7 +138,7 @@ impl DeliveryRepository<'_> {
                 .bind(attempt.next_attempt_ms)
                 .bind(attempt.ended_ms)
                 .bind(attempt.status)
-                .bind(attempt.error.as_str())
+                .bind(&attempt.error)
                 .bind(attempt.remaining.join("\n"))
                 .fetch_optional(&mut tx, |row| row.text("group_id"))
                 .await?;

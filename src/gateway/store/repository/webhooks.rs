@@ -55,13 +55,13 @@ impl WebhookRepository<'_> {
         let created = sql(op, insert)
             .bind(webhook.id)
             .bind(customer)
-            .bind(webhook.url.as_str())
+            .bind(&webhook.url)
             .bind(webhook.event_types.join(" "))
-            .bind(webhook.description.as_str())
-            .bind(u32::from(webhook.paused))
+            .bind(&webhook.description)
+            .bind(webhook.paused)
             .bind(webhook.created_s)
-            .bind(webhook.secret.as_str())
-            .bind(webhook.previous_secret.as_str())
+            .bind(&webhook.secret)
+            .bind(&webhook.previous_secret)
             .bind(webhook.previous_expires_s)
             .bind_creator(webhook.creator.as_ref())
             .bind(webhook.scope().sort_key(&webhook.id.to_string()))
@@ -173,7 +173,7 @@ pub(super) fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
             .map(str::to_owned)
             .collect(),
         description: row.text("description")?,
-        paused: row.number::<u32>("paused")? != 0,
+        paused: row.flag("paused")?,
         created_s: row.number("created_s")?,
         secret: row.text("secret")?,
         previous_secret: row.text("previous_secret")?,

@@ -333,7 +333,7 @@ async fn save_in_transaction(
     } in ports
     {
         let claimed = sql("claim a dedicated port", claim.clone())
-            .bind(u32::from(*port))
+            .bind(*port)
             .bind(*group)
             .bind(resource)
             .bind(caller.id)
@@ -396,7 +396,7 @@ pub(super) async fn replace_caller(
             .iter()
             .any(|grant| grant.covers(*group, resource));
         if !is_allowed || caller.token_hash != previous.token_hash {
-            let statement = release(tx, "port = $1 AND caller IS NOT NULL").bind(u32::from(*port));
+            let statement = release(tx, "port = $1 AND caller IS NOT NULL").bind(*port);
             if let Some(released) = statement
                 .fetch_optional(&mut *tx, released_from_row)
                 .await?
