@@ -58,6 +58,21 @@ impl Statement {
         self.bind(value.map(|value| value.to_string()))
     }
 
+    /// Appends `clause` to the text. Each `?` in it is `value`.
+    pub(crate) fn append(mut self, clause: &str, value: impl Into<SqlValue>) -> Self {
+        let parameter = format!("${}", self.values.len() + 1);
+        *self.text.to_mut() += &format!(" {}", clause.replace('?', &parameter));
+        self.bind(value)
+    }
+
+    /// Like [`Self::append`], but does nothing without a value.
+    pub(crate) fn append_if(self, clause: &str, value: Option<impl Into<SqlValue>>) -> Self {
+        match value {
+            Some(value) => self.append(clause, value),
+            None => self,
+        }
+    }
+
     /// Returns the number of affected rows.
     pub(crate) async fn execute(self, executor: impl Into<SqlExecutor<'_>>) -> Result<u64> {
         match executor.into() {

@@ -3,10 +3,10 @@
 
 use tokio::time::sleep;
 
-use super::AuditLogRepository;
+use super::{AuditLogRepository, users::scope_columns};
 use crate::{
-    AuditFilter, AuditRecord, Result, Scope,
-    db::{DbRow, SqlExecutor, SqlValue, Transaction, WriteLock, sql},
+    AuditFilter, AuditRecord, Result,
+    db::{DbRow, SqlExecutor, Transaction, WriteLock, sql},
     retention::{BATCH_PAUSE, DELETE_BATCH_SIZE},
 };
 
@@ -54,59 +54,32 @@ impl AuditLogRepository<'_> {
 
     /// Returns the entries that match `filter`, newest first.
     pub async fn query(self, filter: &AuditFilter) -> Result<Vec<AuditRecord>> {
-        let mut conditions = vec!["1 = 1".to_owned()];
-        let mut values = Vec::<SqlValue>::new();
-        let mut add_condition = |condition: &str, value: SqlValue| {
-            values.push(value);
-            conditions.push(condition.replace('?', &format!("${}", values.len())));
-        };
-        match &filter.scope {
-            Scope::All => {}
-            Scope::Customer(customer) => {
-                add_condition("customer = ?", customer.id.to_string().into())
-            }
-            Scope::Group(group) => add_condition("group_id = ?", group.id.to_string().into()),
-        }
-        if filter.since_ms > 0 {
-            add_condition("at_ms >= ?", filter.since_ms.into());
-        }
-        if let Some(until_ms) = filter.until_ms {
-            add_condition("at_ms < ?", until_ms.into());
-        }
-        if let Some(search) = &filter.search {
-            add_condition(SEARCH, format!("%{}%", escape_like(search)).into());
-        }
-        if let Some(group) = filter.group {
-            add_condition("group_id = ?", group.to_string().into());
-        }
-        if let Some(before) = filter.before {
-            add_condition("number < ?", before.into());
-        }
-        if let Some(actor) = &filter.actor {
-            add_condition("(actor = ? OR actor_id = ?)", actor.as_str().into());
-        }
-        if let Some(action) = &filter.action {
-            add_condition(
-                "action || '.' LIKE ? ESCAPE '!'",
-                format!("{}.%", escape_like(action)).into(),
-            );
-        }
-        if filter.failed {
-            add_condition("outcome <> ?", "ok".into());
-        }
-        add_condition("?", filter.limit.into());
-        let limit = conditions.pop().unwrap_or_default();
-        let text = format!(
-            "{SELECT} FROM {} AS audit WHERE {} ORDER BY number DESC LIMIT {limit}",
-            table_for(filter.action.as_deref().unwrap_or_default()),
-            conditions.join(" AND ")
-        );
-        let statement = values
-            .into_iter()
-            .fold(sql("list audit log entries", text), |statement, value| {
-                statement.bind(value)
-            });
-        statement.fetch_all(self.db, entry_from_row).await
+        let (customer, group) = scope_columns(&filter.scope);
+        let since_ms = Some(filter.since_ms).filter(|since_ms| *since_ms > 0);
+        let search = filter
+            .search
+            .as_ref()
+            .map(|text| format!("%{}%", escape_like(text)));
+        let action = filter
+            .action
+            .as_ref()
+            .map(|text| format!("{}.%", escape_like(text)));
+        let table = table_for(filter.action.as_deref().unwrap_or_default());
+        let text = format!("{SELECT} FROM {table} AS audit WHERE 1 = 1");
+        sql("list audit log entries", text)
+            .append_if("AND customer = ?", customer)
+            .append_if("AND group_id = ?", group)
+            .append_if("AND at_ms >= ?", since_ms)
+            .append_if("AND at_ms < ?", filter.until_ms)
+            .append_if(&format!("AND {SEARCH}"), search)
+            .append_if("AND group_id = ?", filter.group)
+            .append_if("AND number < ?", filter.before)
+            .append_if("AND (actor = ? OR actor_id = ?)", filter.actor.as_ref())
+            .append_if("AND action || '.' LIKE ? ESCAPE '!'", action)
+            .append_if("AND outcome <> ?", filter.failed.then_some("ok"))
+            .append("ORDER BY number DESC LIMIT ?", filter.limit)
+            .fetch_all(self.db, entry_from_row)
+            .await
     }
 
     /// Deletes a batch of entries older than `before_ms`. Returns the number deleted; call it until

@@ -11,12 +11,13 @@ use warren_core::id::{AgentId, GatewayId, GroupId};
 use super::{
     LeaseRepository, LifecycleEventRepository,
     metadata::metadata_from_row,
+    users::scope_columns,
     webhook_deliveries::{enqueue, event_from_row, schedule_oldest},
 };
 use crate::{
     Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys,
-    LifecycleChange, LifecycleState, Result, Scope,
-    db::{DbRow, SqlValue, Transaction, WriteLock, sql},
+    LifecycleChange, LifecycleState, Result,
+    db::{DbRow, Transaction, WriteLock, sql},
 };
 
 /// Maximum number of events that one transaction deletes.
@@ -134,34 +135,19 @@ impl LifecycleEventRepository<'_> {
 
     /// Lists the lifecycle events that match `filter`.
     pub async fn list(self, filter: &EventFilter) -> Result<Vec<EventRecord>> {
-        let conditions: [Option<(&str, SqlValue)>; 6] = [
-            match &filter.scope {
-                Scope::All => None,
-                Scope::Customer(customer) => Some(("customer =", customer.id.into())),
-                Scope::Group(group) => Some(("group_id =", group.id.into())),
-            },
-            filter.customer.map(|id| ("customer =", id.into())),
-            filter.group.map(|id| ("group_id =", id.into())),
-            filter.kind.clone().map(|kind| ("type =", kind.into())),
-            filter.after.map(|id| ("id >", id.into())),
-            filter.before.map(|id| ("id <", id.into())),
-        ];
-        let (conditions, values): (Vec<&str>, Vec<SqlValue>) =
-            conditions.into_iter().flatten().unzip();
-        let conditions: Vec<_> = conditions
-            .iter()
-            .zip(2..)
-            .map(|(text, index)| format!("AND {text} ${index}"))
-            .collect();
-        let text = format!(
-            "SELECT id, type, subject, source, created_ms, data FROM events WHERE group_id <> '' {} ORDER BY id {} LIMIT $1",
-            conditions.join(" "),
-            if filter.newest_first { "DESC" } else { "ASC" }
-        );
-        let query = sql("list lifecycle events", text).bind(filter.limit);
-        values
-            .into_iter()
-            .fold(query, |query, value| query.bind(value))
+        let (customer, group) = scope_columns(&filter.scope);
+        let order = if filter.newest_first { "DESC" } else { "ASC" };
+        let text =
+            "SELECT id, type, subject, source, created_ms, data FROM events WHERE group_id <> ''";
+        sql("list lifecycle events", text)
+            .append_if("AND customer = ?", customer)
+            .append_if("AND group_id = ?", group)
+            .append_if("AND customer = ?", filter.customer)
+            .append_if("AND group_id = ?", filter.group)
+            .append_if("AND type = ?", filter.kind.as_ref())
+            .append_if("AND id > ?", filter.after)
+            .append_if("AND id < ?", filter.before)
+            .append(&format!("ORDER BY id {order} LIMIT ?"), filter.limit)
             .fetch_all(self.db, event_from_row)
             .await
     }
