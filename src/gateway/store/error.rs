@@ -60,5 +60,14 @@ pub enum StoreError {
     },
 }
 
+impl StoreError {
+    pub(crate) fn corrupt(what: &'static str, found: impl ToString) -> Self {
+        Self::Corrupt {
+            what,
+            found: found.to_string(),
+        }
+    }
+}
+
 /// The result of a store operation.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;

@@ -86,10 +86,8 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
             }
         }
     }
-    let snapshot = Snapshot::parse(&snapshot).ok_or(StoreError::Corrupt {
-        what: "the position of the change feed",
-        found: snapshot,
-    })?;
+    let snapshot = Snapshot::parse(&snapshot)
+        .ok_or_else(|| StoreError::corrupt("the position of the change feed", snapshot))?;
     let cursor = cursor.filter(|cursor| cursor.is_valid_in(&snapshot));
     changed.is_reset |= cursor.is_none() || rows.len() > MAX_CHANGES;
     Ok((snapshot.into_cursor(cursor), changed))

@@ -19,28 +19,23 @@ impl DbRow {
 
     pub(crate) fn parse<T: FromStr>(&self, column: &'static str) -> Result<T> {
         let text = self.text(column)?;
-        text.parse().map_err(|_| StoreError::Corrupt {
-            what: column,
-            found: text,
-        })
+        text.parse().map_err(|_| StoreError::corrupt(column, text))
     }
 
     pub(crate) fn parse_optional<T: FromStr>(&self, column: &'static str) -> Result<Option<T>> {
         let Some(text) = self.get::<Option<String>>(column)? else {
             return Ok(None);
         };
-        text.parse().map(Some).map_err(|_| StoreError::Corrupt {
-            what: column,
-            found: text,
-        })
+        text.parse()
+            .map(Some)
+            .map_err(|_| StoreError::corrupt(column, text))
     }
 
     pub(crate) fn number<T: TryFrom<i64>>(&self, column: &'static str) -> Result<T> {
         let number: i64 = self.get(column)?;
-        number.try_into().map_err(|_| StoreError::Corrupt {
-            what: column,
-            found: number.to_string(),
-        })
+        number
+            .try_into()
+            .map_err(|_| StoreError::corrupt(column, number))
     }
 
     pub(crate) fn number_optional<T: TryFrom<i64>>(
@@ -50,11 +45,10 @@ impl DbRow {
         let Some(number) = self.get::<Option<i64>>(column)? else {
             return Ok(None);
         };
-        let corrupt = |_| StoreError::Corrupt {
-            what: column,
-            found: number.to_string(),
-        };
-        number.try_into().map(Some).map_err(corrupt)
+        number
+            .try_into()
+            .map(Some)
+            .map_err(|_| StoreError::corrupt(column, number))
     }
 
     /// Reads a boolean, which is stored as a number.
@@ -65,10 +59,9 @@ impl DbRow {
     pub(crate) fn hash(&self, column: &'static str) -> Result<[u8; 32]> {
         let bytes: Vec<u8> = self.get(column)?;
         let length = bytes.len();
-        bytes.try_into().map_err(|_| StoreError::Corrupt {
-            what: column,
-            found: format!("{length} bytes"),
-        })
+        bytes
+            .try_into()
+            .map_err(|_| StoreError::corrupt(column, format!("{length} bytes")))
     }
 
     pub(crate) fn get<T>(&self, column: &'static str) -> Result<T>

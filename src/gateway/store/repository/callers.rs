@@ -387,10 +387,7 @@ fn encode_grants(grants: &[ResourceGrant]) -> String {
 
 fn grants_from_row(row: &DbRow) -> Result<Vec<ResourceGrant>> {
     let grants = row.text("allowed_resources")?;
-    let corrupt = |grant: &str| StoreError::Corrupt {
-        what: "allowed_resources",
-        found: grant.to_owned(),
-    };
+    let corrupt = |grant: &str| StoreError::corrupt("allowed_resources", grant);
     grants
         .lines()
         .map(|grant| grant.parse().map_err(|()| corrupt(grant)))

@@ -203,8 +203,5 @@ pub(super) fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
 }
 
 fn corrupt_quotas(error: serde_json::Error) -> StoreError {
-    StoreError::Corrupt {
-        what: "quotas",
-        found: error.to_string(),
-    }
+    StoreError::corrupt("quotas", error)
 }

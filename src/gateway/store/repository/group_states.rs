@@ -410,8 +410,5 @@ fn new_change_id() -> u64 {
 }
 
 fn corrupt(error: &dyn std::error::Error) -> StoreError {
-    StoreError::Corrupt {
-        what: "a group's config",
-        found: error.to_string(),
-    }
+    StoreError::corrupt("a group's config", error)
 }

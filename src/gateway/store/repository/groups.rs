@@ -15,7 +15,7 @@ use super::{
     registration_tokens, revocations, users,
 };
 use crate::{
-    Credential, CustomerRef, GroupRecord, Keys, Result, Revocation, Scope, StoreError, Updated,
+    Credential, GroupRecord, Keys, Result, Revocation, Scope, StoreError, Updated,
     clock::now_ms,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
@@ -256,10 +256,7 @@ async fn read_service_accounts(tx: &mut Transaction, id: GroupId) -> Result<Vec<
     else {
         return Ok(Vec::new());
     };
-    serde_json::from_str(&found).map_err(|_| StoreError::Corrupt {
-        what: "service_accounts",
-        found: found.clone(),
-    })
+    serde_json::from_str(&found).map_err(|_| StoreError::corrupt("service_accounts", &found))
 }
 
 async fn write_service_accounts(tx: &mut Transaction, id: GroupId, rules: &[Value]) -> Result<()> {
@@ -299,17 +296,10 @@ pub(super) async fn fetch(
 }
 
 pub(super) fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
-    let customer = match row.parse_optional("customer")? {
-        Some(id) => Some(CustomerRef {
-            id,
-            name: row.parse("customer_name")?,
-        }),
-        None => None,
-    };
     Ok(GroupRecord {
         id: row.parse("id")?,
         name: row.parse("name")?,
-        customer,
+        customer: users::customer_ref_from_row(row, "customer", "customer_name")?,
         created_s: row.number("created_s")?,
         is_adopted: row.flag("adopted")?,
         generation: row.number("generation")?,

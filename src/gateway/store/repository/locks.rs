@@ -87,8 +87,5 @@ fn lock_from_row(row: &DbRow) -> Result<LockRecord> {
 }
 
 fn corrupt(error: serde_json::Error) -> StoreError {
-    StoreError::Corrupt {
-        what: "a lock",
-        found: error.to_string(),
-    }
+    StoreError::corrupt("a lock", error)
 }

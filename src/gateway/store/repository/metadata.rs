@@ -40,10 +40,8 @@ pub(super) fn metadata_from_row(row: &DbRow) -> Result<Metadata> {
     Ok(Metadata {
         display_name: row.text("display_name")?,
         external_id: row.text("external_id")?,
-        labels: serde_json::from_str(&labels).map_err(|_| StoreError::Corrupt {
-            what: "labels",
-            found: labels.clone(),
-        })?,
+        labels: serde_json::from_str(&labels)
+            .map_err(|_| StoreError::corrupt("labels", &labels))?,
     })
 }
 

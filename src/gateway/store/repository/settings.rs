@@ -27,10 +27,7 @@ impl SettingRepository<'_> {
         .await?;
         let stored = fetch(&mut tx, key).await?;
         tx.commit().await?;
-        stored.ok_or_else(|| StoreError::Corrupt {
-            what: "settings",
-            found: format!("`{key}` is missing"),
-        })
+        stored.ok_or_else(|| StoreError::corrupt("settings", format!("`{key}` is missing")))
     }
 
     /// Replaces the value `before` with `after`. Returns `false` if the

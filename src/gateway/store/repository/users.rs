@@ -330,30 +330,30 @@ pub(super) fn creator_from_row(row: &DbRow) -> Result<Option<Creator>> {
 
 /// Reads the scope from a row that is joined with the names of its customer and group.
 pub(super) fn scope_from_row(row: &DbRow) -> Result<Scope> {
-    let customer = |id, name| match row.parse_optional(id)? {
-        Some(id) => Ok::<_, StoreError>(Some(CustomerRef {
+    if let Some(id) = row.parse_optional("group_id")? {
+        return Ok(Scope::Group(GroupRef {
             id,
-            name: row.parse(name)?,
-        })),
-        None => Ok(None),
+            name: row.parse("group_name")?,
+            customer: customer_ref_from_row(row, "owner", "owner_name")?,
+        }));
+    }
+    let customer = customer_ref_from_row(row, "customer", "customer_name")?;
+    Ok(customer.map_or(Scope::All, Scope::Customer))
+}
+
+/// Reads a customer, if there is one, from the columns with its ID and its name.
+pub(super) fn customer_ref_from_row(
+    row: &DbRow,
+    id: &'static str,
+    name: &'static str,
+) -> Result<Option<CustomerRef>> {
+    let Some(id) = row.parse_optional(id)? else {
+        return Ok(None);
     };
-    Ok(
-        match (
-            row.parse_optional("group_id")?,
-            customer("customer", "customer_name")?,
-        ) {
-            (Some(id), _) => {
-                let customer = customer("owner", "owner_name")?;
-                Scope::Group(GroupRef {
-                    id,
-                    name: row.parse("group_name")?,
-                    customer,
-                })
-            }
-            (None, Some(customer)) => Scope::Customer(customer),
-            (None, None) => Scope::All,
-        },
-    )
+    Ok(Some(CustomerRef {
+        id,
+        name: row.parse(name)?,
+    }))
 }
 
 pub(super) fn user_from_row(row: &DbRow) -> Result<UserRecord> {

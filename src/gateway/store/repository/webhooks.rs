@@ -2,9 +2,12 @@
 
 use warren_core::id::WebhookId;
 
-use super::{WebhookRepository, revocations, users::creator_from_row};
+use super::{
+    WebhookRepository, revocations,
+    users::{creator_from_row, customer_ref_from_row},
+};
 use crate::{
-    Credential, CustomerRef, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
+    Credential, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
     clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
@@ -156,16 +159,9 @@ pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bo
 }
 
 pub(super) fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
-    let customer = match row.parse_optional("customer")? {
-        Some(id) => Some(CustomerRef {
-            id,
-            name: row.parse("customer_name")?,
-        }),
-        None => None,
-    };
     Ok(WebhookRecord {
         id: row.parse("id")?,
-        customer,
+        customer: customer_ref_from_row(row, "customer", "customer_name")?,
         url: row.text("url")?,
         event_types: row
             .text("event_types")?

@@ -228,10 +228,7 @@ fn read_activity(row: &DbRow, max_gap_s: u64) -> Result<PortActivity, StoreError
             resumed_s,
             version_before_gap,
         }),
-        _ => Err(StoreError::Corrupt {
-            what: ACTIVITY_KEY,
-            found: saved,
-        }),
+        _ => Err(StoreError::corrupt(ACTIVITY_KEY, saved)),
     }
 }
 
