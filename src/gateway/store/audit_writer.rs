@@ -203,7 +203,8 @@ pub fn scope_ids(scope: Option<&Scope>) -> (Option<CustomerId>, Option<GroupId>)
 }
 
 /// Why an audit entry was dropped.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr, strum::EnumIter)]
+#[strum(serialize_all = "snake_case")]
 pub enum AuditDropReason {
     RateLimited,
     StoreUnavailable,
@@ -212,22 +213,8 @@ pub enum AuditDropReason {
     FileUnwritable,
 }
 
-impl AuditDropReason {
-    pub const ALL: [Self; 4] = [
-        Self::RateLimited,
-        Self::StoreUnavailable,
-        Self::Evicted,
-        Self::FileUnwritable,
-    ];
-}
-
 /// Adds `entries` to the metric of dropped audit entries.
 pub fn count_dropped_entries(reason: AuditDropReason, entries: u64) {
-    let reason = match reason {
-        AuditDropReason::RateLimited => "rate_limited",
-        AuditDropReason::StoreUnavailable => "store_unavailable",
-        AuditDropReason::Evicted => "evicted",
-        AuditDropReason::FileUnwritable => "file_unwritable",
-    };
+    let reason: &'static str = reason.into();
     counter!(AUDIT_ENTRIES_DROPPED_TOTAL, "reason" => reason).increment(entries);
 }

@@ -2,6 +2,7 @@
 
 use std::{error::Error, time::Duration};
 
+use strum::IntoEnumIterator;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
@@ -20,9 +21,7 @@ const MAX_ENTRIES: u64 = 2_000_000;
 /// Deletes entries older than `retention` every hour. Runs until it is dropped.
 pub async fn enforce_retention(store: Store, retention: Duration) {
     // Initialize the counters. Prometheus cannot compute a rate from a counter's first sample.
-    AuditDropReason::ALL
-        .into_iter()
-        .for_each(|reason| count_dropped_entries(reason, 0));
+    AuditDropReason::iter().for_each(|reason| count_dropped_entries(reason, 0));
     let mut ticks = interval(CLEANUP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -38,7 +38,8 @@ pub struct WebhookChange {
     pub creator: Option<Creator>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
 pub enum DeliveryState {
     #[default]
     Pending,
@@ -132,26 +133,5 @@ impl FromStr for Destination {
             Some(name) => name.parse().map(Self::Receiver).map_err(drop),
             None => text.parse().map(Self::Webhook).map_err(drop),
         }
-    }
-}
-
-impl DeliveryState {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Delivered => "delivered",
-            Self::Failed => "failed",
-        }
-    }
-}
-
-impl FromStr for DeliveryState {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        [Self::Pending, Self::Delivered, Self::Failed]
-            .into_iter()
-            .find(|state| state.as_str() == text)
-            .ok_or(())
     }
 }

@@ -50,7 +50,7 @@ impl DeliveryRepository<'_> {
         );
         sql("list deliveries", text)
             .bind(destination)
-            .bind_optional(state.map(DeliveryState::as_str))
+            .bind_optional(state)
             .bind_optional(before)
             .bind(limit)
             .fetch_all(self.db, delivery_from_row)
@@ -134,7 +134,7 @@ impl DeliveryRepository<'_> {
             let group = sql(op, update)
                 .bind(&attempt.destination)
                 .bind(attempt.event)
-                .bind(attempt.state.as_str())
+                .bind(attempt.state.to_string())
                 .bind(attempt.next_attempt_ms)
                 .bind(attempt.ended_ms)
                 .bind(attempt.status)
