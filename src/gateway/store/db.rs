@@ -173,18 +173,16 @@ impl Database {
                 DatabasePool::Postgres(pool)
             }
         };
-        Ok(Self {
-            pool,
-            fallback: Arc::default(),
-            journal: RevocationJournal::default(),
-            written: Arc::default(),
-            work: WorkCounter::default(),
-        })
+        Ok(Self::with_pool(pool))
     }
 
     /// Returns a handle that reads a SQLite file without writing to its directory.
     pub(crate) fn for_unwritable_sqlite(path: &Path) -> Self {
         let pool = DatabasePool::Sqlite(sqlite::read_only_pool(path), Wal::for_database(path));
+        Self::with_pool(pool)
+    }
+
+    fn with_pool(pool: DatabasePool) -> Self {
         Self {
             pool,
             fallback: Arc::default(),

@@ -52,11 +52,7 @@ impl Database {
         let text = "SELECT checksum FROM _sqlx_migrations WHERE success ORDER BY version";
         let applied = sql("read the schema version", text)
             .fetch_all(self, |row| row.get::<Vec<u8>>("checksum"));
-        let migrator = if self.is_sqlite() {
-            &SQLITE_MIGRATOR
-        } else {
-            &POSTGRES_MIGRATOR
-        };
+        let migrator = self.migrator();
         match applied.await {
             Ok(applied) => Ok(migrator
                 .iter()
@@ -76,12 +72,16 @@ impl Database {
         )
         .fetch_optional(self, |row| row.number_optional::<i64>("version"))
         .await?;
-        let migrator = if self.is_sqlite() {
+        let migrator = self.migrator();
+        Ok(applied.flatten() == migrator.iter().map(|migration| migration.version).max())
+    }
+
+    fn migrator(&self) -> &'static Migrator {
+        if self.is_sqlite() {
             &SQLITE_MIGRATOR
         } else {
             &POSTGRES_MIGRATOR
-        };
-        Ok(applied.flatten() == migrator.iter().map(|migration| migration.version).max())
+        }
     }
 }
 

@@ -108,7 +108,7 @@ impl Connector {
     /// Waits for a server that is restarting or full. If it rejects the login, rereads the password
     /// file, which may have changed, and tries once more.
     async fn connect(&self) -> sqlx::Result<PgConnection> {
-        let mut may_reread = self.url.has_password_file();
+        let mut may_reread = self.url.password_file().is_some();
         loop {
             let options = self.options.lock().clone();
             match PgConnection::connect_with(&options).await {

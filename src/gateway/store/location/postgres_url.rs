@@ -69,10 +69,6 @@ impl PostgresUrl {
         matches!(self.password, Some(PasswordSource::Encoded(_)))
     }
 
-    pub(crate) fn has_password_file(&self) -> bool {
-        matches!(self.password, Some(PasswordSource::File(_)))
-    }
-
     /// Returns the password, reading it from its file if necessary.
     pub(crate) fn resolve_password(&self) -> std::io::Result<ResolvedPassword> {
         Ok(match &self.password {
