@@ -12,10 +12,10 @@ use warren_core::{
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
+use warren_store::UserRecord;
 
 use crate::{
-    audit::AuditRecorder, auth::Actor, context::AdminContext, error::Problem,
-    peers::forward::FanoutContext,
+    audit::AuditRecorder, context::AdminContext, error::Problem, peers::forward::FanoutContext,
 };
 use scoped_store::ScopedStore;
 
@@ -33,6 +33,8 @@ pub(crate) mod scoped_traffic;
 /// The admin API as seen by one user, for one request.
 #[derive(Debug, Clone)]
 pub(crate) struct ScopedApi {
+    /// The user who makes the request.
+    pub(crate) user: UserRecord,
     pub(crate) context: GatewayHandles,
     pub(crate) store: ScopedStore,
     /// Collects details for the request's audit entry.
@@ -58,7 +60,7 @@ pub(crate) struct GatewayHandles {
 }
 
 impl ScopedApi {
-    pub(crate) fn new(context: &AdminContext, Actor(user): &Actor) -> Self {
+    pub(crate) fn new(context: &AdminContext, user: &UserRecord) -> Self {
         let AdminContext {
             registry,
             ingress,
@@ -73,6 +75,7 @@ impl ScopedApi {
             ..
         } = context.clone();
         Self {
+            user: user.clone(),
             context: GatewayHandles {
                 registry,
                 ingress,

@@ -8,6 +8,7 @@ use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
 use warren_store::{
+    UserRecord,
     audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address},
     with_tenant_account,
 };
@@ -87,15 +88,14 @@ struct AdminServices {
 impl AdminServices {
     /// Returns the API as seen by the user that the auth middleware identified.
     fn scoped_api<T>(&self, request: &Request<T>) -> Result<ScopedApi, Status> {
-        let api = ScopedApi::new(&self.state.context, &Actor::from_request(request)?);
+        let api = ScopedApi::new(&self.state.context, &Actor::from_request(request)?.0);
         Ok(ScopedApi {
             fanout: FanoutContext::from_request(request),
             ..api
         })
     }
 
-    /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a
-    /// client that disconnects cannot leave it half done.
+    /// Like [`Self::run_change`], for a handler that takes the user as a separate argument.
     async fn run_audited_change<T, M, F>(
         &self,
         request: Request<M>,
@@ -107,15 +107,32 @@ impl AdminServices {
         T: Send + 'static,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
     {
-        let api = self.scoped_api(&request)?;
         let actor = Actor::from_request(&request)?;
+        let apply = |api, params| apply(api, actor, params);
+        self.run_change(request, action, apply, subject).await
+    }
+
+    /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a
+    /// client that disconnects cannot leave it half done.
+    async fn run_change<T, M, F>(
+        &self,
+        request: Request<M>,
+        action: &'static str,
+        apply: impl FnOnce(ScopedApi, M) -> F,
+        subject: impl FnOnce(&M) -> String,
+    ) -> RpcResult<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Problem>> + Send + 'static,
+    {
+        let api = self.scoped_api(&request)?;
+        let user = api.user.clone();
         let params = request.into_inner();
         let recorder = api.audit.clone();
         let subject = subject(&params);
         let (sender, response) = oneshot::channel();
-        let change =
-            apply(api, actor.clone(), params).map_ok(move |response| drop(sender.send(response)));
-        self.spawn_and_audit(Box::pin(change), actor, recorder, action, subject)
+        let change = apply(api, params).map_ok(move |response| drop(sender.send(response)));
+        self.spawn_and_audit(Box::pin(change), user, recorder, action, subject)
             .await?;
         response
             .await
@@ -123,19 +140,19 @@ impl AdminServices {
             .map_err(|_| internal_error())
     }
 
-    /// The part of [`Self::run_audited_change`] that is not generic, so that it is compiled only
+    /// The part of [`Self::run_change`] that is not generic, so that it is compiled only
     /// once.
     async fn spawn_and_audit(
         &self,
         change: BoxFuture<'static, Result<(), Problem>>,
-        actor: Actor,
+        user: UserRecord,
         recorder: AuditRecorder,
         action: &'static str,
         subject: String,
     ) -> Result<(), Status> {
         let state = self.state.clone();
         let task = async move {
-            let result = with_tenant_account(actor.0.scope.tenant(), change).await;
+            let result = with_tenant_account(user.scope.tenant(), change).await;
             if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }
@@ -155,7 +172,7 @@ impl AdminServices {
                 _ => action,
             };
             state
-                .audit_user_action(&actor.0, recorder.take(), action, &subject, outcome)
+                .audit_user_action(&user, recorder.take(), action, &subject, outcome)
                 .await;
             result
         };

@@ -16,10 +16,12 @@ use warren_core::{
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_proxy::ingress::{IngressError, bind::parse_listen_address};
-use warren_store::{AuditRecord, GroupRecord, Scope, StoreError, UserRole, audit_writer};
+use warren_store::{
+    AuditRecord, GroupRecord, Scope, StoreError, UserRecord, UserRole, audit_writer,
+};
 
 use super::ScopedApi;
-use crate::{auth::Actor, error::Problem};
+use crate::error::Problem;
 
 /// Decides on the changes to a config. It is called again if another gateway commits first.
 type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> + Sync);
@@ -28,7 +30,6 @@ type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> +
 pub(crate) struct ConfigEditor<'a> {
     api: &'a ScopedApi,
     group: &'a GroupRecord,
-    actor: &'a Actor,
     mode: EditMode,
     expected_revision: Option<Revision>,
     requires_ports: bool,
@@ -37,11 +38,10 @@ pub(crate) struct ConfigEditor<'a> {
 
 impl<'a> ConfigEditor<'a> {
     /// Starts an edit that needs quorum, and succeeds once it is installed.
-    pub(crate) const fn new(api: &'a ScopedApi, group: &'a GroupRecord, actor: &'a Actor) -> Self {
+    pub(crate) const fn new(api: &'a ScopedApi, group: &'a GroupRecord) -> Self {
         Self {
             api,
             group,
-            actor,
             mode: EditMode::Direct,
             expected_revision: None,
             requires_ports: false,
@@ -101,7 +101,7 @@ impl<'a> ConfigEditor<'a> {
             let settings = changes(&base)?;
             self.check_listen_addresses(&base, &settings)?;
             self.api.check_config_quota(&base, &settings).await?;
-            let has_quota = self.actor.0.scope != Scope::All;
+            let has_quota = self.api.user.scope != Scope::All;
             let ports = PortPolicy {
                 has_quota,
                 is_rollback: self.is_rollback,
@@ -137,7 +137,7 @@ impl<'a> ConfigEditor<'a> {
                 let context = &self.api.context;
                 check_listen_allowed(
                     &context.config.ingress,
-                    self.actor,
+                    &self.api.user,
                     context.ingress.local_address(new.listen),
                 )?;
             }
@@ -146,7 +146,7 @@ impl<'a> ConfigEditor<'a> {
     }
 
     fn audit_entry(&self) -> AuditRecord {
-        let user = &self.actor.0;
+        let user = &self.api.user;
         AuditRecord {
             actor_id: user.id.to_string(),
             group: Some(self.group.id),
@@ -229,7 +229,7 @@ pub(crate) fn parse_listen(
 /// allows.
 pub(crate) fn check_listen_allowed(
     config: &IngressConfig,
-    Actor(user): &Actor,
+    user: &UserRecord,
     address: SocketAddr,
 ) -> Result<(), Problem> {
     if user.role == UserRole::Admin && user.scope == Scope::All {

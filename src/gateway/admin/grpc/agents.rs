@@ -28,7 +28,6 @@ use warren_tunnel::CloseReason;
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview},
-    auth::Actor,
     error::Problem,
     peers::forward::{self, FanoutContext},
 };
@@ -63,7 +62,7 @@ impl Agents for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
-        self.run_audited_change(request, "agents.update", update_agent, |params| {
+        self.run_change(request, "agents.update", update_agent, |params| {
             params.agent.clone()
         })
         .await
@@ -82,7 +81,7 @@ impl Agents for AdminServices {
                 if params.force { " (forced)" } else { "" }
             )
         };
-        self.run_audited_change(request, "agents.set-admin-state", set_admin_state, subject)
+        self.run_change(request, "agents.set-admin-state", set_admin_state, subject)
             .await
     }
 
@@ -99,23 +98,23 @@ impl Agents for AdminServices {
     ) -> RpcResult<ChangeResponse> {
         let subject =
             |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
-        self.run_audited_change(request, "agents.set-weight", set_weight, subject)
+        self.run_change(request, "agents.set-weight", set_weight, subject)
             .await
     }
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
-        self.run_audited_change(request, "agents.set-tier", set_tier, subject)
+        self.run_change(request, "agents.set-tier", set_tier, subject)
             .await
     }
 
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
         let fanout = FanoutContext::from_request(&request);
         let is_forwarded = forward::is_forwarded(&request);
-        let apply = |api: ScopedApi, _, params| async move {
+        let apply = |api: ScopedApi, params| async move {
             run_drill(&api, fanout, is_forwarded, params).await
         };
-        self.run_audited_change(request, "agents.drill", apply, drill_subject)
+        self.run_change(request, "agents.drill", apply, drill_subject)
             .await
     }
 
@@ -123,7 +122,7 @@ impl Agents for AdminServices {
         &self,
         request: Request<ApproveAgentRequest>,
     ) -> RpcResult<ApproveAgentResponse> {
-        self.run_audited_change(request, "agents.approve", approve_agent, |params| {
+        self.run_change(request, "agents.approve", approve_agent, |params| {
             params.agent.clone()
         })
         .await
@@ -133,7 +132,7 @@ impl Agents for AdminServices {
         &self,
         request: Request<ClearAgentCloneRequest>,
     ) -> RpcResult<ClearAgentCloneResponse> {
-        self.run_audited_change(request, "agents.clear-clone", clear_clone_flag, |params| {
+        self.run_change(request, "agents.clear-clone", clear_clone_flag, |params| {
             params.agent.clone()
         })
         .await
@@ -147,7 +146,7 @@ impl Agents for AdminServices {
                 if params.force { " (forced)" } else { "" }
             )
         };
-        self.run_audited_change(request, "agents.revoke", revoke_requested_agent, subject)
+        self.run_change(request, "agents.revoke", revoke_requested_agent, subject)
             .await
     }
 }
@@ -166,11 +165,7 @@ fn drill_subject(params: &DrillAgentRequest) -> String {
     }
 }
 
-async fn update_agent(
-    api: ScopedApi,
-    _: Actor,
-    params: UpdateAgentRequest,
-) -> Result<Agent, Problem> {
+async fn update_agent(api: ScopedApi, params: UpdateAgentRequest) -> Result<Agent, Problem> {
     let agent = api.find_agent(&params.agent).await?;
     let overview = api
         .load_overview(load_agent_group(&api, &agent).await?)
@@ -195,7 +190,6 @@ async fn update_agent(
 
 async fn set_admin_state(
     api: ScopedApi,
-    actor: Actor,
     params: SetAgentAdminStateRequest,
 ) -> Result<ChangeResponse, Problem> {
     let admin_state = convert::admin_state_from_proto(params.admin_state).map_err(|_| {
@@ -209,7 +203,7 @@ async fn set_admin_state(
     if is_guarded {
         ensure_not_last_available(&api, &group, &agent).await?;
     }
-    change_settings(&api, &group, &actor, agent.id, |config, old| {
+    change_settings(&api, &group, agent.id, |config, old| {
         if is_guarded {
             check_not_last_member(&api.routing_table(&group), config, agent.id)?;
         }
@@ -220,7 +214,6 @@ async fn set_admin_state(
 
 async fn set_weight(
     api: ScopedApi,
-    actor: Actor,
     params: SetAgentWeightRequest,
 ) -> Result<ChangeResponse, Problem> {
     let Some(weight) = u16::try_from(params.weight)
@@ -231,17 +224,13 @@ async fn set_weight(
         return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
     };
     let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-    change_settings(&api, &group, &actor, agent.id, |_, old| {
+    change_settings(&api, &group, agent.id, |_, old| {
         Ok(MemberSettings { weight, ..old })
     })
     .await
 }
 
-async fn set_tier(
-    api: ScopedApi,
-    actor: Actor,
-    params: SetAgentTierRequest,
-) -> Result<ChangeResponse, Problem> {
+async fn set_tier(api: ScopedApi, params: SetAgentTierRequest) -> Result<ChangeResponse, Problem> {
     let Some(tier) = u8::try_from(params.tier)
         .ok()
         .filter(|tier| *tier <= MAX_TIER)
@@ -250,7 +239,7 @@ async fn set_tier(
         return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
     };
     let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
-    change_settings(&api, &group, &actor, agent.id, |_, old| {
+    change_settings(&api, &group, agent.id, |_, old| {
         Ok(MemberSettings { tier, ..old })
     })
     .await
@@ -258,7 +247,6 @@ async fn set_tier(
 
 async fn approve_agent(
     api: ScopedApi,
-    actor: Actor,
     params: ApproveAgentRequest,
 ) -> Result<ApproveAgentResponse, Problem> {
     let agent = api.find_agent(&params.agent).await?;
@@ -266,7 +254,7 @@ async fn approve_agent(
     let agents = api.store.checked_for_group(&group)?.agents();
     let may_renew = agents.approve_renewal(agent.id, now_s()).await?;
     if agents.approve(agent.id, now_s()).await? || may_renew {
-        info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
+        info!(agent = %agent.id, name = %agent.name, actor = api.user.label(), "agent approved");
         return Ok(ApproveAgentResponse {});
     }
     // Reload the record, which another admin may have changed meanwhile.
@@ -281,7 +269,6 @@ async fn approve_agent(
 
 async fn clear_clone_flag(
     api: ScopedApi,
-    actor: Actor,
     params: ClearAgentCloneRequest,
 ) -> Result<ClearAgentCloneResponse, Problem> {
     let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
@@ -292,7 +279,7 @@ async fn clear_clone_flag(
         .clear_clone(agent.id)
         .await?
     {
-        info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "clone flag cleared");
+        info!(agent = %agent.id, name = %agent.name, actor = api.user.label(), "clone flag cleared");
         api.audit.record_old_value("cloned");
     }
     Ok(ClearAgentCloneResponse {})
@@ -300,7 +287,6 @@ async fn clear_clone_flag(
 
 async fn revoke_requested_agent(
     api: ScopedApi,
-    actor: Actor,
     params: RevokeAgentRequest,
 ) -> Result<RevokeAgentResponse, Problem> {
     adopt_if_forgotten_member(&api, &params.agent).await?;
@@ -308,7 +294,7 @@ async fn revoke_requested_agent(
     if !params.force {
         ensure_not_last_available(&api, &load_agent_group(&api, &agent).await?, &agent).await?;
     }
-    revoke_agent(&api, &actor, agent).await
+    revoke_agent(&api, agent).await
 }
 
 /// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An
@@ -357,11 +343,7 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
 /// Revokes the agent in the store and closes its tunnels, then asks the group to remove it.
 ///
 /// The removal can fail for lack of a quorum. Revoking the agent again retries it.
-async fn revoke_agent(
-    api: &ScopedApi,
-    actor: &Actor,
-    agent: AgentRecord,
-) -> Result<RevokeAgentResponse, Problem> {
+async fn revoke_agent(api: &ScopedApi, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
     let group = load_agent_group(api, &agent).await?;
     api.store
         .checked_for_group(&group)?
@@ -372,7 +354,7 @@ async fn revoke_agent(
         api.context
             .registry
             .disconnect_agent(group.id, agent.id, CloseReason::Revoked);
-    info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
+    info!(agent = %agent.id, group = group.label(), actor = api.user.label(), closed_tunnels = closed_tunnels, "agent revoked");
     // Also needed for an agent that has not joined yet. While its certificate is valid, it could
     // still join through a member that has not learned of the revocation.
     let removal = remove_member(
@@ -415,7 +397,6 @@ async fn ensure_not_last_available(
 async fn change_settings(
     api: &ScopedApi,
     group: &GroupRecord,
-    actor: &Actor,
     agent: AgentId,
     change: impl Fn(&SignedConfig, MemberSettings) -> Result<MemberSettings, Problem> + Sync,
 ) -> Result<ChangeResponse, Problem> {
@@ -432,7 +413,7 @@ async fn change_settings(
             change(config, config.member_settings(agent))?,
         )])
     };
-    let outcome = ConfigEditor::new(api, group, actor).run(&changes).await?;
+    let outcome = ConfigEditor::new(api, group).run(&changes).await?;
     Ok(ChangeResponse {
         revision: outcome.config.revision(),
         outdated_sessions: 0,

@@ -31,7 +31,7 @@ use warren_proxy::{
     registry::Registry,
 };
 use warren_store::{
-    CallerRecord, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
+    CallerRecord, PortOwner, Scope, UserRecord, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
 };
 
 use super::callers::derive_scram_verifier;
@@ -40,7 +40,7 @@ use crate::{
         ScopedApi,
         config_editor::{ConfigEditor, check_listen_allowed},
     },
-    auth::{Actor, method_table},
+    auth::method_table,
     enroll::service_account_rule::ServiceAccountRule,
     error::Problem,
     grpc::groups::delete_group,
@@ -66,10 +66,10 @@ type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<Reservation>>), Confi
 /// Returns the changes that [`run`] would make, or all of the document's errors.
 pub(super) async fn dry_run(
     state: &ApiState,
-    actor: &Actor,
+    user: &UserRecord,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    match load_and_plan(state, actor, "document", request)
+    match load_and_plan(state, user, "document", request)
         .await?
         .1
         .map(|(plan, _)| plan)
@@ -96,11 +96,11 @@ pub(super) async fn dry_run(
 /// error.
 pub(crate) async fn run(
     state: &ApiState,
-    actor: &Actor,
+    user: &UserRecord,
     origin: &str,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    let (current, planned) = load_and_plan(state, actor, origin, request).await?;
+    let (current, planned) = load_and_plan(state, user, origin, request).await?;
     let (
         SetupPlan {
             mut steps,
@@ -113,7 +113,7 @@ pub(crate) async fn run(
         ..Problem::invalid(error)
     })?;
     for claim in &ports {
-        free_port_of_another_group(state, actor, &current, claim).await?;
+        free_port_of_another_group(state, user, &current, claim).await?;
     }
     let first_generated =
         steps.partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
@@ -123,7 +123,7 @@ pub(crate) async fn run(
             // The step binds them again.
             held.remove(&group.id);
         }
-        run_step(state, actor, step).await?;
+        run_step(state, user, step).await?;
     }
     let online = current
         .groups
@@ -133,7 +133,7 @@ pub(crate) async fn run(
         .collect();
     wait_for_pending_changes(state, declared, online).await;
     let pending_groups = list_pending_groups(&state.context.registry, groups);
-    create_callers_or_none(state, actor, generated).await?;
+    create_callers_or_none(state, user, generated).await?;
     Ok(ApplyResponse {
         changes: merge_changes(steps),
         pending_groups,
@@ -145,16 +145,16 @@ pub(crate) async fn run(
 /// worker thread.
 async fn load_and_plan(
     state: &ApiState,
-    actor: &Actor,
+    user: &UserRecord,
     origin: &str,
     request: &ApplyRequest,
 ) -> Result<(CurrentState, PlanResult), Problem> {
-    let api = ScopedApi::new(&state.context, actor);
-    let user = actor.clone();
+    let api = ScopedApi::new(&state.context, user);
+
     let origin = origin.to_owned();
     let request = request.clone();
     let read = move || (read_document(&origin, &request), origin, request);
-    let (read, origin, request) = state.documents.run(&actor.0.scope, read).await?;
+    let (read, origin, request) = state.documents.run(&user.scope, read).await?;
     let (document, problems) = match read {
         Ok(read) => read,
         Err(error) => return Ok((CurrentState::default(), Err(error))),
@@ -162,27 +162,19 @@ async fn load_and_plan(
     let current = load_current_state(&api, &document, request.prune).await?;
     let ports = state.context.ingress.port_binder().await?;
     let plan = move || {
-        let planned = plan_document(
-            &api,
-            &user,
-            &current,
-            ports,
-            &document,
-            request.prune,
-            &problems,
-        );
+        let planned = plan_document(&api, &current, ports, &document, request.prune, &problems);
         let planned = problems
             .into_result(&origin, planned)
             .map_err(|error| error.with_line_numbers(&request.document));
         (current, planned)
     };
-    state.documents.run(&actor.0.scope, plan).await
+    state.documents.run(&user.scope, plan).await
 }
 
 /// Carries out a step and writes its audit entry.
-async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<(), Problem> {
-    let api = ScopedApi::new(&state.context, actor);
-    let result = Box::pin(carry_out(&api, actor, step)).await;
+async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Result<(), Problem> {
+    let api = ScopedApi::new(&state.context, user);
+    let result = Box::pin(carry_out(&api, step)).await;
     let action = method_table::find_spec(step.operation.method())
         .map(method_table::MethodSpec::audit_action);
     let subject = match &step.operation {
@@ -205,7 +197,7 @@ async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<()
         .map_err(|problem| problem.message.as_str());
     state
         .audit_user_action(
-            &actor.0,
+            user,
             api.audit.take(),
             &action.unwrap_or_default(),
             &subject,
@@ -223,19 +215,19 @@ async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<()
 /// learn their tokens, and the next run would leave them as they are.
 async fn create_callers_or_none(
     state: &ApiState,
-    actor: &Actor,
+    user: &UserRecord,
     steps: &mut [Step],
 ) -> Result<(), Problem> {
     let mut created = Vec::new();
     for step in steps {
-        if let Err(problem) = run_step(state, actor, step).await {
+        if let Err(problem) = run_step(state, user, step).await {
             for caller in created {
                 let mut undo = Step {
                     operation: Operation::DeleteCaller(caller),
                     changes: Vec::new(),
                 };
                 // This failure has an audit entry, and the first one is the cause.
-                let _ = run_step(state, actor, &mut undo).await;
+                let _ = run_step(state, user, &mut undo).await;
             }
             return Err(problem);
         }
@@ -250,7 +242,7 @@ async fn create_callers_or_none(
 /// another transaction. Its own group's step then gives it its declared address, or deletes it.
 async fn free_port_of_another_group(
     state: &ApiState,
-    actor: &Actor,
+    user: &UserRecord,
     current: &CurrentState,
     claim: &PortClaim,
 ) -> Result<(), Problem> {
@@ -297,8 +289,8 @@ async fn free_port_of_another_group(
             .into_iter()
             .collect())
     };
-    let api = ScopedApi::new(&state.context, actor);
-    ConfigEditor::new(&api, &owner.record, actor)
+    let api = ScopedApi::new(&state.context, user);
+    ConfigEditor::new(&api, &owner.record)
         .deferred()
         .run(&changes)
         .await
@@ -406,14 +398,13 @@ fn read_document(
 /// Also returns the plan's ports, bound, so that nothing takes them before their step.
 fn plan_document(
     api: &ScopedApi,
-    actor: &Actor,
     current: &CurrentState,
     mut ports: PortBinder,
     document: &SetupDocument,
     prune: bool,
     problems: &ProblemCollector,
 ) -> (SetupPlan, BTreeMap<GroupId, Vec<Reservation>>) {
-    let user = &actor.0;
+    let user = &api.user;
     let config = &*api.context.config;
     let planner = Planner {
         current,
@@ -426,7 +417,7 @@ fn plan_document(
     let plan = planner.plan(document);
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for claim in &plan.ports {
-        let checked = check_listen_allowed(&config.ingress, actor, claim.address).and_then(|()| {
+        let checked = check_listen_allowed(&config.ingress, user, claim.address).and_then(|()| {
             if claim.previous_owner.is_none() {
                 let port = ports.reserve(&claim.owner, claim.address, user.scope != Scope::All)?;
                 held.entry(claim.owner.group).or_default().push(port);
@@ -443,11 +434,7 @@ fn plan_document(
     (plan, held)
 }
 
-async fn carry_out(
-    api: &ScopedApi,
-    actor: &Actor,
-    Step { operation, changes }: &mut Step,
-) -> Result<(), Problem> {
+async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> Result<(), Problem> {
     let scope = match &*operation {
         Operation::CreateCustomer(_)
         | Operation::UpdateCustomer(..)
@@ -506,7 +493,7 @@ async fn carry_out(
                 Ok(patch.to_settings(config, listen, api.context.config.ingress.host))
             };
             // The edit records its own diff.
-            return ConfigEditor::new(api, group, actor)
+            return ConfigEditor::new(api, group)
                 .deferred()
                 .run(&changes)
                 .await

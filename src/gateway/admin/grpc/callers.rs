@@ -32,7 +32,6 @@ use crate::{
         pagination::PageRequest,
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
-    auth::Actor,
     error::Problem,
     limits::request_account::{RequestAccount, run_blocking},
     validate,
@@ -50,21 +49,21 @@ const MAX_NETWORKS: usize = 64;
 #[tonic::async_trait]
 impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
-        self.run_audited_change(request, "callers.create", create_caller, |params| {
+        self.run_change(request, "callers.create", create_caller, |params| {
             params.name.clone()
         })
         .await
     }
 
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
-        self.run_audited_change(request, "callers.update", update_caller, |params| {
+        self.run_change(request, "callers.update", update_caller, |params| {
             params.caller.clone()
         })
         .await
     }
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
-        self.run_audited_change(request, "callers.rotate", rotate_caller, |params| {
+        self.run_change(request, "callers.rotate", rotate_caller, |params| {
             params.caller.clone()
         })
         .await
@@ -77,7 +76,7 @@ impl Callers for AdminServices {
         let filter = MetadataFilter::parse(&params.search, "", &[]).map_err(Problem::from)?;
         let page = page.fetch(api.store.callers().matching(&filter)).await?;
         let groups = granted_groups(&api, &page.entries).await?;
-        let ports = visible_ports(&api, &Actor::from_request(&request)?, &page.entries).await?;
+        let ports = visible_ports(&api, &page.entries).await?;
         let ports_of = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
         let callers = page
             .entries
@@ -95,12 +94,7 @@ impl Callers for AdminServices {
         let api = self.scoped_api(&request)?;
         let caller = api.find_caller(&request.get_ref().caller).await?;
         let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
-        let mut ports = visible_ports(
-            &api,
-            &Actor::from_request(&request)?,
-            slice::from_ref(&caller),
-        )
-        .await?;
+        let mut ports = visible_ports(&api, slice::from_ref(&caller)).await?;
         Ok(Response::new(caller_to_proto(
             &api,
             &caller,
@@ -113,7 +107,7 @@ impl Callers for AdminServices {
         &self,
         request: Request<DeleteCallerRequest>,
     ) -> RpcResult<DeleteCallerResponse> {
-        self.run_audited_change(request, "callers.delete", delete_caller, |params| {
+        self.run_change(request, "callers.delete", delete_caller, |params| {
             params.caller.clone()
         })
         .await
@@ -122,7 +116,6 @@ impl Callers for AdminServices {
 
 async fn create_caller(
     api: ScopedApi,
-    actor: Actor,
     params: CreateCallerRequest,
 ) -> Result<CallerToken, Problem> {
     if params.name.starts_with(SCRAM_USER_PREFIX) {
@@ -148,7 +141,7 @@ async fn create_caller(
         is_token_declared: false,
         scram_verifier,
         expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
-        creator: Some(Creator::from(&actor.0)),
+        creator: Some(Creator::from(&api.user)),
         dedicated_port: parse_port_sources(&params)?,
     };
     let ports = save_caller(&api, None, &caller)
@@ -181,11 +174,7 @@ async fn create_caller(
     Ok(build_token_response(&api, &caller, &groups, &ports, token))
 }
 
-async fn update_caller(
-    api: ScopedApi,
-    _: Actor,
-    params: UpdateCallerRequest,
-) -> Result<Caller, Problem> {
+async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Caller, Problem> {
     let previous = api.find_caller(&params.caller).await?;
     let mut caller = previous.clone();
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
@@ -219,7 +208,6 @@ async fn update_caller(
 
 async fn rotate_caller(
     api: ScopedApi,
-    actor: Actor,
     params: RotateCallerRequest,
 ) -> Result<CallerToken, Problem> {
     let previous = api.find_caller(&params.caller).await?;
@@ -234,7 +222,7 @@ async fn rotate_caller(
         .expires_s
         .map(|expires_s| expires_s.saturating_sub(caller.created_s));
     caller.expires_s = caller_token_expiry(&api, params.ttl, previous_ttl_s, now_s)?;
-    caller.creator = Some(Creator::from(&actor.0));
+    caller.creator = Some(Creator::from(&api.user));
     caller.token_hash = bearer_secret::hash_secret(&token);
     caller.created_s = now_s;
     caller.is_token_declared = false;
@@ -248,7 +236,6 @@ async fn rotate_caller(
 
 async fn delete_caller(
     api: ScopedApi,
-    _: Actor,
     params: DeleteCallerRequest,
 ) -> Result<DeleteCallerResponse, Problem> {
     let caller = api.find_caller(&params.caller).await?;
@@ -307,14 +294,14 @@ async fn granted_groups(
 /// Returns the dedicated ports of `callers`. Viewers get none, because a port grants access.
 async fn visible_ports(
     api: &ScopedApi,
-    Actor(user): &Actor,
+
     callers: &[CallerRecord],
 ) -> Result<BTreeMap<CallerId, Vec<DedicatedPort>>, Problem> {
     let dedicated = callers
         .iter()
         .filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
     let mut ports: BTreeMap<_, _> = dedicated.map(|caller| (caller.id, Vec::new())).collect();
-    if user.role < UserRole::Operator || ports.is_empty() {
+    if api.user.role < UserRole::Operator || ports.is_empty() {
         return Ok(BTreeMap::new());
     }
     let store = api.store.checked_for_scope(api.store.scope())?;

@@ -59,7 +59,7 @@ impl Config for AdminServices {
 
     async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
         let workers = self.state.documents.clone();
-        let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
+        let apply = |api: ScopedApi, params: SetConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
             // Parse it first, so that all errors are reported at once, even if the group is
             // unreachable.
@@ -92,7 +92,7 @@ impl Config for AdminServices {
                 }
             };
             let before = api.routing_table(&group);
-            let outcome = ConfigEditor::new(&api, &group, &actor)
+            let outcome = ConfigEditor::new(&api, &group)
                 .expecting(params.expected_revision)
                 .run(&changes)
                 .await?;
@@ -102,7 +102,7 @@ impl Config for AdminServices {
                 outdated_sessions,
             })
         };
-        self.run_audited_change(request, "config.set", apply, |params| params.group.clone())
+        self.run_change(request, "config.set", apply, |params| params.group.clone())
             .await
     }
 
@@ -201,20 +201,20 @@ impl Config for AdminServices {
         let subject = |params: &RollbackConfigRequest| {
             format!("{} to revision {}", params.group, params.revision)
         };
-        self.run_audited_change(request, "config.rollback", rollback_config, subject)
+        self.run_change(request, "config.rollback", rollback_config, subject)
             .await
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
         let state = self.state.clone();
         if request.get_ref().dry_run {
-            let actor = Actor::from_request(&request)?;
+            let Actor(user) = Actor::from_request(&request)?;
             return Ok(Response::new(
-                apply::dry_run(&state, &actor, request.get_ref()).await?,
+                apply::dry_run(&state, &user, request.get_ref()).await?,
             ));
         }
-        let run = |api: ScopedApi, actor: Actor, params: ApplyRequest| async move {
-            let mut response = apply::run(&state, &actor, "document", &params).await?;
+        let run = |api: ScopedApi, params: ApplyRequest| async move {
+            let mut response = apply::run(&state, &api.user, "document", &params).await?;
             let is_updated_resource = |change: &AppliedChange| {
                 change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
             };
@@ -225,14 +225,12 @@ impl Config for AdminServices {
         };
         let subject =
             |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
-        self.run_audited_change(request, "config.apply", run, subject)
-            .await
+        self.run_change(request, "config.apply", run, subject).await
     }
 }
 
 async fn rollback_config(
     api: ScopedApi,
-    actor: Actor,
     params: RollbackConfigRequest,
 ) -> Result<ChangeResponse, Problem> {
     let group = api.find_group(&params.group).await?;
@@ -245,7 +243,7 @@ async fn rollback_config(
         ))
     };
     let before = api.routing_table(&group);
-    let outcome = ConfigEditor::new(&api, &group, &actor)
+    let outcome = ConfigEditor::new(&api, &group)
         .for_rollback()
         .expecting(params.expected_revision)
         .run(&changes)

@@ -26,7 +26,6 @@ use warren_store::{
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination::PageRequest},
-    auth::Actor,
     error::Problem,
     validate,
 };
@@ -39,7 +38,7 @@ type GroupNames = BTreeMap<CustomerId, BTreeSet<String>>;
 #[tonic::async_trait]
 impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
-        self.run_audited_change(request, "customers.create", create_customer, |params| {
+        self.run_change(request, "customers.create", create_customer, |params| {
             params.name.clone()
         })
         .await
@@ -85,7 +84,7 @@ impl Customers for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
-        self.run_audited_change(request, "customers.update", update_customer, |params| {
+        self.run_change(request, "customers.update", update_customer, |params| {
             params.customer.clone()
         })
         .await
@@ -95,7 +94,7 @@ impl Customers for AdminServices {
         &self,
         request: Request<DeleteCustomerRequest>,
     ) -> RpcResult<DeleteCustomerResponse> {
-        self.run_audited_change(request, "customers.delete", delete_customer, |params| {
+        self.run_change(request, "customers.delete", delete_customer, |params| {
             params.customer.clone()
         })
         .await
@@ -104,7 +103,6 @@ impl Customers for AdminServices {
 
 async fn create_customer(
     api: ScopedApi,
-    _: Actor,
     params: CreateCustomerRequest,
 ) -> Result<Customer, Problem> {
     let id = CustomerId::from_random(rand::rng().random());
@@ -133,7 +131,6 @@ async fn create_customer(
 
 async fn update_customer(
     api: ScopedApi,
-    _: Actor,
     params: UpdateCustomerRequest,
 ) -> Result<Customer, Problem> {
     let id = api.find_customer(&params.customer).await?.id;
@@ -173,7 +170,6 @@ async fn update_customer(
 
 async fn delete_customer(
     api: ScopedApi,
-    _: Actor,
     params: DeleteCustomerRequest,
 ) -> Result<DeleteCustomerResponse, Problem> {
     let customer = api.find_customer(&params.customer).await?;

@@ -20,7 +20,6 @@ use warren_tunnel::CloseReason;
 use super::{AdminServices, RpcResult, resources};
 use crate::{
     api::{ScopedApi, group_agent_status::GroupOverview, group_summary::GroupSummary},
-    auth::Actor,
     error::Problem,
     peers::forward::FanoutContext,
     validate,
@@ -37,7 +36,7 @@ use recover::recover_group;
 #[tonic::async_trait]
 impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
-        self.run_audited_change(request, "groups.create", create_group, |params| {
+        self.run_change(request, "groups.create", create_group, |params| {
             params.name.clone()
         })
         .await
@@ -60,15 +59,15 @@ impl Groups for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
-        self.run_audited_change(request, "groups.update", update_group, |params| {
+        self.run_change(request, "groups.update", update_group, |params| {
             params.group.clone()
         })
         .await
     }
 
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
-        let apply = |api: ScopedApi, _, params| async move { delete_group(&api, params).await };
-        self.run_audited_change(request, "groups.delete", apply, |params| {
+        let apply = |api: ScopedApi, params| async move { delete_group(&api, params).await };
+        self.run_change(request, "groups.delete", apply, |params| {
             params.group.clone()
         })
         .await
@@ -114,11 +113,11 @@ impl Groups for AdminServices {
         if request.get_ref().dry_run {
             let api = self.scoped_api(&request)?;
             return Ok(Response::new(
-                recover_group(&api, request.into_inner()).await?,
+                recover_group(api, request.into_inner()).await?,
             ));
         }
-        let apply = |api: ScopedApi, _, params| async move { recover_group(&api, params).await };
-        self.run_audited_change(request, "groups.recover", apply, |params| {
+
+        self.run_change(request, "groups.recover", recover_group, |params| {
             params.group.clone()
         })
         .await
@@ -134,24 +133,20 @@ impl Groups for AdminServices {
                 rebalance_group(&api, request.get_ref()).await?,
             ));
         }
-        let apply = |api: ScopedApi, _, params| async move {
+        let apply = |api: ScopedApi, params| async move {
             let response = rebalance_group(&api, &params).await?;
             api.audit
                 .record_old_value(format_args!("{} sessions", response.count));
             Ok(response)
         };
-        self.run_audited_change(request, "groups.rebalance", apply, |params| {
+        self.run_change(request, "groups.rebalance", apply, |params| {
             params.group.clone()
         })
         .await
     }
 }
 
-async fn create_group(
-    api: ScopedApi,
-    _: Actor,
-    params: CreateGroupRequest,
-) -> Result<Group, Problem> {
+async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Group, Problem> {
     let customer = match (params.customer.as_str(), api.store.scope()) {
         // A user with customer scope can only create groups for that customer.
         ("", Scope::Customer(own_customer)) => Some(own_customer.clone()),
@@ -186,11 +181,7 @@ async fn create_group(
     Ok(group_to_proto(&api.build_overview(group, Vec::new())))
 }
 
-async fn update_group(
-    api: ScopedApi,
-    _: Actor,
-    params: UpdateGroupRequest,
-) -> Result<Group, Problem> {
+async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Group, Problem> {
     let expected_agents = params
         .expected_agents
         .map(check_expected_agents)

@@ -17,7 +17,6 @@ use warren_store::{LockRecord, LockTarget, Scope, audit_writer::scope_ids, clock
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination::PageRequest},
-    auth::Actor,
     error::Problem,
     validate,
 };
@@ -27,11 +26,9 @@ const MAX_REASON_BYTES: usize = 500;
 #[tonic::async_trait]
 impl Locks for AdminServices {
     async fn create(&self, request: Request<CreateLockRequest>) -> RpcResult<Lock> {
-        let apply =
-            |api: ScopedApi, actor, params| async move { create_lock(&api, &actor, params).await };
         let subject =
             |params: &CreateLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_audited_change(request, "locks.create", apply, subject)
+        self.run_change(request, "locks.create", create_lock, subject)
             .await
     }
 
@@ -54,25 +51,20 @@ impl Locks for AdminServices {
     }
 
     async fn delete(&self, request: Request<DeleteLockRequest>) -> RpcResult<DeleteLockResponse> {
-        let apply = |api: ScopedApi, _, params| async move { delete_locks(&api, &params).await };
         let subject =
             |params: &DeleteLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_audited_change(request, "locks.delete", apply, subject)
+        self.run_change(request, "locks.delete", delete_locks, subject)
             .await
     }
 }
 
-async fn create_lock(
-    api: &ScopedApi,
-    Actor(user): &Actor,
-    request: CreateLockRequest,
-) -> Result<Lock, Problem> {
+async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock, Problem> {
     if request.reason.len() > MAX_REASON_BYTES || request.reason.contains(char::is_control) {
         let message =
             format!("must be at most {MAX_REASON_BYTES} bytes long, with no control characters");
         return Err(Problem::invalid_field("reason", message));
     }
-    let (target, scope) = find_target(api, request.kind(), &request.target).await?;
+    let (target, scope) = find_target(&api, request.kind(), &request.target).await?;
     if let LockTarget::Resource(group, name) = &target
         && !api
             .context
@@ -84,7 +76,7 @@ async fn create_lock(
         return Err(Problem::not_found("resource", &request.target));
     }
     let store = api.store.checked_for_scope(&scope)?;
-    let level = user.scope.level();
+    let level = api.user.scope.level();
     let existing = api
         .store
         .stored_locks(&scope)
@@ -103,7 +95,7 @@ async fn create_lock(
                 group,
                 level,
                 reason: request.reason,
-                created_by: user.label(),
+                created_by: api.user.label(),
                 created_s: now_s(),
             };
             store.locks().create(&lock).await?;
@@ -113,14 +105,14 @@ async fn create_lock(
         }
     };
     api.context.registry.reload_locks(store).await?;
-    lock_to_proto(api, lock).await
+    lock_to_proto(&api, lock).await
 }
 
 async fn delete_locks(
-    api: &ScopedApi,
-    request: &DeleteLockRequest,
+    api: ScopedApi,
+    request: DeleteLockRequest,
 ) -> Result<DeleteLockResponse, Problem> {
-    let found = find_target(api, request.kind(), &request.target).await;
+    let found = find_target(&api, request.kind(), &request.target).await;
     let scope = found.as_ref().map_or(api.store.scope(), |(_, scope)| scope);
     let mut locks = api.store.stored_locks(scope).await?;
     match found {

@@ -9,7 +9,7 @@ use warren_api::v1::{
 use warren_store::Scope;
 
 use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, auth::Actor, error::Problem};
+use crate::{api::ScopedApi, error::Problem};
 
 #[tonic::async_trait]
 impl Notifications for AdminServices {
@@ -28,7 +28,7 @@ impl Notifications for AdminServices {
     }
 
     async fn test(&self, request: Request<TestReceiverRequest>) -> RpcResult<TestReceiverResponse> {
-        self.run_audited_change(request, "notifications.test", test_receiver, |params| {
+        self.run_change(request, "notifications.test", test_receiver, |params| {
             params.receiver.clone()
         })
         .await
@@ -37,7 +37,6 @@ impl Notifications for AdminServices {
 
 async fn test_receiver(
     api: ScopedApi,
-    _: Actor,
     params: TestReceiverRequest,
 ) -> Result<TestReceiverResponse, Problem> {
     let warning = api

@@ -38,7 +38,6 @@ use crate::{
         pagination::count_u32,
         resource_metadata::{check_resource_metadata, update_resource_metadata},
     },
-    auth::Actor,
     error::Problem,
     grpc::{
         callers::endpoints::{format_address, resource_host_name},
@@ -64,9 +63,6 @@ const PENDING_WARNING: &str = "the resource takes effect when the group's first 
 #[tonic::async_trait]
 impl Resources for AdminServices {
     async fn create(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
-        let apply = |api: ScopedApi, actor, params| async move {
-            create_resource(&api, &actor, params).await
-        };
         let subject = |params: &v1::Resource| {
             format!(
                 "{}/{} {}",
@@ -77,7 +73,7 @@ impl Resources for AdminServices {
             .trim_end()
             .to_owned()
         };
-        self.run_audited_change(request, "resources.create", apply, subject)
+        self.run_change(request, "resources.create", create_resource, subject)
             .await
     }
 
@@ -103,17 +99,14 @@ impl Resources for AdminServices {
     }
 
     async fn update(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
-        let apply = |api: ScopedApi, actor, params| async move {
-            update_resource(&api, &actor, params).await
-        };
         let subject = |params: &v1::Resource| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "resources.update", apply, subject)
+        self.run_change(request, "resources.update", update_resource, subject)
             .await
     }
 
     async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "resources.delete", delete_resource, subject)
+        self.run_change(request, "resources.delete", delete_resource, subject)
             .await
     }
 
@@ -127,7 +120,6 @@ impl Resources for AdminServices {
 
 async fn delete_resource(
     api: ScopedApi,
-    actor: Actor,
     params: DeleteResourceRequest,
 ) -> Result<ChangeResponse, Problem> {
     let name: Name = validate::parse_field("name", &params.name)?;
@@ -137,7 +129,7 @@ async fn delete_resource(
         Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
         None => Err(Problem::not_found("resource", name.as_str())),
     };
-    let outcome = ConfigEditor::new(&api, &group, &actor)
+    let outcome = ConfigEditor::new(&api, &group)
         .expecting(params.expected_revision)
         .run(&changes)
         .await?;
@@ -150,11 +142,7 @@ async fn delete_resource(
     })
 }
 
-async fn create_resource(
-    api: &ScopedApi,
-    actor: &Actor,
-    request: v1::Resource,
-) -> Result<v1::Resource, Problem> {
+async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Resource, Problem> {
     reject_status_fields(&request)?;
     let group = api.find_group(&request.group).await?;
     let name: Name = validate::parse_field("name", &request.name)?;
@@ -177,14 +165,14 @@ async fn create_resource(
         .clone();
     let update = (stale != metadata).then(|| stale.update_to(&metadata));
     if let Some(update) = &update {
-        check_resource_metadata(api, &group, &name, update).await?;
+        check_resource_metadata(&api, &group, &name, update).await?;
     }
     let host = api.context.config.ingress.host;
     let listen = parse_listen(request.listen(), &api.context.config.ingress)?.unwrap_or_default();
     if listen != ListenAddress::default() {
         check_listen_allowed(
             &api.context.config.ingress,
-            actor,
+            &api.user,
             listen.with_default_host(host),
         )?;
     }
@@ -206,13 +194,13 @@ async fn create_resource(
             listen,
         )])
     };
-    let editor = ConfigEditor::new(api, &group, actor)
+    let editor = ConfigEditor::new(&api, &group)
         .expecting(request.expected_revision)
         .requiring_ports(true);
     let outcome = editor.run(&changes).await;
     // An unconfirmed resource is committed, and takes effect later.
     if let Some(update) = update.filter(|_| api.audit.has_commit()) {
-        update_resource_metadata(api, &group, &name, &update).await?;
+        update_resource_metadata(&api, &group, &name, &update).await?;
     }
     let config = outcome?.config;
     let resource = routed_resource(&config, &name)?;
@@ -220,7 +208,7 @@ async fn create_resource(
         "listen {}",
         resource.listen.with_default_host(host)
     ));
-    let described = describe_after_first_probe(api, group, &name, &resource, &metadata).await?;
+    let described = describe_after_first_probe(&api, group, &name, &resource, &metadata).await?;
     Ok(v1::Resource {
         config_revision: config.revision(),
         ..described
@@ -252,11 +240,7 @@ async fn describe_after_first_probe(
 }
 
 /// Updates the requested fields of a resource, and describes it as of that revision.
-async fn update_resource(
-    api: &ScopedApi,
-    actor: &Actor,
-    request: v1::Resource,
-) -> Result<v1::Resource, Problem> {
+async fn update_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Resource, Problem> {
     reject_status_fields(&request)?;
     let name: Name = validate::parse_field("name", &request.name)?;
     let group = api.find_group(&request.group).await?;
@@ -267,7 +251,7 @@ async fn update_resource(
     ))
     .filter(|update| *update != MetadataUpdate::default());
     if let Some(update) = &metadata {
-        check_resource_metadata(api, &group, &name, update).await?;
+        check_resource_metadata(&api, &group, &name, update).await?;
     }
     let ingress = &api.context.config.ingress;
     let changes =
@@ -279,17 +263,17 @@ async fn update_resource(
         // Metadata needs no quorum.
         check_revision(&config, request.expected_revision)?;
     } else {
-        let editor = ConfigEditor::new(api, &group, actor).expecting(request.expected_revision);
+        let editor = ConfigEditor::new(&api, &group).expecting(request.expected_revision);
         let is_moved = !request.listen().is_empty();
         config = editor.requiring_ports(is_moved).run(&changes).await?.config;
     }
     if let Some(update) = &metadata {
-        update_resource_metadata(api, &group, &name, update).await?;
+        update_resource_metadata(&api, &group, &name, update).await?;
     }
-    let outdated_sessions = count_left_behind(api, &group, &before).await;
+    let outdated_sessions = count_left_behind(&api, &group, &before).await;
     Ok(v1::Resource {
         outdated_sessions,
-        ..describe_resource(api, group, &config, &name).await?
+        ..describe_resource(&api, group, &config, &name).await?
     })
 }
 

@@ -22,7 +22,6 @@ use warren_store::{GroupRecord, clock::now_ms};
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, config_editor::ConfigEditor},
-    auth::Actor,
     error::Problem,
     validate,
 };
@@ -31,7 +30,7 @@ use crate::{
 impl Secrets for AdminServices {
     async fn set(&self, request: Request<SetSecretRequest>) -> RpcResult<Secret> {
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "secrets.set", set_secret, subject)
+        self.run_change(request, "secrets.set", set_secret, subject)
             .await
     }
 
@@ -55,16 +54,12 @@ impl Secrets for AdminServices {
         request: Request<DeleteSecretRequest>,
     ) -> RpcResult<DeleteSecretResponse> {
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_audited_change(request, "secrets.delete", delete_secret, subject)
+        self.run_change(request, "secrets.delete", delete_secret, subject)
             .await
     }
 }
 
-async fn set_secret(
-    api: ScopedApi,
-    actor: Actor,
-    params: SetSecretRequest,
-) -> Result<Secret, Problem> {
+async fn set_secret(api: ScopedApi, params: SetSecretRequest) -> Result<Secret, Problem> {
     let group = api.find_group(&params.group).await?;
     let name: Name = validate::parse_field("name", &params.name)?;
     if params.sealed_value.is_empty() {
@@ -81,19 +76,16 @@ async fn set_secret(
     retire_current_value(&api, &group, &name, Some(&params.sealed_value)).await?;
     let secret = Arc::new(StoredSecret {
         text: params.sealed_value,
-        author: actor.0.label(),
+        author: api.user.label(),
         at_ms: now_ms(),
     });
     let changes = |_: &SignedConfig| Ok(vec![Setting::Secret(name.clone(), Some(secret.clone()))]);
-    ConfigEditor::new(&api, &group, &actor)
-        .run(&changes)
-        .await?;
+    ConfigEditor::new(&api, &group).run(&changes).await?;
     Ok(secret_to_proto(&group, &name, &secret))
 }
 
 async fn delete_secret(
     api: ScopedApi,
-    actor: Actor,
     params: DeleteSecretRequest,
 ) -> Result<DeleteSecretResponse, Problem> {
     let group = api.find_group(&params.group).await?;
@@ -107,9 +99,7 @@ async fn delete_secret(
             format!("secret `{name}` not found"),
         )),
     };
-    ConfigEditor::new(&api, &group, &actor)
-        .run(&changes)
-        .await?;
+    ConfigEditor::new(&api, &group).run(&changes).await?;
     Ok(DeleteSecretResponse {})
 }
 

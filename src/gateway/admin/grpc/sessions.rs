@@ -23,7 +23,6 @@ use warren_proxy::sessions::{CallerFilter, SessionFilter, TextSearch};
 use super::{AdminServices, RpcResult};
 use crate::{
     api::ScopedApi,
-    auth::Actor,
     error::Problem,
     peers::{
         fanout::{PeerFailures, unreachable_gateways},
@@ -168,7 +167,7 @@ impl Sessions for AdminServices {
         request: Request<TerminateSessionRequest>,
     ) -> RpcResult<TerminateSessionResponse> {
         let fanout = FanoutContext::from_request(&request);
-        let apply = |api: ScopedApi, Actor(user): Actor, params: TerminateSessionRequest| async move {
+        let apply = |api: ScopedApi, params: TerminateSessionRequest| async move {
             let own_id = api.context.gateway;
             let (local, at) = match params.id.parse()? {
                 SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
@@ -193,7 +192,7 @@ impl Sessions for AdminServices {
                 if api
                     .context
                     .registry
-                    .reset_session(local, &format!("terminated by {}", user.label()))
+                    .reset_session(local, &format!("terminated by {}", api.user.label()))
                 {
                     return Ok(TerminateSessionResponse {});
                 }
@@ -221,7 +220,7 @@ impl Sessions for AdminServices {
                 Err(merge::session_not_found_error(&params.id, &failures))
             }
         };
-        self.run_audited_change(request, "sessions.terminate", apply, |params| {
+        self.run_change(request, "sessions.terminate", apply, |params| {
             params.id.clone()
         })
         .await
@@ -236,13 +235,13 @@ impl Sessions for AdminServices {
                 batch::terminate(&self.scoped_api(&request)?, "", request.get_ref()).await?,
             ));
         }
-        let apply = |api: ScopedApi, Actor(user): Actor, params| async move {
-            let response = batch::terminate(&api, &user.label(), &params).await?;
+        let apply = |api: ScopedApi, params| async move {
+            let response = batch::terminate(&api, &api.user.label(), &params).await?;
             api.audit
                 .record_old_value(format_args!("{} sessions", response.count));
             Ok(response)
         };
-        self.run_audited_change(
+        self.run_change(
             request,
             "sessions.batch-terminate",
             apply,

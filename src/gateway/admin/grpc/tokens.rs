@@ -25,7 +25,6 @@ use warren_store::{
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
-    auth::Actor,
     enroll::{
         downloads::{download_path, list_downloads},
         install_commands::{InstallRequest, build_install_commands},
@@ -39,9 +38,7 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400
 #[tonic::async_trait]
 impl Tokens for AdminServices {
     async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
-        let apply =
-            |api: ScopedApi, actor, params| async move { create_token(&api, &actor, params).await };
-        self.run_audited_change(request, "tokens.create", apply, |params| {
+        self.run_change(request, "tokens.create", create_token, |params| {
             params.group.clone()
         })
         .await
@@ -78,14 +75,14 @@ impl Tokens for AdminServices {
         &self,
         request: Request<RotateTokensRequest>,
     ) -> RpcResult<RotateTokensResponse> {
-        self.run_audited_change(request, "tokens.rotate", rotate_tokens, |params| {
+        self.run_change(request, "tokens.rotate", rotate_tokens, |params| {
             params.group.clone()
         })
         .await
     }
 
     async fn revoke(&self, request: Request<RevokeTokenRequest>) -> RpcResult<RevokeTokenResponse> {
-        self.run_audited_change(request, "tokens.revoke", revoke_token, |params| {
+        self.run_change(request, "tokens.revoke", revoke_token, |params| {
             params.id.clone()
         })
         .await
@@ -94,7 +91,6 @@ impl Tokens for AdminServices {
 
 async fn rotate_tokens(
     api: ScopedApi,
-    _: Actor,
     params: RotateTokensRequest,
 ) -> Result<RotateTokensResponse, Problem> {
     let group = api.find_group(&params.group).await?;
@@ -113,7 +109,6 @@ async fn rotate_tokens(
 
 async fn revoke_token(
     api: ScopedApi,
-    _: Actor,
     params: RevokeTokenRequest,
 ) -> Result<RevokeTokenResponse, Problem> {
     let (token, group) = api.find_token(&params.id).await?;
@@ -126,8 +121,7 @@ async fn revoke_token(
 }
 
 async fn create_token(
-    api: &ScopedApi,
-    actor: &Actor,
+    api: ScopedApi,
     request: CreateTokenRequest,
 ) -> Result<CreateTokenResponse, Problem> {
     let group = api.find_group(&request.group).await?;
@@ -168,7 +162,7 @@ async fn create_token(
         ephemeral: request.ephemeral,
         allow_relay: request.allow_relay,
         members_offline,
-        creator: Some(Creator::from(&actor.0)),
+        creator: Some(Creator::from(&api.user)),
         agent_metadata,
     };
     let claims = TokenClaims {

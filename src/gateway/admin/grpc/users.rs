@@ -19,14 +19,14 @@ use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::revoke_issued_credentials::find_deleted_creator,
-    api::revoke_issued_credentials::list_or_revoke_issued_credentials,
     api::{
         ScopedApi,
         pagination::PageRequest,
-        revoke_issued_credentials::{creator_name, describe_expiry},
+        revoke_issued_credentials::{
+            creator_name, describe_expiry, find_deleted_creator, list_or_revoke_issued_credentials,
+        },
     },
-    auth::{self, Actor},
+    auth,
     error::Problem,
     validate,
 };
@@ -45,7 +45,7 @@ impl Users for AdminServices {
             let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
             format!("{scope}{} {}", params.name, params.role().json_name())
         };
-        self.run_audited_change(request, "users.create", create_user, subject)
+        self.run_change(request, "users.create", create_user, subject)
             .await
     }
 
@@ -77,41 +77,44 @@ impl Users for AdminServices {
     }
 
     async fn renew(&self, request: Request<RenewUserRequest>) -> RpcResult<RenewUserResponse> {
-        self.run_audited_change(request, "users.renew", renew_user, |params| {
+        self.run_change(request, "users.renew", renew_user, |params| {
             params.user.clone()
         })
         .await
     }
 
     async fn delete(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
-        self.run_audited_change(request, "users.delete", delete_user, |params| {
+        self.run_change(request, "users.delete", delete_user, |params| {
             params.user.clone()
         })
         .await
     }
 
     async fn whoami(&self, request: Request<WhoamiRequest>) -> RpcResult<WhoamiResponse> {
-        let Actor(user) = Actor::from_request(&request)?;
+        let api = self.scoped_api(&request)?;
+        let user = &api.user;
         // The request may use the user's previous token, which has its own expiration time.
         let token = bearer_token(&request);
         let expires_s = user
             .matching_token_expiry(|hash| bearer_secret::matches_hash(token, hash))
             .filter(|expiry_s| *expiry_s != u64::MAX);
         Ok(Response::new(WhoamiResponse {
-            user: Some(user_to_proto(&user, now_s())),
+            user: Some(user_to_proto(user, now_s())),
             token_expire_time: expires_s.and_then(time::from_seconds),
             sso: user.sso_name.is_some(),
-            gateway_id: self.scoped_api(&request)?.context.gateway.to_string(),
+            gateway_id: api.context.gateway.to_string(),
             gateway_version: warren_core::release::version().to_owned(),
         }))
     }
 
     async fn sign_out(&self, request: Request<SignOutRequest>) -> RpcResult<SignOutResponse> {
-        let Actor(user) = Actor::from_request(&request)?;
         // The auth middleware has already verified this token.
         let hash = bearer_secret::hash_secret(bearer_token(&request));
         let api = self.scoped_api(&request)?;
-        let sessions = api.store.checked_for_scope(&user.scope)?.console_sessions();
+        let sessions = api
+            .store
+            .checked_for_scope(&api.user.scope)?
+            .console_sessions();
         if sessions
             .list_by_tokens(&[hash].into())
             .await
@@ -120,22 +123,21 @@ impl Users for AdminServices {
         {
             return Ok(Response::new(SignOutResponse {}));
         }
-        let apply = |api: ScopedApi, _, _| async move {
+        let apply = |api: ScopedApi, _| async move {
             api.store
-                .checked_for_scope(&user.scope)?
+                .checked_for_scope(&api.user.scope)?
                 .console_sessions()
                 .end(&hash)
                 .await?;
             Ok(SignOutResponse {})
         };
-        self.run_audited_change(request, "users.sign-out", apply, |_| String::new())
+        self.run_change(request, "users.sign-out", apply, |_| String::new())
             .await
     }
 }
 
 async fn create_user(
     api: ScopedApi,
-    actor: Actor,
     params: CreateUserRequest,
 ) -> Result<CreateUserResponse, Problem> {
     let scope = resolve_new_user_scope(&api, &params).await?;
@@ -158,7 +160,7 @@ async fn create_user(
         created_s: token.created_s,
         token,
         previous_token: None,
-        creator: Some(Creator::from(&actor.0)),
+        creator: Some(Creator::from(&api.user)),
     };
     api.check_quota(Quota::Users, 1).await?;
     api.store
@@ -178,7 +180,6 @@ async fn create_user(
 
 async fn renew_user(
     api: ScopedApi,
-    actor: Actor,
     params: RenewUserRequest,
 ) -> Result<RenewUserResponse, Problem> {
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
@@ -202,7 +203,7 @@ async fn renew_user(
     let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
     let is_longer =
         previous_ttl_s.is_some_and(|previous_s| lifetime_s == 0 || lifetime_s > previous_s);
-    if is_longer && actor.0.id == user.id {
+    if is_longer && api.user.id == user.id {
         return Err(Problem::invalid_field(
             "ttl",
             "only another admin can make your token last longer",
@@ -211,8 +212,8 @@ async fn renew_user(
     let (secret, token) = generate_token(lifetime_s, now_s());
     user.rotate_token(token, overlap.unwrap_or_default());
     // The token's holder could otherwise hide its origin by renewing it.
-    if actor.0.id != user.id {
-        user.creator = Some(Creator::from(&actor.0));
+    if api.user.id != user.id {
+        user.creator = Some(Creator::from(&api.user));
     }
     api.store
         .checked_for_scope(&user.scope)?
@@ -231,7 +232,6 @@ async fn renew_user(
 
 async fn delete_user(
     api: ScopedApi,
-    _: Actor,
     params: DeleteUserRequest,
 ) -> Result<DeleteUserResponse, Problem> {
     let id = match api.find_user(&params.user).await {

@@ -33,7 +33,6 @@ use super::{
 };
 use crate::{
     api::{ScopedApi, pagination::PageRequest, revoke_issued_credentials::creator_name},
-    auth::Actor,
     error::Problem,
     validate,
 };
@@ -46,7 +45,7 @@ const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 #[tonic::async_trait]
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
-        self.run_audited_change(request, "webhooks.create", create_webhook, |params| {
+        self.run_change(request, "webhooks.create", create_webhook, |params| {
             origin(&params.url)
         })
         .await
@@ -73,7 +72,7 @@ impl Webhooks for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateWebhookRequest>) -> RpcResult<Webhook> {
-        self.run_audited_change(request, "webhooks.update", update_webhook, |params| {
+        self.run_change(request, "webhooks.update", update_webhook, |params| {
             params.webhook.clone()
         })
         .await
@@ -83,21 +82,21 @@ impl Webhooks for AdminServices {
         &self,
         request: Request<DeleteWebhookRequest>,
     ) -> RpcResult<DeleteWebhookResponse> {
-        self.run_audited_change(request, "webhooks.delete", delete_webhook, |params| {
+        self.run_change(request, "webhooks.delete", delete_webhook, |params| {
             params.webhook.clone()
         })
         .await
     }
 
     async fn rotate(&self, request: Request<RotateWebhookRequest>) -> RpcResult<WebhookSecret> {
-        self.run_audited_change(request, "webhooks.rotate", rotate_webhook, |params| {
+        self.run_change(request, "webhooks.rotate", rotate_webhook, |params| {
             params.webhook.clone()
         })
         .await
     }
 
     async fn test(&self, request: Request<TestWebhookRequest>) -> RpcResult<TestWebhookResponse> {
-        self.run_audited_change(request, "webhooks.test", test_webhook, |params| {
+        self.run_change(request, "webhooks.test", test_webhook, |params| {
             params.webhook.clone()
         })
         .await
@@ -135,14 +134,13 @@ impl Webhooks for AdminServices {
     async fn retry_delivery(&self, request: Request<RetryDeliveryRequest>) -> RpcResult<Delivery> {
         let subject =
             |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
-        self.run_audited_change(request, "webhooks.retry-delivery", retry_delivery, subject)
+        self.run_change(request, "webhooks.retry-delivery", retry_delivery, subject)
             .await
     }
 }
 
 async fn create_webhook(
     api: ScopedApi,
-    actor: Actor,
     params: CreateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
     let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope()) {
@@ -163,7 +161,7 @@ async fn create_webhook(
         secret: secret.encrypted,
         previous_secret: String::new(),
         previous_expires_s: 0,
-        creator: Some(Creator::from(&actor.0)),
+        creator: Some(Creator::from(&api.user)),
     };
     api.store
         .checked_for_scope(&webhook.scope())?
@@ -177,15 +175,11 @@ async fn create_webhook(
     })
 }
 
-async fn update_webhook(
-    api: ScopedApi,
-    actor: Actor,
-    params: UpdateWebhookRequest,
-) -> Result<Webhook, Problem> {
+async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<Webhook, Problem> {
     let old = api.find_webhook(&params.webhook).await?;
     let event_types = Some(params.event_types).filter(|types| !types.is_empty());
     let change = WebhookChange {
-        creator: params.url.is_some().then(|| Creator::from(&actor.0)),
+        creator: params.url.is_some().then(|| Creator::from(&api.user)),
         url: params
             .url
             .map(|url| encrypt_url(&api, old.id, &url))
@@ -207,7 +201,6 @@ async fn update_webhook(
 
 async fn delete_webhook(
     api: ScopedApi,
-    _: Actor,
     params: DeleteWebhookRequest,
 ) -> Result<DeleteWebhookResponse, Problem> {
     let webhook = api.find_webhook(&params.webhook).await?;
@@ -222,7 +215,6 @@ async fn delete_webhook(
 
 async fn rotate_webhook(
     api: ScopedApi,
-    _: Actor,
     params: RotateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
     let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_OVERLAP)?;
@@ -250,7 +242,6 @@ async fn rotate_webhook(
 
 async fn test_webhook(
     api: ScopedApi,
-    _: Actor,
     params: TestWebhookRequest,
 ) -> Result<TestWebhookResponse, Problem> {
     let webhook = api.find_webhook(&params.webhook).await?;
@@ -265,11 +256,7 @@ async fn test_webhook(
     Ok(TestWebhookResponse {})
 }
 
-async fn retry_delivery(
-    api: ScopedApi,
-    _: Actor,
-    params: RetryDeliveryRequest,
-) -> Result<Delivery, Problem> {
+async fn retry_delivery(api: ScopedApi, params: RetryDeliveryRequest) -> Result<Delivery, Problem> {
     let webhook = api.find_webhook(&params.webhook).await?;
     let unknown = || Problem::not_found("delivery", &params.event);
     let event: EventId = params.event.parse().map_err(|_| unknown())?;

@@ -186,7 +186,7 @@ async fn resolve_target(
     target: RoutingTarget,
     body: &[u8],
 ) -> Option<(GroupId, Option<AgentId>)> {
-    let api = ScopedApi::new(&state.context, &actor?);
+    let api = ScopedApi::new(&state.context, &actor?.0);
     let message = body.get(FRAME_HEADER_BYTES..)?;
     match target {
         RoutingTarget::Group => {

@@ -140,7 +140,7 @@ async fn apply_request(
     request: &ApplyRequest,
 ) -> Result<(), ApplyFileError> {
     let file = path.display().to_string();
-    let response = Box::pin(apply::run(state, &Actor::gateway(), &file, request)).await?;
+    let response = Box::pin(apply::run(state, &Actor::gateway().0, &file, request)).await?;
     for change in &response.changes {
         info!(
             action = change.action,

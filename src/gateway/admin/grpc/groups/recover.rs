@@ -17,7 +17,7 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(3);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(9);
 
 pub(super) async fn recover_group(
-    api: &ScopedApi,
+    api: ScopedApi,
     request: RecoverGroupRequest,
 ) -> Result<RecoverGroupResponse, Problem> {
     let started = Instant::now();
