@@ -14,9 +14,12 @@ use warren_store::{
 };
 
 use crate::{
-    api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
-    limits::preauth_limits::ApiState, limits::request_account::RequestAccount,
-    peers::forward::FanoutContext,
+    api::ScopedApi,
+    audit::AuditRecorder,
+    auth::Actor,
+    error::Problem,
+    framing::MAX_REQUEST_BYTES,
+    limits::{preauth_limits::ApiState, request_account::RequestAccount},
 };
 
 mod agents;
@@ -90,7 +93,7 @@ impl AdminServices {
     fn scoped_api<T>(&self, request: &Request<T>) -> Result<ScopedApi, Status> {
         let api = ScopedApi::new(&self.state.context, &Actor::from_request(request)?.0);
         Ok(ScopedApi {
-            fanout: FanoutContext::from_request(request),
+            fanout: request.extensions().get().cloned(),
             ..api
         })
     }

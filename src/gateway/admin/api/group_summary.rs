@@ -20,7 +20,7 @@ use super::{
     pagination::count_u32,
     scoped_store::ListedGroup,
 };
-use crate::{error::Problem, peers::forward::FanoutContext, validate};
+use crate::{error::Problem, validate};
 
 /// Maximum number of entries in a `group_ids` filter.
 pub(crate) const MAX_GROUP_IDS: usize = 1_000;
@@ -102,7 +102,7 @@ impl ScopedApi {
     /// to `customer`, unless it is empty.
     pub(crate) async fn assess_groups(
         &self,
-        fanout: Option<&FanoutContext>,
+
         customer: &str,
         groups: Vec<ListedGroup>,
     ) -> Vec<AssessedGroup> {
@@ -122,7 +122,7 @@ impl ScopedApi {
                         .evaluation
                         .summary()
                 });
-            if fanout.is_some() && self.is_served_by_peer(group.id) {
+            if self.fanout.is_some() && self.is_served_by_peer(group.id) {
                 remote.insert(group.id, all.len());
             }
             all.push(AssessedGroup {
@@ -131,7 +131,7 @@ impl ScopedApi {
                 online_agents: summary.online_agents,
             });
         }
-        let Some(fanout) = fanout.filter(|_| !remote.is_empty()) else {
+        let Some(fanout) = self.fanout.as_ref().filter(|_| !remote.is_empty()) else {
             return all;
         };
         let request = GetOverviewRequest {

@@ -29,7 +29,7 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview},
     error::Problem,
-    peers::forward::{self, FanoutContext},
+    peers::forward,
 };
 
 mod drill;
@@ -44,11 +44,9 @@ use log::fetch_agent_log;
 impl Agents for AdminServices {
     async fn list(&self, request: Request<ListAgentsRequest>) -> RpcResult<ListAgentsResponse> {
         let api = self.scoped_api(&request)?;
-        // For a single group, the forwarding middleware has already tried the peer gateways.
-        let fanout =
-            FanoutContext::from_request(&request).filter(|_| request.get_ref().group.is_empty());
+
         Ok(Response::new(
-            list_agents(&api, fanout, request.into_inner()).await?,
+            list_agents(&api, request.into_inner()).await?,
         ))
     }
 
@@ -109,11 +107,8 @@ impl Agents for AdminServices {
     }
 
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
-        let fanout = FanoutContext::from_request(&request);
         let is_forwarded = forward::is_forwarded(&request);
-        let apply = |api: ScopedApi, params| async move {
-            run_drill(&api, fanout, is_forwarded, params).await
-        };
+        let apply = |api, params| run_drill(api, is_forwarded, params);
         self.run_change(request, "agents.drill", apply, drill_subject)
             .await
     }

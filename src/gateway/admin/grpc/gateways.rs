@@ -12,19 +12,14 @@ use warren_api::{
 use warren_store::{GatewayRecord, clock::now_s};
 
 use super::{AdminServices, RpcResult};
-use crate::{
-    api::ScopedApi,
-    error::Problem,
-    peers::{fanout::PeerFailures, forward::FanoutContext},
-};
+use crate::{api::ScopedApi, error::Problem, peers::fanout::PeerFailures};
 
 #[tonic::async_trait]
 impl Gateways for AdminServices {
     async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         let mut gateways = BTreeMap::from([(api.context.gateway, describe_own_gateway(&api))]);
-        if let Some(fanout) = fanout {
+        if let Some(fanout) = &api.fanout {
             let on_response = |id, response: ListGatewaysResponse| {
                 let own = response
                     .gateways
@@ -41,7 +36,7 @@ impl Gateways for AdminServices {
                 }));
             };
             let failures = api
-                .query_all_peers(&fanout, request.get_ref(), on_response)
+                .query_all_peers(fanout, request.get_ref(), on_response)
                 .await?;
             for record in api.store.gateways().await.map_err(Problem::from)? {
                 gateways

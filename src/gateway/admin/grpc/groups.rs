@@ -21,7 +21,6 @@ use super::{AdminServices, RpcResult, resources};
 use crate::{
     api::{ScopedApi, group_agent_status::GroupOverview, group_summary::GroupSummary},
     error::Problem,
-    peers::forward::FanoutContext,
     validate,
 };
 
@@ -44,9 +43,8 @@ impl Groups for AdminServices {
 
     async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         Ok(Response::new(
-            list_groups(&api, fanout, request.into_inner()).await?,
+            list_groups(&api, request.into_inner()).await?,
         ))
     }
 

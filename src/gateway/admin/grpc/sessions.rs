@@ -24,10 +24,7 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::ScopedApi,
     error::Problem,
-    peers::{
-        fanout::{PeerFailures, unreachable_gateways},
-        forward::FanoutContext,
-    },
+    peers::fanout::{PeerFailures, unreachable_gateways},
     validate,
 };
 
@@ -51,7 +48,6 @@ const RECORDS_PER_YIELD: usize = 200;
 impl Sessions for AdminServices {
     async fn list(&self, request: Request<ListSessionsRequest>) -> RpcResult<ListSessionsResponse> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let mut cursor: SessionCursor = params.page_token.parse()?;
         let filter = SessionFilter {
@@ -93,7 +89,7 @@ impl Sessions for AdminServices {
             counts,
             ..Default::default()
         };
-        if let Some(fanout) = fanout {
+        if let Some(fanout) = &api.fanout {
             let on_response = |gateway, mut response: ListSessionsResponse| {
                 let sessions = response.sessions.into_iter();
                 response.sessions = sessions
@@ -101,7 +97,7 @@ impl Sessions for AdminServices {
                     .collect();
                 merge::merge_peer_sessions(&mut list, response, limit);
             };
-            let failures = api.query_all_peers(&fanout, &params, on_response).await?;
+            let failures = api.query_all_peers(fanout, &params, on_response).await?;
             list.unreachable = unreachable_gateways(failures);
         }
         if list.sessions.len() == limit {
@@ -113,7 +109,6 @@ impl Sessions for AdminServices {
 
     async fn get(&self, request: Request<GetSessionRequest>) -> RpcResult<Session> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let own_id = api.context.gateway;
         let (local, remote) = match params.id.parse()? {
@@ -141,7 +136,7 @@ impl Sessions for AdminServices {
             .as_ref()
             .is_some_and(|session| !session.attempts.is_empty());
         let mut failures = PeerFailures::new();
-        if let (Some(fanout), Some((id, at)), false) = (fanout, remote, is_complete) {
+        if let (Some(fanout), Some((id, at)), false) = (&api.fanout, remote, is_complete) {
             let on_response = |gateway, response| {
                 found = Some(merge::pick_fuller_record(
                     found.take(),
@@ -149,13 +144,9 @@ impl Sessions for AdminServices {
                 ))
             };
             let request = GetSessionRequest { id };
-            failures = match at {
-                Some(gateway) => {
-                    api.query_peer(&fanout, &request, gateway, on_response)
-                        .await
-                }
-                None => api.query_all_peers(&fanout, &request, on_response).await?,
-            };
+            failures = api
+                .query_peer_or_all(fanout, &request, at, on_response)
+                .await?;
         }
         found
             .map(Response::new)
@@ -166,7 +157,6 @@ impl Sessions for AdminServices {
         &self,
         request: Request<TerminateSessionRequest>,
     ) -> RpcResult<TerminateSessionResponse> {
-        let fanout = FanoutContext::from_request(&request);
         let apply = |api: ScopedApi, params: TerminateSessionRequest| async move {
             let own_id = api.context.gateway;
             let (local, at) = match params.id.parse()? {
@@ -201,18 +191,14 @@ impl Sessions for AdminServices {
             let id = local.as_ref().map(|local| TraceId(local.trace).to_string());
             let mut terminated = false;
             let mut failures = PeerFailures::new();
-            if let Some(fanout) = fanout {
+            if let Some(fanout) = &api.fanout {
                 let request = TerminateSessionRequest {
                     id: id.clone().unwrap_or_else(|| params.id.clone()),
                 };
                 let on_response = |_, TerminateSessionResponse {}| terminated = true;
-                failures = match at.filter(|_| id.is_none()) {
-                    Some(gateway) => {
-                        api.query_peer(&fanout, &request, gateway, on_response)
-                            .await
-                    }
-                    None => api.query_all_peers(&fanout, &request, on_response).await?,
-                };
+                failures = api
+                    .query_peer_or_all(fanout, &request, at.filter(|_| id.is_none()), on_response)
+                    .await?;
             }
             if terminated {
                 Ok(TerminateSessionResponse {})

@@ -19,7 +19,7 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, scoped_store::ListedGroup},
     error::Problem,
-    peers::{fanout::unreachable_gateways, forward::FanoutContext},
+    peers::fanout::unreachable_gateways,
 };
 
 mod convert;
@@ -38,15 +38,13 @@ const MAX_EDGES: usize = 10_000;
 impl Traffic for AdminServices {
     async fn get_overview(&self, request: Request<GetOverviewRequest>) -> RpcResult<Overview> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         Ok(Response::new(
-            load_traffic_overview(&api, fanout, request.into_inner()).await?,
+            load_traffic_overview(&api, request.into_inner()).await?,
         ))
     }
 
     async fn get_group(&self, request: Request<GetGroupTrafficRequest>) -> RpcResult<GroupTraffic> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let names = agent_names_in(&api, &group).await?;
@@ -56,9 +54,9 @@ impl Traffic for AdminServices {
             convert::range(params.range()),
             &names,
         );
-        if let Some(fanout) = fanout {
+        if let Some(fanout) = &api.fanout {
             let on_response = |_, peer: GroupTraffic| merge::add_group_traffic(&mut traffic, peer);
-            let failures = api.query_all_peers(&fanout, &params, on_response).await?;
+            let failures = api.query_all_peers(fanout, &params, on_response).await?;
             traffic.unreachable = unreachable_gateways(failures);
         }
         traffic
@@ -70,9 +68,8 @@ impl Traffic for AdminServices {
 
     async fn get_topology(&self, request: Request<GetTopologyRequest>) -> RpcResult<Topology> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         Ok(Response::new(
-            load_topology(&api, fanout, request.into_inner()).await?,
+            load_topology(&api, request.into_inner()).await?,
         ))
     }
 
@@ -81,7 +78,6 @@ impl Traffic for AdminServices {
         request: Request<GetCurrentTrafficRequest>,
     ) -> RpcResult<CurrentTraffic> {
         let api = self.scoped_api(&request)?;
-        let fanout = FanoutContext::from_request(&request);
         let groups = api
             .store
             .list_groups(api.store.scope(), &MetadataFilter::default())
@@ -94,13 +90,13 @@ impl Traffic for AdminServices {
             .await;
         let names = AgentNames::new(&agents.map_err(Problem::from)?);
         let mut current = local_current_traffic(&api, &groups, &names);
-        if let Some(fanout) = fanout {
+        if let Some(fanout) = &api.fanout {
             let on_response = |_, peer: CurrentTraffic| {
                 merge::add_rates(&mut current.rates, peer.rates);
                 current.edges.extend(peer.edges);
             };
             let failures = api
-                .query_all_peers(&fanout, request.get_ref(), on_response)
+                .query_all_peers(fanout, request.get_ref(), on_response)
                 .await?;
             current.unreachable = unreachable_gateways(failures);
         }

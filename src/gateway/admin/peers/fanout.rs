@@ -123,7 +123,7 @@ impl ScopedApi {
     /// `list` with those from a peer that has a tunnel to the group.
     pub(crate) async fn merge_peer_lists<M: Message, L: MergeableList>(
         &self,
-        fanout: Option<FanoutContext>,
+        fanout: Option<&FanoutContext>,
         request: &M,
         mut remote_groups: BTreeSet<String>,
         list: &mut L,
@@ -131,7 +131,7 @@ impl ScopedApi {
         let Some(fanout) = fanout.filter(|_| !remote_groups.is_empty()) else {
             return;
         };
-        self.query_available_peers(&fanout, request, |_, response| {
+        self.query_available_peers(fanout, request, |_, response| {
             merge_remote_groups(list, response, &mut remote_groups)
         })
         .await;
@@ -177,20 +177,23 @@ impl ScopedApi {
         Ok(failures)
     }
 
-    /// Like [`Self::query_all_peers`], for one gateway.
-    pub(crate) async fn query_peer<M: Message, A: Message + Default>(
+    /// Like [`Self::query_all_peers`], but only for `gateway` if that is known.
+    pub(crate) async fn query_peer_or_all<M: Message, A: Message + Default>(
         &self,
         fanout: &FanoutContext,
         request: &M,
-        gateway: GatewayId,
+        gateway: Option<GatewayId>,
         on_response: impl FnMut(GatewayId, A),
-    ) -> PeerFailures {
+    ) -> Result<PeerFailures, Problem> {
+        let Some(gateway) = gateway else {
+            return self.query_all_peers(fanout, request, on_response).await;
+        };
         let mut peers = self.list_recipients(fanout);
         peers.retain(|peer| peer.gateway == gateway);
         if peers.is_empty() && fanout.includes_peers && gateway != self.context.gateway {
-            return PeerFailures::from([(gateway, PeerFailure::not_connected())]);
+            return Ok([(gateway, PeerFailure::not_connected())].into());
         }
-        self.query_peers(fanout, request, peers, on_response).await
+        Ok(self.query_peers(fanout, request, peers, on_response).await)
     }
 
     fn list_recipients(&self, fanout: &FanoutContext) -> Vec<PeerGateway> {

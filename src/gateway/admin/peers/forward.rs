@@ -76,11 +76,6 @@ impl std::fmt::Debug for FanoutContext {
 }
 
 impl FanoutContext {
-    /// Returns `None` if the request is not to be sent to peer gateways.
-    pub(crate) fn from_request<M>(request: &tonic::Request<M>) -> Option<Self> {
-        request.extensions().get().cloned()
-    }
-
     /// Returns a context that calls `Traffic/GetOverview` as the same user.
     pub(crate) fn for_overview(&self) -> Self {
         let mut context = self.clone();

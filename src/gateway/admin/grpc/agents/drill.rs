@@ -9,7 +9,7 @@ use std::time::Duration;
 use tonic::Code;
 use warren_api::{
     enum_names::ApiEnum,
-    v1::{DrillAgentRequest, DrillAgentResponse, UnreachableGateway},
+    v1::{DrillAgentRequest, DrillAgentResponse},
 };
 use warren_core::group::state::HealthState;
 use warren_proxy::registry::DrillMode;
@@ -19,7 +19,7 @@ use super::find_unrevoked_agent;
 use crate::{
     api::ScopedApi,
     error::Problem,
-    peers::{fanout::PeerFailures, forward::FanoutContext},
+    peers::fanout::{PeerFailures, unreachable_gateways},
     validate,
 };
 
@@ -29,14 +29,13 @@ pub(crate) const MAX_DRILL_DURATION: Duration = Duration::from_secs(300);
 const RECONNECT_MARGIN: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run_drill(
-    api: &ScopedApi,
-    fanout: Option<FanoutContext>,
+    api: ScopedApi,
     is_forwarded: bool,
     params: DrillAgentRequest,
 ) -> Result<DrillAgentResponse, Problem> {
     let seconds = validate::duration_seconds("duration", params.duration, MAX_DRILL_DURATION)?
         .unwrap_or_default();
-    let (agent, group) = find_unrevoked_agent(api, &params.agent).await?;
+    let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
     let registry = &api.context.registry;
     let mut had_tunnel = registry.is_agent_connected(group.id, agent.id);
     if seconds == 0 {
@@ -48,9 +47,9 @@ pub(crate) async fn run_drill(
             DrillMode::Drain
         };
         let duration = Duration::from_secs(seconds);
-        ensure_sessions_can_resume(api, mode, duration)?;
+        ensure_sessions_can_resume(&api, mode, duration)?;
         if had_tunnel {
-            ensure_failover_exists(api, &group, &agent).await?;
+            ensure_failover_exists(&api, &group, &agent).await?;
         }
         registry
             .drills()
@@ -65,7 +64,7 @@ pub(crate) async fn run_drill(
         agent: agent.id.to_string(),
         ..params
     };
-    let failures = match &fanout {
+    let failures = match &api.fanout {
         Some(fanout) => {
             let on_response =
                 |_, response: DrillAgentResponse| had_tunnel |= response.was_connected;
@@ -75,7 +74,7 @@ pub(crate) async fn run_drill(
     };
     if !had_tunnel && !is_forwarded && seconds > 0 {
         registry.drills().end_drill(group.id, agent.id);
-        if let Some(fanout) = &fanout {
+        if let Some(fanout) = &api.fanout {
             let cancel = DrillAgentRequest {
                 duration: None,
                 ..request
@@ -85,14 +84,9 @@ pub(crate) async fn run_drill(
         }
         return Err(not_connected_error(&agent, failures));
     }
-    let failures = failures
-        .into_iter()
-        .map(|(gateway, failure)| UnreachableGateway {
-            gateway: gateway.to_string(),
-            message: failure.message,
-        });
+
     Ok(DrillAgentResponse {
-        unreachable: failures.collect(),
+        unreachable: unreachable_gateways(failures),
         was_connected: had_tunnel,
     })
 }

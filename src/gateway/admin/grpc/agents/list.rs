@@ -14,15 +14,15 @@ use crate::{
         pagination::PageRequest,
     },
     error::Problem,
-    peers::forward::FanoutContext,
     validate,
 };
 
 pub(super) async fn list_agents(
     api: &ScopedApi,
-    fanout: Option<FanoutContext>,
     request: ListAgentsRequest,
 ) -> Result<ListAgentsResponse, Problem> {
+    // For a single group, the forwarding middleware has already tried the peer gateways.
+    let fanout = api.fanout.as_ref().filter(|_| request.group.is_empty());
     let page = PageRequest::parse("agents", request.page_size, &request.page_token)?;
     let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
     let mut agents = api

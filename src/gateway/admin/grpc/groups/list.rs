@@ -10,12 +10,10 @@ use crate::{
         pagination::PageRequest,
     },
     error::Problem,
-    peers::forward::FanoutContext,
 };
 
 pub(super) async fn list_groups(
     api: &ScopedApi,
-    fanout: Option<FanoutContext>,
     request: ListGroupsRequest,
 ) -> Result<ListGroupsResponse, Problem> {
     let page = PageRequest::parse("groups", request.page_size, &request.page_token)?;
@@ -44,9 +42,7 @@ pub(super) async fn list_groups(
     } else {
         let mut groups = api.store.list_groups(&owner, &filter).await?;
         groups.retain(|group| wanted.is_empty() || wanted.contains(&group.id));
-        let mut groups = api
-            .assess_groups(fanout.as_ref(), &request.customer, groups)
-            .await;
+        let mut groups = api.assess_groups(&request.customer, groups).await;
         groups.retain(|entry| states.matches(entry.state));
         let page = page.take(groups, |entry| entry.group.sort_key());
         list.next_page_token = page.next_page_token;
@@ -63,7 +59,7 @@ pub(super) async fn list_groups(
         ..Default::default()
     };
     let remote = remote.iter().map(ToString::to_string).collect();
-    api.merge_peer_lists(fanout, &peer_request, remote, &mut list)
+    api.merge_peer_lists(api.fanout.as_ref(), &peer_request, remote, &mut list)
         .await;
     // A group's state may have changed since it was assessed.
     list.groups.retain(|group| states.matches(group.state()));

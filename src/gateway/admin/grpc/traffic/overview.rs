@@ -35,7 +35,6 @@ const MAX_RECENT: usize = 20;
 
 pub(super) async fn load_traffic_overview(
     api: &ScopedApi,
-    fanout: Option<FanoutContext>,
     request: GetOverviewRequest,
 ) -> Result<Overview, Problem> {
     let page = PageRequest::parse("overview", request.page_size, &request.page_token)?;
@@ -47,9 +46,7 @@ pub(super) async fn load_traffic_overview(
     };
     let owner = api.find_customer_scope(&request.customer).await?;
     let groups = api.store.list_groups(&owner, &filter).await?;
-    let mut all = api
-        .assess_groups(fanout.as_ref(), &request.customer, groups)
-        .await;
+    let mut all = api.assess_groups(&request.customer, groups).await;
     if request.connected_only {
         return Ok(list_connected_groups(&all));
     }
@@ -76,8 +73,8 @@ pub(super) async fn load_traffic_overview(
         agents: u32::try_from(agents).unwrap_or(u32::MAX),
         ..local_totals(api, &all, &request)
     };
-    if let Some(fanout) = fanout {
-        add_peer_overviews(api, &fanout, request, &ids, &mut overview).await?;
+    if let Some(fanout) = &api.fanout {
+        add_peer_overviews(api, fanout, request, &ids, &mut overview).await?;
     }
 
     count_groups(&mut overview, &mut all);

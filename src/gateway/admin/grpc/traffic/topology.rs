@@ -13,7 +13,7 @@ use super::local_current_traffic;
 use crate::{
     api::{ScopedApi, pagination::count_u32, scoped_store::ListedGroup},
     error::Problem,
-    peers::{fanout::unreachable_gateways, forward::FanoutContext},
+    peers::fanout::unreachable_gateways,
 };
 
 /// Maximum number of peer links from one gateway. Their number grows with the square of the group's
@@ -22,7 +22,6 @@ const MAX_PEER_LINKS: usize = 4_096;
 
 pub(super) async fn load_topology(
     api: &ScopedApi,
-    fanout: Option<FanoutContext>,
     request: GetTopologyRequest,
 ) -> Result<Topology, Problem> {
     let group = api.find_group(&request.group).await?;
@@ -32,14 +31,14 @@ pub(super) async fn load_topology(
         edges: local_current_traffic(api, &[ListedGroup::from(&group)], &names).edges,
         ..local_links(&api.context.gateway.to_string(), observed.as_deref())
     };
-    if let Some(fanout) = fanout {
+    if let Some(fanout) = &api.fanout {
         let on_response = |_, peer: Topology| {
             topology.gateways.extend(peer.gateways);
             topology.tunnels.extend(peer.tunnels);
             topology.peer_links.extend(peer.peer_links);
             topology.edges.extend(peer.edges);
         };
-        let failures = api.query_all_peers(&fanout, &request, on_response).await?;
+        let failures = api.query_all_peers(fanout, &request, on_response).await?;
         topology.unreachable = unreachable_gateways(failures);
     }
     // Peers respond in any order, which an event stream must not report as a change.
