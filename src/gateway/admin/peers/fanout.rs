@@ -6,10 +6,7 @@
 //! All peers are queried concurrently, once each, regardless of the number of groups. A peer that
 //! does not respond in time is left out.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
     body::{Bytes, to_bytes},
@@ -21,7 +18,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use tracing::debug;
-use warren_api::v1::{Agent, Group, ListAgentsResponse, ListGroupsResponse, UnreachableGateway};
+use warren_api::v1::UnreachableGateway;
 use warren_core::id::{GatewayId, GroupId};
 use warren_proxy::peering::PeerGateway;
 use warren_store::GatewayRecord;
@@ -76,67 +73,7 @@ pub(crate) fn unreachable_gateways(failures: PeerFailures) -> Vec<UnreachableGat
     failures.into_iter().map(convert).collect()
 }
 
-/// A list response whose entries can be replaced group by group.
-pub(crate) trait MergeableList: Message + Default {
-    type Item;
-
-    fn entries(&mut self) -> &mut Vec<Self::Item>;
-    fn group(entry: &Self::Item) -> &str;
-    /// Whether the entry shows that its gateway has a tunnel to the group.
-    fn is_connected(entry: &Self::Item) -> bool;
-}
-
-impl MergeableList for ListGroupsResponse {
-    type Item = Group;
-
-    fn entries(&mut self) -> &mut Vec<Group> {
-        &mut self.groups
-    }
-
-    fn group(entry: &Group) -> &str {
-        &entry.id
-    }
-
-    fn is_connected(entry: &Group) -> bool {
-        entry.online_agents > 0
-    }
-}
-
-impl MergeableList for ListAgentsResponse {
-    type Item = Agent;
-
-    fn entries(&mut self) -> &mut Vec<Agent> {
-        &mut self.agents
-    }
-
-    fn group(entry: &Agent) -> &str {
-        &entry.group
-    }
-
-    fn is_connected(entry: &Agent) -> bool {
-        entry.tunnels > 0
-    }
-}
-
 impl ScopedApi {
-    /// Queries the peer gateways about `remote_groups`. Replaces each such group's entries in
-    /// `list` with those from a peer that has a tunnel to the group.
-    pub(crate) async fn merge_peer_lists<M: Message, L: MergeableList>(
-        &self,
-        fanout: Option<&FanoutContext>,
-        request: &M,
-        mut remote_groups: BTreeSet<String>,
-        list: &mut L,
-    ) {
-        let Some(fanout) = fanout.filter(|_| !remote_groups.is_empty()) else {
-            return;
-        };
-        self.query_available_peers(fanout, request, |_, response| {
-            merge_remote_groups(list, response, &mut remote_groups)
-        })
-        .await;
-    }
-
     /// Sends `request` to the available peer gateways, and ignores those that fail.
     pub(crate) async fn query_available_peers<M: Message, A: Message + Default>(
         &self,
@@ -256,35 +193,6 @@ impl ScopedApi {
     }
 }
 
-/// Merges a peer gateway's list into `list`, keeping the order. If the peer has a tunnel to a group
-/// in `remote_groups`, its entries for that group replace the local ones, and the group is removed
-/// from the set.
-fn merge_remote_groups<L: MergeableList>(
-    list: &mut L,
-    mut peer: L,
-    remote_groups: &mut BTreeSet<String>,
-) {
-    let mut remote = BTreeMap::<String, Vec<L::Item>>::new();
-    for entry in std::mem::take(peer.entries()) {
-        remote
-            .entry(L::group(&entry).to_owned())
-            .or_default()
-            .push(entry);
-    }
-    remote.retain(|group, entries| {
-        remote_groups.contains(group) && entries.iter().any(L::is_connected)
-    });
-    remote_groups.retain(|group| !remote.contains_key(group));
-    let replaced: BTreeSet<_> = remote.keys().cloned().collect();
-    for entry in std::mem::take(list.entries()) {
-        match remote.remove(L::group(&entry)) {
-            Some(replacement) => list.entries().extend(replacement),
-            None if replaced.contains(L::group(&entry)) => {}
-            None => list.entries().push(entry),
-        }
-    }
-}
-
 async fn fetch_from_peer<A: Message + Default>(
     peer: &PeerGateway,
     head: &Parts,
@@ -322,50 +230,4 @@ async fn decode_response<A: Message + Default>(response: Response) -> Result<A, 
         });
     };
     A::decode(message).map_err(|error| invalid(&error))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn agent(group: &str, name: &str, tunnels: u32) -> Agent {
-        Agent {
-            group: group.into(),
-            name: name.into(),
-            tunnels,
-            ..Agent::default()
-        }
-    }
-
-    #[test]
-    fn merge_replaces_only_groups_connected_to_peer() {
-        let mut list = ListAgentsResponse {
-            agents: vec![
-                agent("a", "here", 1),
-                agent("b", "one", 0),
-                agent("b", "two", 0),
-                agent("c", "no", 0),
-            ],
-            ..Default::default()
-        };
-        let peer = ListAgentsResponse {
-            agents: vec![
-                agent("a", "there", 2),
-                agent("b", "one", 2),
-                agent("b", "new", 0),
-                agent("c", "not", 0),
-            ],
-            ..Default::default()
-        };
-        let mut remote_groups = BTreeSet::from(["b".to_owned(), "c".to_owned()]);
-        merge_remote_groups(&mut list, peer, &mut remote_groups);
-        let expected = [
-            agent("a", "here", 1),
-            agent("b", "one", 2),
-            agent("b", "new", 0),
-            agent("c", "no", 0),
-        ];
-        assert_eq!(list.agents, expected);
-        assert_eq!(remote_groups, BTreeSet::from(["c".to_owned()]));
-    }
 }

@@ -1,8 +1,8 @@
 //! Lists agents. Status is computed only for the groups on the requested page.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use warren_api::v1::{ListAgentsRequest, ListAgentsResponse};
+use warren_api::v1::{Agent, ListAgentsRequest, ListAgentsResponse};
 use warren_core::metadata::MetadataFilter;
 use warren_store::{GroupRecord, Scope};
 
@@ -52,21 +52,21 @@ pub(super) async fn list_agents(
         group_ids: format_group_ids(&remote.iter().map(|group| group.id).collect::<Vec<_>>()),
         ..Default::default()
     };
-    let remote = remote.into_iter().map(GroupRecord::label).collect();
-    let mut of_groups = ListAgentsResponse::default();
+    let mut remote: BTreeSet<_> = remote.into_iter().map(GroupRecord::label).collect();
+    let mut of_groups = Vec::new();
     for overview in api.load_overviews(groups).await? {
         let agents = overview.agents.iter();
-        of_groups
-            .agents
-            .extend(agents.map(|agent| agent_to_proto(api, &overview, agent)));
+        of_groups.extend(agents.map(|agent| agent_to_proto(api, &overview, agent)));
     }
-    api.merge_peer_lists(fanout, &peer_request, remote, &mut of_groups)
-        .await;
+    if let Some(fanout) = fanout.filter(|_| !remote.is_empty()) {
+        let merge = |_, peer: ListAgentsResponse| {
+            merge_peer_agents(&mut of_groups, peer.agents, &mut remote)
+        };
+        api.query_available_peers(fanout, &peer_request, merge)
+            .await;
+    }
 
-    let by_id = of_groups
-        .agents
-        .into_iter()
-        .map(|agent| (agent.id.clone(), agent));
+    let by_id = of_groups.into_iter().map(|agent| (agent.id.clone(), agent));
     let mut by_id: BTreeMap<_, _> = by_id.collect();
     let agents = page
         .entries
@@ -77,4 +77,56 @@ pub(super) async fn list_agents(
         next_page_token: page.next_page_token,
         total_size: page.total_size,
     })
+}
+
+/// Replaces the agents of those `remote` groups to which the peer has a tunnel with the peer's
+/// entries, in no particular order, and removes the groups from the set.
+fn merge_peer_agents(list: &mut Vec<Agent>, mut peer: Vec<Agent>, remote: &mut BTreeSet<String>) {
+    let connected = peer.iter().filter(|agent| agent.tunnels > 0);
+    let replaced: BTreeSet<_> = connected
+        .filter_map(|agent| remote.take(&agent.group))
+        .collect();
+    list.retain(|agent| !replaced.contains(&agent.group));
+    peer.retain(|agent| replaced.contains(&agent.group));
+    list.extend(peer);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn agent(group: &str, name: &str, tunnels: u32) -> Agent {
+        Agent {
+            group: group.into(),
+            name: name.into(),
+            tunnels,
+            ..Agent::default()
+        }
+    }
+
+    #[test]
+    fn merge_replaces_only_groups_connected_to_peer() {
+        let mut list = vec![
+            agent("a", "here", 1),
+            agent("b", "one", 0),
+            agent("b", "two", 0),
+            agent("c", "no", 0),
+        ];
+        let peer = vec![
+            agent("a", "there", 2),
+            agent("b", "one", 2),
+            agent("b", "new", 0),
+            agent("c", "not", 0),
+        ];
+        let mut remote_groups = BTreeSet::from(["b".to_owned(), "c".to_owned()]);
+        merge_peer_agents(&mut list, peer, &mut remote_groups);
+        let expected = [
+            agent("a", "here", 1),
+            agent("c", "no", 0),
+            agent("b", "one", 2),
+            agent("b", "new", 0),
+        ];
+        assert_eq!(list, expected);
+        assert_eq!(remote_groups, BTreeSet::from(["c".to_owned()]));
+    }
 }

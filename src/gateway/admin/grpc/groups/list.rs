@@ -1,6 +1,8 @@
 //! Lists groups.
 
-use warren_api::v1::{ListGroupsRequest, ListGroupsResponse};
+use std::collections::{BTreeMap, BTreeSet};
+
+use warren_api::v1::{Group, ListGroupsRequest, ListGroupsResponse};
 use warren_core::metadata::MetadataFilter;
 
 use crate::{
@@ -58,10 +60,29 @@ pub(super) async fn list_groups(
         group_ids: format_group_ids(&remote),
         ..Default::default()
     };
-    let remote = remote.iter().map(ToString::to_string).collect();
-    api.merge_peer_lists(api.fanout.as_ref(), &peer_request, remote, &mut list)
-        .await;
+    let mut remote: BTreeSet<_> = remote.iter().map(ToString::to_string).collect();
+    if let Some(fanout) = api.fanout.as_ref().filter(|_| !remote.is_empty()) {
+        let merge = |_, peer: ListGroupsResponse| {
+            merge_peer_groups(&mut list.groups, peer.groups, &mut remote)
+        };
+        api.query_available_peers(fanout, &peer_request, merge)
+            .await;
+    }
     // A group's state may have changed since it was assessed.
     list.groups.retain(|group| states.matches(group.state()));
     Ok(list)
+}
+
+/// Replaces those of the `remote` groups to which the peer has a tunnel with the peer's entries, and
+/// removes them from the set.
+fn merge_peer_groups(list: &mut [Group], peer: Vec<Group>, remote: &mut BTreeSet<String>) {
+    let connected = peer
+        .into_iter()
+        .filter(|group| group.online_agents > 0 && remote.remove(&group.id));
+    let mut by_id: BTreeMap<_, _> = connected.map(|group| (group.id.clone(), group)).collect();
+    for group in list {
+        if let Some(theirs) = by_id.remove(&group.id) {
+            *group = theirs;
+        }
+    }
 }
