@@ -12,7 +12,7 @@ use warren_api::{
 };
 use warren_core::id::GroupId;
 use warren_proxy::registry::HealthSummary;
-use warren_store::{GroupRecord, clock::now_ms};
+use warren_store::clock::now_ms;
 
 use super::{
     ScopedApi,
@@ -24,14 +24,6 @@ use crate::{error::Problem, validate};
 
 /// Maximum number of entries in a `group_ids` filter.
 pub(crate) const MAX_GROUP_IDS: usize = 1_000;
-
-/// The data of a list entry, before conversion to protobuf.
-pub(crate) struct GroupSummary {
-    pub(crate) group: GroupRecord,
-    pub(crate) health: HealthSummary,
-    /// The number of agents that are not revoked.
-    pub(crate) agents: u32,
-}
 
 /// What ranking and totals need to know about a group.
 #[derive(Clone)]
@@ -158,39 +150,24 @@ impl ScopedApi {
     }
 
     /// Reads and evaluates the groups with these IDs, in the same order. Omits deleted ones.
-    pub(crate) async fn summarize_groups(
+    pub(crate) async fn load_overviews_by_id(
         &self,
         ids: &[GroupId],
-    ) -> Result<Vec<GroupSummary>, Problem> {
+    ) -> Result<Vec<GroupOverview>, Problem> {
         let mut found = self.store.groups_by_id(ids).await?;
         let groups = ids.iter().filter_map(|id| found.remove(id)).collect();
-        let overviews = self.load_overviews(groups).await?;
-        Ok(overviews.iter().map(GroupSummary::from).collect())
+        self.load_overviews(groups).await
     }
 }
 
-impl From<&GroupOverview> for GroupSummary {
-    fn from(overview: &GroupOverview) -> Self {
-        let agents = count_u32(overview.agents.iter().filter(|agent| !agent.is_revoked()));
-        Self {
-            group: overview.group.clone(),
-            health: overview.health.evaluation.summary(),
-            agents,
-        }
-    }
-}
-
-impl GroupSummary {
-    pub(crate) fn to_proto(&self) -> Group {
-        let Self {
-            group,
-            health:
-                HealthSummary {
-                    group: health,
-                    online_agents,
-                },
-            agents,
-        } = self;
+impl GroupOverview {
+    /// Describes the group for a list.
+    pub(crate) fn to_summary(&self) -> Group {
+        let group = &self.group;
+        let HealthSummary {
+            group: health,
+            online_agents,
+        } = self.health.evaluation.summary();
         Group {
             id: group.id.to_string(),
             name: group.name.to_string(),
@@ -201,8 +178,8 @@ impl GroupSummary {
                 .unwrap_or_default(),
             create_time: time::from_seconds(group.created_s),
             state: group_health_to_proto(health.status).into(),
-            agents: *agents,
-            online_agents: *online_agents,
+            agents: count_u32(self.agents.iter().filter(|agent| !agent.is_revoked())),
+            online_agents,
             expected_agents: group.expected_agents,
             display_name: group.metadata.display_name.clone(),
             external_id: group.metadata.external_id.clone(),

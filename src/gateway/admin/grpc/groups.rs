@@ -18,11 +18,7 @@ use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult, resources};
-use crate::{
-    api::{ScopedApi, group_agent_status::GroupOverview, group_summary::GroupSummary},
-    error::Problem,
-    validate,
-};
+use crate::{api::ScopedApi, error::Problem, validate};
 
 mod list;
 mod rebalance;
@@ -51,9 +47,7 @@ impl Groups for AdminServices {
     async fn get(&self, request: Request<GetGroupRequest>) -> RpcResult<Group> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        Ok(Response::new(group_to_proto(
-            &api.load_overview(group).await?,
-        )))
+        Ok(Response::new(api.load_overview(group).await?.to_summary()))
     }
 
     async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
@@ -176,7 +170,7 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
         .record_new_value(format_args!("group {}", group.id));
     api.audit.record_lines(diff_settings(None, &group));
     api.context.registry.directory().set_group_record(&group);
-    Ok(group_to_proto(&api.build_overview(group, Vec::new())))
+    Ok(api.build_overview(group, Vec::new()).to_summary())
 }
 
 async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Group, Problem> {
@@ -197,7 +191,7 @@ async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Grou
         .update(group.id, &update, expected_agents)
         .await?;
     api.audit.record_lines(diff_settings(Some(&old), &new));
-    Ok(group_to_proto(&api.build_overview(new, agents)))
+    Ok(api.build_overview(new, agents).to_summary())
 }
 
 pub(super) async fn delete_group(
@@ -262,8 +256,4 @@ pub(super) fn diff_settings(old: Option<&GroupRecord>, new: &GroupRecord) -> Vec
         .filter(|(_, count)| old != new && *count > 0);
     lines.extend(counts.map(|(sign, count)| format!("{sign} expected_agents {count}")));
     lines
-}
-
-fn group_to_proto(overview: &GroupOverview) -> Group {
-    GroupSummary::from(overview).to_proto()
 }

@@ -8,7 +8,8 @@ use warren_core::metadata::MetadataFilter;
 use crate::{
     api::{
         ScopedApi,
-        group_summary::{GroupSummary, StateFilter, format_group_ids, parse_group_ids},
+        group_agent_status::GroupOverview,
+        group_summary::{StateFilter, format_group_ids, parse_group_ids},
         pagination::PageRequest,
     },
     error::Problem,
@@ -27,7 +28,7 @@ pub(super) async fn list_groups(
         unhealthy: request.unhealthy,
     };
     let mut list = ListGroupsResponse::default();
-    let summaries = if states.is_empty() {
+    let overviews = if states.is_empty() {
         let page = page
             .fetch(
                 api.store
@@ -39,8 +40,7 @@ pub(super) async fn list_groups(
             .await?;
         list.next_page_token = page.next_page_token;
         list.total_size = page.total_size;
-        let overviews = api.load_overviews(page.entries).await?;
-        overviews.iter().map(GroupSummary::from).collect()
+        api.load_overviews(page.entries).await?
     } else {
         let mut groups = api.store.list_groups(&owner, &filter).await?;
         groups.retain(|group| wanted.is_empty() || wanted.contains(&group.id));
@@ -50,11 +50,11 @@ pub(super) async fn list_groups(
         list.next_page_token = page.next_page_token;
         list.total_size = page.total_size;
         let ids: Vec<_> = page.entries.iter().map(|entry| entry.group.id).collect();
-        api.summarize_groups(&ids).await?
+        api.load_overviews_by_id(&ids).await?
     };
-    list.groups = summaries.iter().map(GroupSummary::to_proto).collect();
+    list.groups = overviews.iter().map(GroupOverview::to_summary).collect();
 
-    let ids = summaries.iter().map(|summary| summary.group.id);
+    let ids = overviews.iter().map(|overview| overview.group.id);
     let remote: Vec<_> = ids.filter(|id| api.is_served_by_peer(*id)).collect();
     let peer_request = ListGroupsRequest {
         group_ids: format_group_ids(&remote),

@@ -19,9 +19,10 @@ use super::{
 use crate::{
     api::{
         ScopedApi,
+        group_agent_status::GroupOverview,
         group_summary::{
-            AssessedGroup, GroupSummary, StateFilter, format_group_ids, is_unhealthy,
-            parse_group_ids, severity_rank,
+            AssessedGroup, StateFilter, format_group_ids, is_unhealthy, parse_group_ids,
+            severity_rank,
         },
         pagination::{PageRequest, count_u32},
         scoped_store::ListedGroup,
@@ -59,7 +60,7 @@ pub(super) async fn load_traffic_overview(
     });
     let ids: Vec<_> = page.entries.iter().map(|entry| entry.group.id).collect();
     let next_page_token = page.next_page_token;
-    let summaries = api.summarize_groups(&ids).await?;
+    let overviews = api.load_overviews_by_id(&ids).await?;
     let markers = local_markers(api, &all).await?;
     let health = api.context.registry.health();
     let agents: usize = all
@@ -67,7 +68,7 @@ pub(super) async fn load_traffic_overview(
         .map(|entry| health.agent_count(entry.group.id))
         .sum();
     let mut overview = Overview {
-        groups: local_activities(api, &summaries, convert::range(request.range())),
+        groups: local_activities(api, &overviews, convert::range(request.range())),
         next_page_token,
         markers,
         agents: u32::try_from(agents).unwrap_or(u32::MAX),
@@ -213,19 +214,19 @@ fn local_totals(api: &ScopedApi, all: &[AssessedGroup], request: &GetOverviewReq
 
 fn local_activities(
     api: &ScopedApi,
-    summaries: &[GroupSummary],
+    overviews: &[GroupOverview],
     range: HistoryRange,
 ) -> Vec<GroupActivity> {
     let traffic = api.store.traffic();
     let empty = GroupHistory::default();
     let timeline = traffic.timeline(range);
     let window_s = traffic.current_window_s();
-    let activities = summaries.iter().map(|summary| {
+    let activities = overviews.iter().map(|overview| {
         let history = traffic
-            .group(&ListedGroup::from(&summary.group))
+            .group(&ListedGroup::from(&overview.group))
             .unwrap_or(&empty);
         GroupActivity {
-            group: Some(summary.to_proto()),
+            group: Some(overview.to_summary()),
             rates: Some(convert::rates(history.current(), window_s)),
             sparkline: convert::sparkline(
                 &convert::sum_steps([history.total()], range, &timeline),
