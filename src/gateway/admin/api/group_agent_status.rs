@@ -26,10 +26,12 @@ use warren_core::{
         host_usage::{HostUsage, UsageMetric},
     },
 };
-use warren_proxy::registry::{GroupHealthReport, GroupObservation, RemoteAgent, RoutingTable};
+use warren_proxy::registry::{
+    AgentObservation, GroupHealthReport, GroupObservation, RemoteAgent, RoutingTable,
+};
 use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
 
-use super::ScopedApi;
+use super::{ScopedApi, pagination::count_u32};
 use crate::error::{NO_AGENT_AVAILABLE, Problem};
 
 /// Everything that this gateway knows about a group at one point in time.
@@ -71,12 +73,7 @@ impl ScopedApi {
     }
 
     pub(crate) async fn load_overview(&self, group: GroupRecord) -> Result<GroupOverview, Problem> {
-        let agents = self
-            .store
-            .checked_for_group(&group)?
-            .agents()
-            .list_in_group(group.id)
-            .await?;
+        let agents = self.store.agents_in(&group).await?;
         Ok(self.build_overview(group, agents))
     }
 
@@ -117,10 +114,7 @@ impl ScopedApi {
         if problem.reason != NO_AGENT_AVAILABLE {
             return problem;
         }
-        let agents = match self.store.checked_for_group(group) {
-            Ok(store) => store.agents().list_in_group(group.id).await,
-            Err(_) => return problem,
-        };
+        let agents = self.store.agents_in(group).await;
         if !agents.is_ok_and(|agents| !agents.iter().any(AgentRecord::is_admitted)) {
             return problem;
         }
@@ -187,14 +181,19 @@ impl GroupOverview {
         convert::conditions_to_proto(&conditions)
     }
 
+    /// Returns what this gateway has observed of an agent's tunnels.
+    fn observed_agent(&self, agent: AgentId) -> Option<&AgentObservation> {
+        self.observed.as_ref()?.members.get(&agent)
+    }
+
+    /// Returns an agent's latest report to this gateway.
+    pub(crate) fn report(&self, agent: AgentId) -> Option<&convert::Snapshot> {
+        self.observed_agent(agent)?.snapshot.as_deref()
+    }
+
     pub(crate) fn tunnel_count(&self, agent: AgentId) -> u32 {
-        let member = self
-            .observed
-            .as_ref()
-            .and_then(|observed| observed.members.get(&agent));
-        member.map_or(0, |member| {
-            u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX)
-        })
+        self.observed_agent(agent)
+            .map_or(0, |observed| count_u32(&observed.tunnels))
     }
 
     /// Returns the gateway URLs that a connected agent has dialed for its tunnels.
@@ -202,13 +201,8 @@ impl GroupOverview {
         if let Some(remote) = self.remote_agent(agent) {
             return remote.gateway_urls.clone();
         }
-        let member = self
-            .observed
-            .as_ref()
-            .and_then(|observed| observed.members.get(&agent));
-        let report = member
-            .filter(|member| !member.tunnels.is_empty())
-            .and_then(|member| member.snapshot.as_deref());
+
+        let report = self.report(agent).filter(|_| self.tunnel_count(agent) > 0);
         report
             .map(|report| report.self_report.gateway_urls.clone())
             .unwrap_or_default()
@@ -238,15 +232,11 @@ impl GroupOverview {
     /// Whether an agent has probed every resource in config revision `revision` or later. Also true
     /// for an agent that does not report its progress.
     pub(crate) fn has_probed_revision(&self, agent: AgentId, revision: Revision) -> bool {
-        let member = self
-            .observed
-            .as_ref()
-            .and_then(|observed| observed.members.get(&agent));
         let probed = match self.remote_agent(agent) {
             Some(remote) => remote.probed_revision,
-            None => {
-                member.and_then(|member| member.snapshot.as_deref()?.self_report.probed_revision)
-            }
+            None => self
+                .report(agent)
+                .and_then(|report| report.self_report.probed_revision),
         };
         probed.is_none_or(|probed| probed >= revision)
     }
@@ -361,14 +351,9 @@ impl GroupOverview {
         let record = self.agents.iter().find(|agent| agent.id == id);
         let view = self.snapshot();
         let replicated = view.and_then(|view| view.members.get(&id));
-        let connection = self
-            .observed
-            .as_ref()
-            .and_then(|observed| observed.members.get(&id));
+
         let remote = self.remote_agent(id);
-        let report = connection
-            .and_then(|connection| connection.snapshot.as_deref())
-            .filter(|_| remote.is_none());
+        let report = self.report(id).filter(|_| remote.is_none());
         // Prefer the enrolled name, which lists and commands also use.
         let name = record.map(|record| record.name.to_string());
         let version = replicated
@@ -426,8 +411,9 @@ impl GroupOverview {
                 .or_else(|| record.map(|record| record.version.clone()))
                 .unwrap_or_default(),
             health: replicated.map(|replicated| convert::health_to_proto(&replicated.health)),
-            rtt: connection
-                .and_then(|connection| connection.rtt())
+            rtt: self
+                .observed_agent(id)
+                .and_then(AgentObservation::rtt)
                 .map(time::duration),
             outbound_tcp: report
                 .filter(|_| self.tunnel_count(id) > 0)

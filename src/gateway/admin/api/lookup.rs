@@ -42,6 +42,19 @@ impl ScopedApi {
         }
     }
 
+    /// Returns the customer that is to own a new object. A user with customer scope can only create
+    /// objects for that customer, so that is the default.
+    pub(crate) async fn find_new_owner(
+        &self,
+        customer: &str,
+    ) -> Result<Option<CustomerRef>, Problem> {
+        Ok(match (customer, self.store.scope()) {
+            ("", Scope::Customer(own)) => Some(own.clone()),
+            ("", _) => None,
+            (text, _) => Some(self.find_customer(text).await?.into()),
+        })
+    }
+
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
         let id = text.parse().ok();

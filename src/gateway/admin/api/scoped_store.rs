@@ -166,6 +166,12 @@ impl ScopedStore {
         self.store.select_agents(&self.scope)
     }
 
+    /// Lists a group's agents in order of enrollment, including revoked ones.
+    pub(crate) async fn agents_in(&self, group: &GroupRecord) -> Result<Vec<AgentRecord>, Problem> {
+        let agents = self.checked_for_group(group)?.agents();
+        Ok(agents.list_in_group(group.id).await?)
+    }
+
     pub(crate) async fn agent(&self, id: AgentId) -> Result<Option<AgentRecord>> {
         let Some(agent) = self.store.agents().get(id).await? else {
             return Ok(None);

@@ -254,10 +254,7 @@ async fn approve_agent(
     }
     // Reload the record, which another admin may have changed meanwhile.
     let current = api.store.agent(agent.id).await?.unwrap_or(agent);
-    if current.is_revoked() {
-        let message = format!("agent {} has been revoked", current.id);
-        return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
-    }
+    check_not_revoked(&current)?;
     // Approving an agent twice is not an error.
     Ok(ApproveAgentResponse {})
 }
@@ -421,11 +418,16 @@ pub(crate) async fn find_unrevoked_agent(
 ) -> Result<(AgentRecord, GroupRecord), Problem> {
     let agent = api.find_agent(text).await?;
     let group = load_agent_group(api, &agent).await?;
+    check_not_revoked(&agent)?;
+    Ok((agent, group))
+}
+
+fn check_not_revoked(agent: &AgentRecord) -> Result<(), Problem> {
     if agent.is_revoked() {
         let message = format!("agent {} has been revoked", agent.id);
         return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
     }
-    Ok((agent, group))
+    Ok(())
 }
 
 async fn load_agent_group(api: &ScopedApi, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
@@ -495,11 +497,7 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
     let labels = member
         .into_iter()
         .flat_map(|member| &member.attributes.labels);
-    let observed = overview
-        .observed
-        .as_ref()
-        .and_then(|observed| observed.members.get(&agent.id));
-    let report = observed.and_then(|observed| observed.snapshot.as_deref());
+    let report = overview.report(agent.id);
     let address = api.context.registry.agent_address(agent.group, agent.id);
     Agent {
         remote_address: address

@@ -139,12 +139,7 @@ impl Groups for AdminServices {
 }
 
 async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Group, Problem> {
-    let customer = match (params.customer.as_str(), api.store.scope()) {
-        // A user with customer scope can only create groups for that customer.
-        ("", Scope::Customer(own_customer)) => Some(own_customer.clone()),
-        ("", _) => None,
-        (text, _) => Some(api.find_customer(text).await?.into()),
-    };
+    let customer = api.find_new_owner(&params.customer).await?;
     let id = GroupId::from_random(rand::rng().random());
     let name = validate::parse_new_name::<GroupId>(&params.name)?;
     let metadata = MetadataUpdate::new(

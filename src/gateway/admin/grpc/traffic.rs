@@ -111,13 +111,7 @@ impl Traffic for AdminServices {
 }
 
 async fn agent_names_in(api: &ScopedApi, group: &GroupRecord) -> Result<AgentNames, Problem> {
-    Ok(AgentNames::new(
-        &api.store
-            .checked_for_group(group)?
-            .agents()
-            .list_in_group(group.id)
-            .await?,
-    ))
+    Ok(AgentNames::new(&api.store.agents_in(group).await?))
 }
 
 fn local_group_traffic(

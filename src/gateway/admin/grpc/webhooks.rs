@@ -22,8 +22,7 @@ use warren_gateway_config::config::notify::WebhookUrl;
 use warren_identity::SealError;
 use warren_net::sampled;
 use warren_store::{
-    Creator, CustomerRef, DeliveryRecord, DeliveryState, Destination, EventId, Scope,
-    WebhookChange, WebhookRecord,
+    Creator, DeliveryRecord, DeliveryState, Destination, EventId, WebhookChange, WebhookRecord,
     clock::{now_ms, now_s},
 };
 
@@ -143,11 +142,7 @@ async fn create_webhook(
     api: ScopedApi,
     params: CreateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
-    let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope()) {
-        ("", Scope::Customer(own)) => Some(own.clone()),
-        ("", _) => None,
-        (text, _) => Some(api.find_customer(text).await?.into()),
-    };
+    let customer = api.find_new_owner(&params.customer).await?;
     let id = WebhookId::from_random(rand::rng().random());
     let secret = generate_secret(&api, id)?;
     let webhook = WebhookRecord {

@@ -22,12 +22,7 @@ pub(super) async fn recover_group(
 ) -> Result<RecoverGroupResponse, Problem> {
     let started = Instant::now();
     let group = api.find_group(&request.group).await?;
-    let agents = api
-        .store
-        .checked_for_group(&group)?
-        .agents()
-        .list_in_group(group.id)
-        .await?;
+    let agents = api.store.agents_in(&group).await?;
     let handle = api.context.control.group(group.id);
     let is_conclusive = |controller: &GroupController| {
         let evidence = controller.evidence();
