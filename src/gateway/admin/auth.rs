@@ -220,7 +220,7 @@ async fn serve_anonymous(
     tokio::select! {
         response = respond_with_timeout(UNAUTHENTICATED_TIMEOUT, next.run(request)) => response,
         () = ticket.evicted_before(received.0.cancelled()) => {
-            reject(Problem::new(Code::Unavailable, "request_evicted", "too many unauthenticated requests; try again"))
+            reject(Problem::unavailable("request_evicted", "too many unauthenticated requests; try again"))
         }
     }
 }
@@ -290,8 +290,7 @@ async fn authorize(
                 .audit_failed_sign_in("token", "caller token used with the admin API")
                 .await;
             let message = "caller tokens cannot be used with the admin API; use an API token issued to a user";
-            return Err(Problem::new(
-                Code::PermissionDenied,
+            return Err(Problem::permission_denied(
                 "caller_token_not_allowed",
                 message,
             ));
@@ -343,11 +342,7 @@ async fn authorize(
             Err("permission denied"),
         )
         .await;
-    Err(Problem::new(
-        Code::PermissionDenied,
-        "permission_denied",
-        denial,
-    ))
+    Err(Problem::permission_denied("permission_denied", denial))
 }
 
 /// Extracts the token from an `Authorization: Bearer` header value (RFC 6750, section 2.1).

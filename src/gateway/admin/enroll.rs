@@ -403,7 +403,7 @@ impl EnrollmentService {
                     "an admin must approve agent {} before it can replace the group's revoked agents",
                     agent.id
                 );
-                return Err(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message));
+                return Err(Problem::unavailable(AWAITING_APPROVAL, message));
             }
         };
         let bootstrap = epoch > 0;
@@ -710,16 +710,12 @@ fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
 }
 
 fn cloned_error(agent: AgentId) -> Problem {
-    Problem::new(
-        Code::PermissionDenied,
-        "identity_cloned",
-        cloned_identity_message(agent),
-    )
+    Problem::permission_denied("identity_cloned", cloned_identity_message(agent))
 }
 
 fn unknown_agent_error(agent: AgentId) -> Problem {
     let message = format!("agent {agent} is not registered with this gateway");
-    Problem::new(Code::PermissionDenied, "unknown_agent", message)
+    Problem::permission_denied("unknown_agent", message)
 }
 
 fn identity_error(error: IdentityError) -> Problem {
@@ -748,7 +744,7 @@ fn certificate_error(error: CaError) -> Problem {
             );
             let message =
                 "the gateway failed to issue a certificate; see the gateway log for details";
-            Problem::new(Code::Unavailable, "signing_failed", message)
+            Problem::unavailable("signing_failed", message)
         }
     }
 }
@@ -765,7 +761,7 @@ fn rejection_error(rejection: EnrollRejection) -> Problem {
         EnrollRejection::AgentCloned(_) => "identity_cloned",
         EnrollRejection::TooManyPending(_) => "too_many_pending",
     };
-    Problem::new(Code::PermissionDenied, reason, rejection.to_string())
+    Problem::permission_denied(reason, rejection.to_string())
 }
 
 /// The error for an agent that awaits approval. Its code is `Unavailable`, which makes the agent
@@ -775,20 +771,16 @@ fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
         "an admin must approve agent {agent} before it can join group `{}`",
         group.label()
     );
-    Problem::new(Code::Unavailable, AWAITING_APPROVAL, message)
+    Problem::unavailable(AWAITING_APPROVAL, message)
 }
 
 fn swept_error(agent: AgentId) -> Problem {
     let message = format!("ephemeral agent {agent} was removed because it stayed offline");
-    Problem::new(Code::PermissionDenied, "swept", message)
+    Problem::permission_denied("swept", message)
 }
 
 fn revoked_error(agent: AgentId) -> Problem {
-    Problem::new(
-        Code::PermissionDenied,
-        "revoked",
-        format!("agent {agent} has been revoked"),
-    )
+    Problem::permission_denied("revoked", format!("agent {agent} has been revoked"))
 }
 
 fn parse_agent_name(name: &str) -> Result<Name, Problem> {

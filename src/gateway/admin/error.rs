@@ -63,6 +63,18 @@ impl Problem {
         }
     }
 
+    pub(crate) fn failed_precondition(reason: &'static str, message: impl Into<String>) -> Self {
+        Self::new(Code::FailedPrecondition, reason, message)
+    }
+
+    pub(crate) fn permission_denied(reason: &'static str, message: impl Into<String>) -> Self {
+        Self::new(Code::PermissionDenied, reason, message)
+    }
+
+    pub(crate) fn unavailable(reason: &'static str, message: impl Into<String>) -> Self {
+        Self::new(Code::Unavailable, reason, message)
+    }
+
     /// The error for a malformed request.
     pub(crate) fn invalid(message: impl ToString) -> Self {
         Self::new(Code::InvalidArgument, "invalid", message.to_string())
@@ -71,9 +83,14 @@ impl Problem {
     /// The error for an invalid request field at `path`.
     pub(crate) fn invalid_field(path: &str, message: impl std::fmt::Display) -> Self {
         let path = truncate(path, MAX_FIELD_PATH_BYTES);
+        Self::invalid(format!("{path}: {message}")).with_field(&path)
+    }
+
+    /// Names the request field that the error is about, without changing the message.
+    pub(crate) fn with_field(self, field: &str) -> Self {
         Self {
-            field: Some(path.as_ref().into()),
-            ..Self::invalid(format!("{path}: {message}"))
+            field: Some(field.into()),
+            ..self
         }
     }
 
@@ -104,10 +121,7 @@ impl Problem {
 
     pub(crate) fn resource_exists(name: &str) -> Self {
         let message = format!("resource `{name}` already exists");
-        Self {
-            field: Some("name".into()),
-            ..Self::new(Code::AlreadyExists, "resource_exists", message)
-        }
+        Self::new(Code::AlreadyExists, "resource_exists", message).with_field("name")
     }
 
     pub(crate) fn not_found(kind: &'static str, name: &str) -> Self {
@@ -158,11 +172,8 @@ impl From<StoreError> for Problem {
         let reason_for = |kind: &str, suffix: &str| format!("{}_{suffix}", kind.replace(' ', "_"));
         match error {
             StoreError::AlreadyExists { what: kind, .. } => {
-                let field = Some("name".into());
-                Self {
-                    field,
-                    ..Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message)
-                }
+                Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message)
+                    .with_field("name")
             }
             StoreError::ExternalIdInUse { .. } => Self {
                 code: Code::AlreadyExists,
@@ -172,25 +183,23 @@ impl From<StoreError> for Problem {
             StoreError::QuotaExceeded(error) => error.into(),
             StoreError::NotFound { what: kind, name } => Self::not_found(kind, &name),
             StoreError::CustomerInUse { .. } => {
-                Self::new(Code::FailedPrecondition, "customer_in_use", message)
+                Self::failed_precondition("customer_in_use", message)
             }
             StoreError::TooManyWebhooks { .. } => {
-                Self::new(Code::FailedPrecondition, "too_many_webhooks", message)
+                Self::failed_precondition("too_many_webhooks", message)
             }
             StoreError::TokenRevoked => Self::invalid_field("token", message),
-            StoreError::LastAdmin { .. } => {
-                Self::new(Code::FailedPrecondition, "last_admin", message)
-            }
+            StoreError::LastAdmin { .. } => Self::failed_precondition("last_admin", message),
             failed if failed.is_read_only() => {
                 sampled!(error, error = error_chain(&failed), "store is read-only");
                 let message = "the gateway's database is read-only or its disk is full; free disk space or \
                                make the database writable, then try again (sessions are not affected)";
-                Self::new(Code::Unavailable, "store_read_only", message)
+                Self::unavailable("store_read_only", message)
             }
             failed @ StoreError::Unavailable { .. } => {
                 sampled!(error, error = error_chain(&failed), "store unavailable");
                 let message = "the gateway's database is unavailable; try again later (open sessions are not affected)";
-                Self::new(Code::Unavailable, "store_unavailable", message)
+                Self::unavailable("store_unavailable", message)
             }
             failed @ (StoreError::Database { .. }
             | StoreError::Corrupt { .. }
@@ -206,7 +215,7 @@ impl From<StoreError> for Problem {
                 );
                 let message =
                     "the gateway's database returned an error; see the gateway log for details";
-                Self::new(Code::Unavailable, "store_failed", message)
+                Self::unavailable("store_failed", message)
             }
         }
     }

@@ -41,8 +41,5 @@ pub(crate) fn check_access_choice(
         "the resource would accept connections on {} without authentication; {ACCESS_ADVICE}",
         host(&after)
     );
-    Err(Problem {
-        field: Some("callers".into()),
-        ..Problem::new(Code::InvalidArgument, "access_required", message)
-    })
+    Err(Problem::new(Code::InvalidArgument, "access_required", message).with_field("callers"))
 }

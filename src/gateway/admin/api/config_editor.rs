@@ -256,11 +256,7 @@ pub(crate) fn check_listen_allowed(
         "listen: {denied} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
         allowed.join(", ")
     );
-    Err(Problem::new(
-        Code::PermissionDenied,
-        "listen_denied",
-        message,
-    ))
+    Err(Problem::permission_denied("listen_denied", message))
 }
 
 impl From<CommitError> for Problem {

@@ -6,7 +6,6 @@ use std::{
 };
 
 use tokio::task::yield_now;
-use tonic::Code;
 use warren_api::{
     convert, time,
     v1::{
@@ -120,7 +119,7 @@ impl ScopedApi {
         }
         let label = group.label();
         let message = format!("group `{label}` has no agents yet; enroll an agent first");
-        Problem::new(Code::FailedPrecondition, NO_AGENTS, message)
+        Problem::failed_precondition(NO_AGENTS, message)
     }
 
     /// Returns the group's config and members, as far as this gateway knows them.

@@ -65,11 +65,7 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         .await?
     {
         let message = "this token belongs to a console session; sign in with an API token";
-        return Err(Problem::new(
-            Code::PermissionDenied,
-            "permission_denied",
-            message,
-        ));
+        return Err(Problem::permission_denied("permission_denied", message));
     }
     let audit = state.audit_user_action(
         &user,

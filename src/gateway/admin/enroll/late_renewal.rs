@@ -7,7 +7,6 @@
 
 use std::net::SocketAddr;
 
-use tonic::Code;
 use warren_api::v1::RenewRequest;
 use warren_core::{
     group::{instance::AgentInstance, timing::Timing},
@@ -57,11 +56,7 @@ impl EnrollmentService {
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         if certificate.key_hash != request.key_hash() {
             let message = "the certificate signing request is not for the certificate's key";
-            return Err(Problem::new(
-                Code::PermissionDenied,
-                "key_mismatch",
-                message,
-            ));
+            return Err(Problem::permission_denied("key_mismatch", message));
         }
         let agent = match self.store.agents().get(claimed.agent).await? {
             Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
@@ -150,7 +145,7 @@ impl EnrollmentService {
             agent.id,
             display_duration(self.certificate_grace_period)
         );
-        Ok(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message))
+        Ok(Problem::unavailable(AWAITING_APPROVAL, message))
     }
 
     /// Rebuilds the record of a forgotten agent from its genuine certificate, and its group's if
@@ -234,11 +229,7 @@ impl EnrollmentService {
                     "cannot recreate the agent's group, because {what} `{name}` was deleted or a new one has its \
                      name; delete the new one, or enroll the agent again"
                 );
-                return Err(Problem::new(
-                    Code::PermissionDenied,
-                    "unknown_group",
-                    message,
-                ));
+                return Err(Problem::permission_denied("unknown_group", message));
             }
             Err(error) => return Err(error.into()),
         }

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
-use tonic::Code;
 use tracing::warn;
 use warren_core::{
     id::GroupId,
@@ -187,14 +186,9 @@ impl ServiceAccountVerifier {
         self.audit(token, text, &rejection, from).await;
         if is_local.is_none() && rejection == PodRejection::UnknownCluster {
             let message = "the gateway cannot verify ServiceAccount tokens now; see the gateway log for details";
-            return Err(Problem::new(
-                Code::Unavailable,
-                "cluster_keys_unavailable",
-                message,
-            ));
+            return Err(Problem::unavailable("cluster_keys_unavailable", message));
         }
-        Err(Problem::new(
-            Code::PermissionDenied,
+        Err(Problem::permission_denied(
             rejection.reason(),
             rejection.to_string(),
         ))

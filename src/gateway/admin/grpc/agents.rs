@@ -379,11 +379,7 @@ async fn ensure_not_last_available(
         "agent `{}` ({}) is the last available agent in its group; without it, new sessions would fail",
         agent.name, agent.id
     );
-    Err(Problem::new(
-        Code::FailedPrecondition,
-        "last_healthy_agent",
-        message,
-    ))
+    Err(Problem::failed_precondition("last_healthy_agent", message))
 }
 
 async fn change_settings(
@@ -425,7 +421,7 @@ pub(crate) async fn find_unrevoked_agent(
 fn check_not_revoked(agent: &AgentRecord) -> Result<(), Problem> {
     if agent.is_revoked() {
         let message = format!("agent {} has been revoked", agent.id);
-        return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
+        return Err(Problem::failed_precondition("revoked", message));
     }
     Ok(())
 }
@@ -463,11 +459,7 @@ fn check_not_last_member(
         let message = format!(
             "{agent} is the last healthy agent in the group, so new sessions would fail without it"
         );
-        return Err(Problem::new(
-            Code::FailedPrecondition,
-            "last_healthy_agent",
-            message,
-        ));
+        return Err(Problem::failed_precondition("last_healthy_agent", message));
     }
     let reaches = |id, resource: &Name| {
         table.selects(id, resource) && table.resource_status(id, resource) != HealthState::Down
@@ -483,8 +475,7 @@ fn check_not_last_member(
     let message = format!(
         "{agent} is the only agent that can serve resource `{resource}`, so new sessions to that resource would fail without it"
     );
-    Err(Problem::new(
-        Code::FailedPrecondition,
+    Err(Problem::failed_precondition(
         "last_agent_for_resource",
         message,
     ))

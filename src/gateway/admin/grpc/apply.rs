@@ -108,10 +108,7 @@ pub(crate) async fn run(
             groups,
         },
         mut held,
-    ) = planned.map_err(|error| Problem {
-        field: Some("document".into()),
-        ..Problem::invalid(error)
-    })?;
+    ) = planned.map_err(|error| Problem::invalid(error).with_field("document"))?;
     for claim in &ports {
         free_port_of_another_group(state, user, &current, claim).await?;
     }

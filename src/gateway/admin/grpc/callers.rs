@@ -510,7 +510,7 @@ fn caller_to_proto(
 pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem> {
     let token = token.to_owned();
     let derived = run_blocking(move || ScramVerifier::from_token(&token).to_base64()).await;
-    derived.map_err(|_| Problem::new(Code::Unavailable, "stopping", "gateway is shutting down"))
+    derived.map_err(|_| Problem::unavailable("stopping", "gateway is shutting down"))
 }
 
 /// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means

@@ -69,10 +69,8 @@ impl Config for AdminServices {
                     GroupDocument::parse("config", &text)
                 })
                 .await?;
-            let document = parsed.map_err(|error| Problem {
-                field: Some("document".into()),
-                ..Problem::invalid(error)
-            })?;
+            let document =
+                parsed.map_err(|error| Problem::invalid(error).with_field("document"))?;
             let ingress = &api.context.config.ingress;
             let changes = |config: &SignedConfig| match find_exposed_resources(
                 config,

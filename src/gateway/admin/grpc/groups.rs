@@ -1,7 +1,7 @@
 //! The `Groups` service: manages groups and reports their status.
 
 use rand::Rng;
-use tonic::{Code, Request, Response};
+use tonic::{Request, Response};
 use warren_api::v1::{
     CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest,
     GetGroupStatusRequest, Group, GroupStatus, ListGroupsRequest, ListGroupsResponse,
@@ -202,11 +202,7 @@ pub(super) async fn delete_group(
             "group `{}` still has agents ({active_agents}); deleting the group would permanently revoke its agents",
             group.name
         );
-        return Err(Problem::new(
-            Code::FailedPrecondition,
-            "group_has_agents",
-            message,
-        ));
+        return Err(Problem::failed_precondition("group_has_agents", message));
     }
     // Update the store first. From then on the group's agents are rejected, even if this process
     // dies.

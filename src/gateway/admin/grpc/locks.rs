@@ -138,11 +138,7 @@ async fn delete_locks(
             "permission denied: {kind} `{}` was locked by `{}`, who has a wider scope",
             request.target, wider.created_by
         );
-        return Err(Problem::new(
-            Code::PermissionDenied,
-            "permission_denied",
-            message,
-        ));
+        return Err(Problem::permission_denied("permission_denied", message));
     }
     let store = api.store.checked_for_scope(api.store.scope())?;
     store

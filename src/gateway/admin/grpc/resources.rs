@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
-use tonic::{Code, Request, Response};
+use tonic::{Request, Response};
 use tracing::error;
 use warren_api::{
     convert,
@@ -334,11 +334,7 @@ fn updated_resource(
             "this update would allow connections to resource `{name}` without a token; \
              set `callers` to `token` to require a token, or to `open` to confirm the change"
         );
-        return Err(Problem::new(
-            Code::FailedPrecondition,
-            "would_remove_auth",
-            message,
-        ));
+        return Err(Problem::failed_precondition("would_remove_auth", message));
     }
     let named = parse_listen(request.listen(), ingress)?;
     let listen = named.unwrap_or_else(|| config.kept_address(name, &resource));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tonic::{Code, Request, Response};
+use tonic::{Request, Response};
 use warren_api::{
     convert::secret_policy_to_proto,
     time,
@@ -93,8 +93,7 @@ async fn delete_secret(
     retire_current_value(&api, &group, &name, None).await?;
     let changes = |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
         true => Ok(vec![Setting::Secret(name.clone(), None)]),
-        false => Err(Problem::new(
-            Code::FailedPrecondition,
+        false => Err(Problem::failed_precondition(
             "unknown_secret",
             format!("secret `{name}` not found"),
         )),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::task::yield_now;
-use tonic::{Code, Request, Response};
+use tonic::{Request, Response};
 use warren_api::v1::{
     BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, GetSessionRequest,
     ListSessionsRequest, ListSessionsResponse, Session, TerminateSessionRequest,
@@ -173,11 +173,7 @@ impl Sessions for AdminServices {
                         params.id,
                         local.outcome.as_str()
                     );
-                    return Err(Problem::new(
-                        Code::FailedPrecondition,
-                        "session_ended",
-                        message,
-                    ));
+                    return Err(Problem::failed_precondition("session_ended", message));
                 }
                 if api
                     .context

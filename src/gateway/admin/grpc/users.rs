@@ -190,7 +190,7 @@ async fn renew_user(
             "user `{}` signs in with SSO and has no API token to renew",
             user.label()
         );
-        return Err(Problem::new(Code::FailedPrecondition, "sso_user", message));
+        return Err(Problem::failed_precondition("sso_user", message));
     }
     api.audit.record_old_value(format_args!(
         "token {}",

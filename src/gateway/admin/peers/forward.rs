@@ -28,7 +28,6 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use tokio::time::timeout;
-use tonic::Code;
 use tracing::{debug, info};
 use warren_api::v1::{GetAgentRequest, GetGroupStatusRequest};
 use warren_core::id::{AgentId, GatewayId, GroupId};
@@ -290,7 +289,7 @@ pub(crate) fn reason_code(response: &Response) -> Option<&str> {
 
 fn no_agent_error() -> Problem {
     let message = "none of the group's agents are connected to this gateway";
-    Problem::new(Code::Unavailable, NO_AGENT_AVAILABLE, message)
+    Problem::unavailable(NO_AGENT_AVAILABLE, message)
 }
 
 fn lost_response_error(gateway: GatewayId, cause: &str) -> Problem {
@@ -299,7 +298,7 @@ fn lost_response_error(gateway: GatewayId, cause: &str) -> Problem {
     );
     Problem {
         maybe_applied: true,
-        ..Problem::new(Code::Unavailable, "unreachable", message)
+        ..Problem::unavailable("unreachable", message)
     }
 }
 

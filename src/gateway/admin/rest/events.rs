@@ -163,8 +163,7 @@ impl StreamPoller {
     /// resume before the first event.
     async fn start_lifecycle_watch(&self, cursor: &mut LifecycleCursor) -> Result<(), Problem> {
         let unavailable = || {
-            Problem::new(
-                Code::Unavailable,
+            Problem::unavailable(
                 "store_unavailable",
                 "failed to read lifecycle events; try again later",
             )

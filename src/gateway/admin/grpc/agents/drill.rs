@@ -57,7 +57,7 @@ pub(crate) async fn run_drill(
             .map_err(|other| {
                 let message =
                     format!("a drill is already running on agent {other}; wait for it to finish");
-                Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
+                Problem::failed_precondition("drill_in_progress", message)
             })?;
     }
     let request = DrillAgentRequest {
@@ -110,11 +110,7 @@ fn ensure_sessions_can_resume(
         "open sessions would fail if an agent were disconnected for more than {}s; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
         max_duration.as_secs()
     );
-    Err(Problem::new(
-        Code::FailedPrecondition,
-        "active_sessions",
-        message,
-    ))
+    Err(Problem::failed_precondition("active_sessions", message))
 }
 
 /// Rejects a drill that would make any resource unreachable.
@@ -131,19 +127,9 @@ async fn ensure_failover_exists(
             agent.id,
             overview.agent_status(agent).json_name()
         );
-        return Err(Problem::new(
-            Code::FailedPrecondition,
-            "not_serving",
-            message,
-        ));
+        return Err(Problem::failed_precondition("not_serving", message));
     }
-    let reject = |message| {
-        Err(Problem::new(
-            Code::FailedPrecondition,
-            "no_failover_agent",
-            message,
-        ))
-    };
+    let reject = |message| Err(Problem::failed_precondition("no_failover_agent", message));
     let other_agents = overview
         .agents
         .iter()

@@ -31,15 +31,13 @@ pub(crate) async fn fetch_agent_log(
         runtime::fetch_agent_log(&api.context.registry, agent.group, agent.id, request).await;
     let Some(response) = response else {
         let message = format!("agent `{}` is not connected to this gateway", agent.name);
-        return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
+        return Err(Problem::unavailable("no_tunnel", message));
     };
     let response = response.map_err(|status| match status.code() {
-        Code::PermissionDenied => Problem::new(
-            Code::PermissionDenied,
-            "remote_logs_disabled",
-            status.message(),
-        ),
-        _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
+        Code::PermissionDenied => {
+            Problem::permission_denied("remote_logs_disabled", status.message())
+        }
+        _ => Problem::unavailable("unreachable", status.message()),
     })?;
     let lines = response.lines.iter().take(limit as usize);
     let lines = lines.map(|line| truncate(line, MAX_LINE_BYTES).into_owned());

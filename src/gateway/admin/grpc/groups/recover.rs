@@ -35,11 +35,7 @@ pub(super) async fn recover_group(
     let seed = evidence.admin_seed(find_preferred(&request.agent, &agents, &evidence)?)?;
     if !evidence.is_complete {
         let message = "another gateway has not said which of the group's agents it can reach; try again shortly";
-        return Err(Problem::new(
-            Code::Unavailable,
-            "gateway_not_responding",
-            message,
-        ));
+        return Err(Problem::unavailable("gateway_not_responding", message));
     }
     let installed = handle.read(GroupController::installed_revision);
     let members = agents
@@ -63,7 +59,7 @@ pub(super) async fn recover_group(
     let granted = handle.grant(seed, GrantReason::Admin, &evidence).await;
     let Some(grant) = granted.map_err(|error| Problem::from(error).after_possible_change())? else {
         let message = "the group changed while its recovery was being prepared; try again shortly";
-        return Err(Problem::new(Code::Unavailable, "recovering", message));
+        return Err(Problem::unavailable("recovering", message));
     };
     api.audit
         .record_old_value(format_args!("epoch {}", plan.epoch));
@@ -141,6 +137,6 @@ impl From<RecoveryRefused> for Problem {
             RecoveryRefused::HasQuorum => "has_quorum",
             RecoveryRefused::NoSurvivor | RecoveryRefused::NotEligible(_) => "no_survivor",
         };
-        Self::new(Code::FailedPrecondition, reason, refused.to_string())
+        Self::failed_precondition(reason, refused.to_string())
     }
 }

@@ -2,7 +2,6 @@
 
 use std::{cmp::Reverse, iter, mem};
 
-use tonic::Code;
 use warren_api::{
     time,
     v1::{ListSessionsResponse, Session},
@@ -69,7 +68,7 @@ pub(super) fn session_not_found_error(id: &str, failures: &PeerFailures) -> Prob
         "session `{id}` was not found, but some gateways could not be queried ({})",
         unreachable.join(", ")
     );
-    Problem::new(Code::Unavailable, "unreachable", message)
+    Problem::unavailable("unreachable", message)
 }
 
 #[cfg(test)]
