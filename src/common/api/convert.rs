@@ -65,6 +65,16 @@ pub enum ConvertError {
     TooLong { what: &'static str, max: usize },
 }
 
+/// Encodes a string field that is empty if there is no value.
+pub fn string_or_empty(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+/// Encodes a repeated string field.
+pub fn to_strings(values: impl IntoIterator<Item: ToString>) -> Vec<String> {
+    values.into_iter().map(|value| value.to_string()).collect()
+}
+
 /// Parses an agent ID. The empty string is `None`.
 ///
 /// # Errors

@@ -15,12 +15,15 @@ use parking_lot::Mutex;
 use rand::Rng;
 use tonic::{Code, Request, Response};
 use tracing::{debug, info, warn};
-use warren_api::v1::{
-    ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest,
-    EnrollResponse, GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest,
-    RenewResponse,
-    discover_response::Peer,
-    enrollment_server::{Enrollment, EnrollmentServer},
+use warren_api::{
+    convert::to_strings,
+    v1::{
+        ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest,
+        EnrollResponse, GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest,
+        RenewResponse,
+        discover_response::Peer,
+        enrollment_server::{Enrollment, EnrollmentServer},
+    },
 };
 use warren_control::runtime::{Control, FirstJoin};
 use warren_core::{
@@ -437,7 +440,7 @@ impl EnrollmentService {
             peers: peers.collect(),
             epoch,
             signers: vec![self.token_key.public_key().to_vec().into()],
-            log_holders: log_holders.iter().map(ToString::to_string).collect(),
+            log_holders: to_strings(&log_holders),
         })
     }
 

@@ -25,7 +25,7 @@ use super::{
     self as convert, ConvertError, config_version_from_proto, config_version_to_proto,
     health_from_proto, health_to_proto, parse_optional_agent_id,
     raft_report::{raft_report_from_proto, raft_report_to_proto},
-    role_from_proto, role_to_proto, usage_from_proto,
+    role_from_proto, role_to_proto, string_or_empty, to_strings, usage_from_proto,
 };
 use crate::v1;
 
@@ -128,12 +128,8 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         config: Some(config_version_to_proto(state.signed_config.version())),
         replicated_config: Some(config_version_to_proto(view.replicated_config.version())),
         feature_level: state.level.number(),
-        signed_voters: view
-            .known_voters
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-        leader: view.leader.map(|id| id.to_string()).unwrap_or_default(),
+        signed_voters: string_or_empty(view.known_voters.as_ref()),
+        leader: string_or_empty(view.leader),
         term: view.term,
         quorum: view.quorum,
         applied: view.applied,
@@ -144,12 +140,8 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         health: health.take(MAX_HEALTH_ENTRIES).collect(),
         self_: Some(own),
         reachability: Some(v1::Reachability {
-            reachable_peers: view
-                .reachable_peers
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            exited_peers: view.exited_peers.iter().map(ToString::to_string).collect(),
+            reachable_peers: to_strings(&view.reachable_peers),
+            exited_peers: to_strings(&view.exited_peers),
         }),
     }
 }
@@ -349,7 +341,7 @@ fn bound_self_report(report: &mut v1::SelfReport) {
 fn member_with_attributes(attributes: &AgentAttributes) -> v1::Member {
     let declared = attributes.quick_start.as_ref();
     v1::Member {
-        labels: attributes.labels.iter().map(ToString::to_string).collect(),
+        labels: to_strings(&attributes.labels),
         quick_start_resource: declared
             .map(|declared| declared.resource.to_string())
             .unwrap_or_default(),

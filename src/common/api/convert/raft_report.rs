@@ -2,7 +2,7 @@
 
 use warren_core::group::epoch_grant::RaftReport;
 
-use super::ConvertError;
+use super::{ConvertError, string_or_empty, to_strings};
 use crate::v1;
 
 /// Maximum number of voters read from a report. No group has this many.
@@ -13,13 +13,9 @@ pub(super) fn raft_report_to_proto(report: &RaftReport) -> v1::RaftReport {
         log_id: report.log_id,
         last_log_term: report.last_log_term,
         last_log_index: report.last_log_index,
-        voters: report.voters.iter().map(ToString::to_string).collect(),
+        voters: to_strings(&report.voters),
         failed: report.failed,
-        grant: report
-            .grant
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        grant: string_or_empty(report.grant.as_ref()),
     }
 }
 

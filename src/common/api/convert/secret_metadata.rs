@@ -2,13 +2,11 @@
 
 use warren_core::secret_policy::SecretPolicy;
 
+use super::{string_or_empty, to_strings};
 use crate::v1;
 
 /// Describes a policy for display. CA certificates are only counted.
 pub fn secret_policy_to_proto(policy: &SecretPolicy) -> v1::SecretPolicy {
-    fn to_strings<T: ToString>(items: &[T]) -> Vec<String> {
-        items.iter().map(ToString::to_string).collect()
-    }
     let certificates = policy
         .server_ca
         .as_deref()
@@ -17,15 +15,8 @@ pub fn secret_policy_to_proto(policy: &SecretPolicy) -> v1::SecretPolicy {
         servers: to_strings(&policy.servers),
         uses: to_strings(&policy.uses),
         virtual_hosts: to_strings(&policy.virtual_hosts),
-        token_url: policy
-            .token_url
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-        min_tls: policy
-            .min_tls
-            .map(|mode| mode.to_string())
-            .unwrap_or_default(),
+        token_url: string_or_empty(policy.token_url.as_ref()),
+        min_tls: string_or_empty(policy.min_tls),
         server_ca_count: u32::try_from(certificates).unwrap_or(u32::MAX),
         server_pins: to_strings(&policy.server_pins),
         allow_weak_auth: policy.allow_weak_auth,

@@ -3,7 +3,8 @@
 use tonic::{Code, Request, Response};
 use tracing::info;
 use warren_api::{
-    convert, time,
+    convert::{self, string_or_empty},
+    time,
     v1::{
         Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse,
         ClearAgentCloneRequest, ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse,
@@ -491,9 +492,7 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
     let report = overview.report(agent.id);
     let address = api.context.registry.agent_address(agent.group, agent.id);
     Agent {
-        remote_address: address
-            .map(|address| address.to_string())
-            .unwrap_or_default(),
+        remote_address: string_or_empty(address),
         platform: report
             .map(|report| report.self_report.platform.clone())
             .unwrap_or_default(),

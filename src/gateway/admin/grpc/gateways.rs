@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use tonic::{Request, Response};
 use warren_api::{
-    convert, time,
+    convert::{self, string_or_empty},
+    time,
     v1::{
         Gateway, GatewayState, ListGatewaysRequest, ListGatewaysResponse, gateways_server::Gateways,
     },
@@ -58,7 +59,7 @@ fn describe_own_gateway(api: &ScopedApi) -> Gateway {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     Gateway {
         id: api.context.gateway.to_string(),
-        url: url.map(ToString::to_string).unwrap_or_default(),
+        url: string_or_empty(url),
         address: address.or(url).map(ToString::to_string).unwrap_or_default(),
         version: warren_core::release::version().to_owned(),
         state: GatewayState::Online.into(),

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tonic::{Request, Response};
 use tracing::error;
 use warren_api::{
-    convert,
+    convert::{self, to_strings},
     v1::{
         self, Auth, ChangeResponse, DeleteResourceRequest, GetResourceRequest,
         ListResourcesRequest, ListResourcesResponse, TestResourceRequest, TestResourceResponse,
@@ -442,7 +442,7 @@ pub(crate) fn resource_to_proto(
         healthy_agents: count_u32(&healthy),
         total_agents: count_u32(&members),
         pending_agents: count_u32(&pending),
-        selected_agent_ids: members.iter().map(ToString::to_string).collect(),
+        selected_agent_ids: to_strings(&members),
         host: host
             .map(|(host, port)| format_address(&host, port))
             .unwrap_or_default(),

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use tonic::{Request, Response};
 use warren_api::{
+    convert::string_or_empty,
     time,
     v1::{
         CurrentTraffic, GetCurrentTrafficRequest, GetGroupTrafficRequest, GetOverviewRequest,
@@ -190,7 +191,7 @@ fn local_current_traffic(
         edges.extend(history.edges().map(|(key, current)| TrafficEdge {
             gateway: gateway.clone(),
             group: group.label.to_string(),
-            agent_id: key.agent.map(|id| id.to_string()).unwrap_or_default(),
+            agent_id: string_or_empty(key.agent),
             agent_name: key.agent.map(|id| names.get(id)).unwrap_or_default(),
             resource: key.resource.to_string(),
             rates: Some(convert::rates(current, window_s)),

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::SystemTime};
 
 use warren_api::{
+    convert::string_or_empty,
     time,
     v1::{Attempt, Candidate, Session},
 };
@@ -33,14 +34,8 @@ impl GatewayHandles {
             group: group.map_or_else(|| record.group.to_string(), ToString::to_string),
             resource: record.resource.to_string(),
             caller_address: record.caller.to_string(),
-            caller_name: record
-                .caller_name
-                .map(|name| name.to_string())
-                .unwrap_or_default(),
-            agent_id: record
-                .member
-                .map(|member| member.to_string())
-                .unwrap_or_default(),
+            caller_name: string_or_empty(record.caller_name),
+            agent_id: string_or_empty(record.member),
             agent_name: record.member_name,
             targets: record.targets.to_vec(),
             start_time: to_timestamp(record.opened),

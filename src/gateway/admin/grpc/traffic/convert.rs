@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use warren_api::{
+    convert::string_or_empty,
     time,
     v1::{self, MarkerKind, TrafficRange, TrafficRates},
 };
@@ -176,11 +177,7 @@ pub(super) fn failure(
             .map(|group| group.label.to_string())
             .unwrap_or_default(),
         group_id: group.map(|group| group.id.to_string()).unwrap_or_default(),
-        resource: failure
-            .resource
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        resource: string_or_empty(failure.resource.as_ref()),
         reason: failure.reason.clone(),
         message: failure.message.clone(),
         count: failure.count,
