@@ -190,3 +190,10 @@ pub fn health_from_proto(health: Option<&v1::Health>) -> Result<HealthRecord, Co
         password: None,
     })
 }
+
+/// Keeps the valid ones of the first `max` items of an agent's list, and frees the rest's memory.
+fn bound_list<T>(list: &mut Vec<T>, max: usize, is_valid: impl Fn(&T) -> bool) {
+    list.truncate(max);
+    list.retain(is_valid);
+    list.shrink_to_fit();
+}

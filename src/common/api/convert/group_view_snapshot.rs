@@ -22,7 +22,7 @@ use warren_core::{
 };
 
 use super::{
-    self as convert, ConvertError, config_version_from_proto, config_version_to_proto,
+    self as convert, ConvertError, bound_list, config_version_from_proto, config_version_to_proto,
     health_from_proto, health_to_proto, parse_optional_agent_id,
     raft_report::{raft_report_from_proto, raft_report_to_proto},
     role_from_proto, role_to_proto, string_or_empty, to_strings, usage_from_proto,
@@ -273,12 +273,14 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
 /// Drops the conditions and targets that are unknown or exceed the limits.
 fn bound_self_report(report: &mut v1::SelfReport) {
     let is_name = |name: &str| name.parse::<Name>().is_ok();
+    let is_resource_code = |code: &str| {
+        ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
+    };
     let conditions = convert::reported_conditions_from_proto(&report.conditions);
     report.conditions = convert::reported_conditions_to_proto(&conditions);
-    report.resource_conditions.retain(|name, code| {
-        ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
-            && is_name(name)
-    });
+    report
+        .resource_conditions
+        .retain(|name, code| is_resource_code(code) && is_name(name));
     report.resource_conditions = report
         .resource_conditions
         .drain()
@@ -297,25 +299,17 @@ fn bound_self_report(report: &mut v1::SelfReport) {
     if report.site_key.len() > MAX_FIELD_LEN {
         report.site_key = String::new();
     }
-    report.gateway_urls.truncate(MAX_GATEWAY_URLS);
-    report.gateway_urls.retain(|url| {
+    bound_list(&mut report.gateway_urls, MAX_GATEWAY_URLS, |url| {
         url.len() <= MAX_FIELD_LEN && url.bytes().all(|byte| byte.is_ascii_graphic())
     });
-    report.gateway_urls.shrink_to_fit();
-    report.relayed_peers.truncate(MAX_MEMBERS);
-    report
-        .relayed_peers
-        .retain(|peer| peer.parse::<AgentId>().is_ok());
-    report.relayed_peers.shrink_to_fit();
-    report.busy_targets.truncate(MAX_RESOURCES);
-    report
-        .busy_targets
-        .retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource));
-    report.busy_targets.shrink_to_fit();
-    report.failing_targets.truncate(MAX_RESOURCES);
-    report.failing_targets.retain(|failing| {
-        ConditionKind::from_code(&failing.code)
-            .is_some_and(|kind| kind.scope() == ConditionScope::Resource)
+    bound_list(&mut report.relayed_peers, MAX_MEMBERS, |peer| {
+        peer.parse::<AgentId>().is_ok()
+    });
+    bound_list(&mut report.busy_targets, MAX_RESOURCES, |busy| {
+        busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource)
+    });
+    bound_list(&mut report.failing_targets, MAX_RESOURCES, |failing| {
+        is_resource_code(&failing.code)
             && failing.target.len() <= MAX_FIELD_LEN
             && is_name(&failing.resource)
     });
@@ -323,9 +317,7 @@ fn bound_self_report(report: &mut v1::SelfReport) {
         .failing_targets
         .iter_mut()
         .for_each(|failing| truncate_message(&mut failing.message));
-    report.failing_targets.shrink_to_fit();
-    report.resolved_targets.truncate(MAX_RESOURCES);
-    report.resolved_targets.retain(|resolved| {
+    bound_list(&mut report.resolved_targets, MAX_RESOURCES, |resolved| {
         resolved.target.len() <= MAX_FIELD_LEN
             && resolved.addresses.len() <= warren_core::net::destination::MAX_ADDRESSES
             && resolved
@@ -333,7 +325,6 @@ fn bound_self_report(report: &mut v1::SelfReport) {
                 .iter()
                 .all(|address| address.parse::<std::net::IpAddr>().is_ok())
     });
-    report.resolved_targets.shrink_to_fit();
     super::tcp_stats::bound_tcp_stats(&mut report.tcp_stats);
 }
 

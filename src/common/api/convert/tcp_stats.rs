@@ -2,6 +2,7 @@
 
 use warren_core::net::tcp_stats::TunnelTcpStats;
 
+use super::bound_list;
 use crate::{time, v1};
 
 /// Maximum number of tunnels in an agent's report.
@@ -28,13 +29,11 @@ pub(super) fn bound_tcp_stats(all: &mut Vec<v1::TcpStats>) {
     let is_rtt = |rtt: prost_types::Duration| {
         (0..3_600).contains(&rtt.seconds) && (0..1_000_000_000).contains(&rtt.nanos)
     };
-    all.truncate(MAX_REPORTED_TUNNELS);
-    all.retain(|stats| {
+    bound_list(all, MAX_REPORTED_TUNNELS, |stats| {
         is_name(&stats.tunnel)
             && is_name(&stats.congestion_control)
             && stats.rtt.is_some_and(is_rtt)
     });
-    all.shrink_to_fit();
 }
 
 #[cfg(test)]
