@@ -12,7 +12,6 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rand::Rng;
 use tonic::{Code, Request, Response};
 use tracing::{debug, info, warn};
 use warren_api::{
@@ -694,10 +693,10 @@ fn describe_new_agent(
     group: GroupId,
 ) -> Result<NewAgent, Problem> {
     Ok(NewAgent {
-        id: AgentId::from_random(rand::rng().random()),
+        id: AgentId::from_random(rand::random()),
         group,
         name: parse_agent_name(&params.name)?,
-        version: truncate_utf8(params.version.clone(), MAX_VERSION_BYTES),
+        version: truncate_utf8(&params.version, MAX_VERSION_BYTES).to_owned(),
         key_hash: request.key_hash(),
     })
 }
@@ -802,19 +801,14 @@ fn check_peer_address(address: &str) -> Result<(), Problem> {
     {
         return Ok(());
     }
-    let address = truncate_utf8(address.to_owned(), 80);
+    let address = truncate_utf8(address, 80);
     Err(Problem::invalid(format!(
         "invalid peer address `{address}`: expected HOST:PORT"
     )))
 }
 
-fn truncate_utf8(mut text: String, max_bytes: usize) -> String {
-    let end = (0..=max_bytes.min(text.len()))
-        .rev()
-        .find(|&end| text.is_char_boundary(end))
-        .unwrap_or_default();
-    text.truncate(end);
-    text
+fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(max_bytes)]
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {

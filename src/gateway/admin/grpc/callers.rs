@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, slice, time::Duration};
 
-use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::{
     time,
@@ -132,7 +131,7 @@ async fn create_caller(
     let created_s = now_s();
     let scram_verifier = Some(derive_scram_verifier(&token).await?);
     let caller = CallerRecord {
-        id: CallerId::from_random(rand::rng().random()),
+        id: CallerId::from_random(rand::random()),
         name: validate::parse_field("name", &params.name)?,
         scope,
         allow,

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
 use tonic::{Request, Response};
 use warren_api::{
     time,
@@ -105,7 +104,7 @@ async fn create_customer(
     api: ScopedApi,
     params: CreateCustomerRequest,
 ) -> Result<Customer, Problem> {
-    let id = CustomerId::from_random(rand::rng().random());
+    let id = CustomerId::from_random(rand::random());
     let name = validate::parse_new_name::<CustomerId>(&params.name)?;
     let metadata = MetadataUpdate::new(
         Some(&params.display_name),

@@ -1,6 +1,5 @@
 //! The `Groups` service: manages groups and reports their status.
 
-use rand::Rng;
 use tonic::{Request, Response};
 use warren_api::v1::{
     CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest,
@@ -140,7 +139,7 @@ impl Groups for AdminServices {
 
 async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Group, Problem> {
     let customer = api.find_new_owner(&params.customer).await?;
-    let id = GroupId::from_random(rand::rng().random());
+    let id = GroupId::from_random(rand::random());
     let name = validate::parse_new_name::<GroupId>(&params.name)?;
     let metadata = MetadataUpdate::new(
         Some(&params.display_name),

@@ -1,7 +1,6 @@
 //! The `Locks` service: suspends and resumes access. It writes only to the store, so it works
 //! without any agent.
 
-use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::{
     enum_names::ApiEnum,
@@ -89,7 +88,7 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
             api.check_quota(Quota::Locks, 1).await?;
             let (customer, group) = scope_ids(Some(&scope));
             let lock = LockRecord {
-                id: LockId::from_random(rand::rng().random()),
+                id: LockId::from_random(rand::random()),
                 target,
                 customer,
                 group,

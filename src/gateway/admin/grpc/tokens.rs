@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use rand::Rng;
 use tonic::{Code, Request, Response};
 use tracing::error;
 use warren_api::{
@@ -149,7 +148,7 @@ async fn create_token(
         .await?;
     let now_s = now_s();
     let record = TokenRecord {
-        id: TokenId::from_random(rand::rng().random()),
+        id: TokenId::from_random(rand::random()),
         group: group.id,
         customer: group.customer.as_ref().map(|customer| customer.id),
         created_s: now_s,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::{
     enum_names::ApiEnum,
@@ -144,7 +143,7 @@ async fn create_user(
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
     let (secret, token) = generate_token(ttl.unwrap_or_default(), now_s());
     let user = UserRecord {
-        id: UserId::from_random(rand::rng().random()),
+        id: UserId::from_random(rand::random()),
         name: validate::parse_field("name", &params.name)?,
         sso_name: None,
         role: match params.role() {

@@ -3,7 +3,6 @@
 
 use std::{error::Error, time::Duration};
 
-use rand::Rng;
 use tonic::{Code, Request, Response};
 use tracing::error;
 use warren_alerting::{DeliveryError, lifecycle::SigningSecret};
@@ -143,7 +142,7 @@ async fn create_webhook(
     params: CreateWebhookRequest,
 ) -> Result<WebhookSecret, Problem> {
     let customer = api.find_new_owner(&params.customer).await?;
-    let id = WebhookId::from_random(rand::rng().random());
+    let id = WebhookId::from_random(rand::random());
     let secret = generate_secret(&api, id)?;
     let webhook = WebhookRecord {
         id,

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
 use warren_core::id::{AgentId, GatewayId, GroupId};
 
 use super::{
@@ -248,9 +247,7 @@ pub(super) async fn next_event_id(tx: &mut Transaction, now_ms: u64) -> Result<E
         "SELECT id FROM events ORDER BY id DESC LIMIT 1",
     );
     let newest: Option<EventId> = newest.fetch_optional(tx, |row| row.parse("id")).await?;
-    Ok(newest
-        .unwrap_or_default()
-        .next(now_ms, rand::rng().random()))
+    Ok(newest.unwrap_or_default().next(now_ms, rand::random()))
 }
 
 /// Gives a group that is being deleted a state if it has none, so that its deletion is noticed.
