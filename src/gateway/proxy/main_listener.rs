@@ -69,7 +69,7 @@ use crate::{
         info::{ClientInfo, REASON_HEADER},
     },
     ingress::accept,
-    metrics::{RejectionReason, count_rejected_request, count_rejection},
+    metrics::count_rejected_request,
     peering::{PeerGateways, peer_listener::PeerListener},
     tunnels::AgentTunnels,
 };
@@ -272,20 +272,20 @@ impl MainListener {
     ) -> Option<T> {
         let result = tokio::select! {
             done = timeout(self.limits.handshake_timeout, handshake) => {
-                done.map_err(|_| RejectionReason::HandshakeTimeout)
+                done.map_err(|_| "handshake_timeout")
             }
-            () = ticket.evicted() => Err(RejectionReason::HandshakeEvicted),
+            () = ticket.evicted() => Err("handshake_evicted"),
             () = self.stop.cancelled() => return None,
         };
         match result {
             Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(error)) => {
                 if !is_disconnect(&error) {
-                    count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
+                    count_rejected_request(failure_reason(&error));
                 }
                 debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
             }
-            Err(reason) => count_rejection(reason),
+            Err(reason) => count_rejected_request(reason),
         }
         None
     }
@@ -355,7 +355,7 @@ impl MainListener {
         let ended = tokio::select! {
             ended = connection.as_mut() => Some(ended),
             reason = enforce_connection_limits(&mut ticket, &self.connection_permits, &client) => {
-                count_rejection(reason.metric_reason());
+                count_rejected_request(reason.metric_label());
                 if matches!(reason, DisconnectReason::NoRequest | DisconnectReason::Evicted) {
                     return;
                 }
@@ -379,7 +379,7 @@ impl MainListener {
                 .downcast_ref()
                 .is_some_and(hyper::Error::is_parse_too_large)
             {
-                record_rejection(RejectionReason::HeadersTooLarge, &client);
+                record_rejection("headers_too_large", &client);
             }
             trace!(remote_addr = %client.info.address, error = &*error, "connection closed with an error");
         }
@@ -445,7 +445,7 @@ impl MainListener {
             return self.accept_websocket(&mut request, client, address);
         }
         if let Some(response) = self.reject_misdirected(&request) {
-            record_rejection(RejectionReason::UnknownPath, client);
+            record_rejection("unknown_path", client);
             return response;
         }
         request.extensions_mut().insert(info);
@@ -453,7 +453,7 @@ impl MainListener {
         match timeout(RESPONSE_TIMEOUT, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => {
                 if is_size_rejection(&response) {
-                    record_rejection(RejectionReason::RequestTooLarge, client);
+                    record_rejection("request_too_large", client);
                 }
                 response
             }
@@ -487,9 +487,9 @@ enum AcceptedConnection {
     Login(TcpStream, LoginProtocol),
 }
 
-fn record_rejection(reason: RejectionReason, client: &MainPortClient) {
-    count_rejection(reason);
-    debug!(remote_addr = %client.info.address, reason = reason.as_str(), "request rejected");
+fn record_rejection(reason: &'static str, client: &MainPortClient) {
+    count_rejected_request(reason);
+    debug!(remote_addr = %client.info.address, reason, "request rejected");
 }
 
 fn plain_response(status: StatusCode, text: &'static str) -> Response<Body> {
@@ -580,11 +580,11 @@ enum DisconnectReason {
 }
 
 impl DisconnectReason {
-    fn metric_reason(self) -> RejectionReason {
+    fn metric_label(self) -> &'static str {
         match self {
-            Self::NoRequest => RejectionReason::RequestTimeout,
-            Self::Evicted | Self::AuthenticationTimeout => RejectionReason::Unauthenticated,
-            Self::ConnectionLimit => RejectionReason::ConnectionLimit,
+            Self::NoRequest => "request_timeout",
+            Self::Evicted | Self::AuthenticationTimeout => "unauthenticated",
+            Self::ConnectionLimit => "connection_limit",
         }
     }
 }
@@ -602,10 +602,10 @@ impl MainListener {
         client: &MainPortClient,
         from: SocketAddr,
     ) -> Response<Body> {
-        let reject = |status: StatusCode, reason: RejectionReason, text: &str| {
-            count_rejection(reason);
+        let reject = |status: StatusCode, reason: &'static str, text: &str| {
+            count_rejected_request(reason);
             sampled!(warn, remote_addr = %from, error = text, "WebSocket transport refused");
-            text_response(status, reason.as_str(), text)
+            text_response(status, reason, text)
         };
         // A web page could otherwise send any request to a private gateway from its visitor's
         // address.
@@ -621,11 +621,7 @@ impl MainListener {
         if !self.limits.allows_websocket_transport {
             let text =
                 "the WebSocket transport is disabled; enable `websocket_transport` on the gateway";
-            return reject(
-                StatusCode::NOT_FOUND,
-                RejectionReason::WebSocketDisabled,
-                text,
-            );
+            return reject(StatusCode::NOT_FOUND, "websocket_disabled", text);
         }
         match upgrade(request) {
             Ok((response, pending)) => {
@@ -635,11 +631,7 @@ impl MainListener {
             Err(error) => {
                 let text =
                     format!("{error}; check that the load balancer forwards WebSocket upgrades");
-                reject(
-                    StatusCode::BAD_REQUEST,
-                    RejectionReason::InvalidUpgrade,
-                    &text,
-                )
+                reject(StatusCode::BAD_REQUEST, "invalid_upgrade", &text)
             }
         }
     }

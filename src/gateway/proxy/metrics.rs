@@ -333,79 +333,11 @@ pub const CATALOG: &[MetricInfo] = &[
     ),
 ];
 
-/// Why a connection, request or tunnel was rejected.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum RejectionReason {
-    /// Evicted from the pool of unauthenticated connections before the handshake completed.
-    HandshakeEvicted,
-    HandshakeTimeout,
-    HandshakeFailed(&'static str),
-    /// No request arrived within the deadline.
-    RequestTimeout,
-    /// The client did not authenticate in time, or was evicted by newer unauthenticated clients.
-    Unauthenticated,
-    ConnectionLimit,
-    /// The request's headers are too large. Over HTTP/2, hyper rejects such requests and they are
-    /// not counted.
-    HeadersTooLarge,
-    RequestTooLarge,
-    /// The path is neither a tunnel endpoint nor part of an API.
-    UnknownPath,
-    Identity(&'static str),
-    Revoked,
-    UnknownAgent,
-    /// The peer gateway is not registered in the store.
-    UnknownGateway,
-    TunnelLimit,
-    Stopping,
-    StoreUnavailable,
-    InvalidUpgrade,
-    /// A client used a `wss://` URL, but `websocket_transport` is off.
-    WebSocketDisabled,
-    Unverified,
-    /// The agent and the gateway have no tunnel protocol version in common.
-    VersionMismatch,
-    /// The registry rejected the tunnel, for this reason.
-    NotAdmitted(&'static str),
-}
-
-impl RejectionReason {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::HandshakeEvicted => "handshake_evicted",
-            Self::HandshakeTimeout => "handshake_timeout",
-            Self::HandshakeFailed(reason) | Self::Identity(reason) | Self::NotAdmitted(reason) => {
-                reason
-            }
-            Self::RequestTimeout => "request_timeout",
-            Self::Unauthenticated => "unauthenticated",
-            Self::ConnectionLimit => "connection_limit",
-            Self::HeadersTooLarge => "headers_too_large",
-            Self::RequestTooLarge => "request_too_large",
-            Self::UnknownPath => "unknown_path",
-            Self::Revoked => "revoked",
-            Self::UnknownAgent => "unknown_agent",
-            Self::UnknownGateway => "unknown_gateway",
-            Self::TunnelLimit => "tunnel_limit",
-            Self::Stopping => "stopping",
-            Self::StoreUnavailable => "store_unavailable",
-            Self::InvalidUpgrade => "invalid_upgrade",
-            Self::WebSocketDisabled => "websocket_disabled",
-            Self::Unverified => "tunnel_unverified",
-            Self::VersionMismatch => "version_mismatch",
-        }
-    }
-}
-
-pub(crate) fn count_rejection(reason: RejectionReason) {
-    counter!(REJECTED_TOTAL, "reason" => reason.as_str()).increment(1);
-}
-
 pub(crate) fn count_forwarded_tunnel(result: &'static str) {
     counter!(FORWARDED_TUNNELS_TOTAL, "result" => result).increment(1);
 }
 
-/// Counts a rejected API or enrollment request.
+/// Counts a rejected connection, tunnel or request.
 pub fn count_rejected_request(reason: &str) {
     counter!(REJECTED_TOTAL, "reason" => reason.to_owned()).increment(1);
 }

@@ -37,9 +37,9 @@ use warren_tunnel::{
 
 use crate::{
     client::{error_response::text_response, info::ClientInfo},
-    metrics::{RejectionReason, count_rejection},
+    metrics::count_rejected_request,
     peer_relay::PeerRelay,
-    registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
+    registry::{AgentLiveness, AgentTunnel, Registry},
 };
 use clone_detection::{IdentityAccess, IdentityTracker};
 use handshake_drain::TunnelSetupError;
@@ -180,9 +180,10 @@ impl AgentTunnels {
         self.accept_tunnel(request, identity)
             .await
             .unwrap_or_else(|rejection| {
-                count_rejection(rejection.metric_reason());
+                let (status, reason) = rejection.status_and_reason();
+                count_rejected_request(reason);
                 debug!(error = &rejection as &dyn Error, "tunnel rejected");
-                rejection.to_response()
+                text_response(status, reason, &rejection.to_string())
             })
     }
 
@@ -338,10 +339,10 @@ impl AgentTunnelsInner {
                         detail,
                         ..
                     }) => {
-                        count_rejection(RejectionReason::VersionMismatch);
+                        count_rejected_request("version_mismatch");
                         return warn!(group = %identity.group, agent = %identity.agent, detail, "tunnel rejected: gateway and agent have no protocol version in common");
                     }
-                    TunnelSetupError::Handshake(_) => count_rejection(RejectionReason::Unverified),
+                    TunnelSetupError::Handshake(_) => count_rejected_request("tunnel_unverified"),
                     TunnelSetupError::Upgrade(_) | TunnelSetupError::Timeout => {}
                 }
                 return debug!(agent = %identity.agent, error = &error as &dyn Error, "tunnel handshake failed");
@@ -353,7 +354,7 @@ impl AgentTunnelsInner {
                 .bulk_limiter
                 .try_acquire(self.registry.directory().tenant(identity.group))
             else {
-                count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
+                count_rejected_request("bulk_connection_limit");
                 return debug!(agent = %identity.agent, "bulk connection rejected: limit reached");
             };
             return Box::pin(
@@ -382,7 +383,7 @@ impl AgentTunnelsInner {
             Ok(hello) => hello,
             Err(error) => {
                 let detail = error.to_string();
-                count_rejection(RejectionReason::Unverified);
+                count_rejected_request("tunnel_unverified");
                 handle.close(CloseReason::ConnectionLost, &detail);
                 return debug!(%agent, error = detail, "tunnel verification failed");
             }
@@ -390,7 +391,7 @@ impl AgentTunnelsInner {
         let tunnel = match self.registry.admit_tunnel(&identity, hello, handle.clone()) {
             Ok(tunnel) => tunnel,
             Err(rejection) => {
-                count_rejection(RejectionReason::NotAdmitted(rejection.into_str()));
+                count_rejected_request(rejection.into_str());
                 handle.close(rejection.close_reason(), &rejection.to_string());
                 return info!(%agent, reason = rejection.into_str(), "tunnel rejected");
             }
@@ -547,34 +548,23 @@ enum VerifyError {
 }
 
 impl AgentTunnelRejection {
-    fn metric_reason(&self) -> RejectionReason {
+    /// Returns the response's status, and a stable code for metrics and the agent.
+    fn status_and_reason(&self) -> (StatusCode, &'static str) {
         match self {
-            Self::NoIdentity(error) => RejectionReason::Identity(error.reason()),
-            Self::Revoked(_) => RejectionReason::Revoked,
-            Self::Unknown(_) => RejectionReason::UnknownAgent,
-            Self::IdentityInUse(_) => RejectionReason::NotAdmitted("identity_in_use"),
-            Self::Stopping => RejectionReason::Stopping,
-            Self::Drill(_) => RejectionReason::NotAdmitted(TunnelAdmissionError::Drill.into_str()),
-            Self::TunnelLimit { .. } => RejectionReason::TunnelLimit,
-            Self::ThroughputTestLimit => RejectionReason::NotAdmitted("throughput_test_limit"),
-            Self::Store(_) => RejectionReason::StoreUnavailable,
-            Self::Upgrade(_) => RejectionReason::InvalidUpgrade,
-        }
-    }
-
-    /// Builds the HTTP response. The agent shows its body to the operator.
-    fn to_response(&self) -> Response<Body> {
-        let status = match self {
-            Self::NoIdentity(IdentityError::NoCertificate) => StatusCode::UNAUTHORIZED,
-            Self::NoIdentity(_) | Self::Revoked(_) | Self::Unknown(_) => StatusCode::FORBIDDEN,
-            Self::Stopping | Self::Drill(_) | Self::TunnelLimit { .. } | Self::Store(_) => {
-                StatusCode::SERVICE_UNAVAILABLE
+            Self::NoIdentity(error @ IdentityError::NoCertificate) => {
+                (StatusCode::UNAUTHORIZED, error.reason())
             }
-            Self::IdentityInUse(_) => StatusCode::CONFLICT,
-            Self::ThroughputTestLimit => StatusCode::TOO_MANY_REQUESTS,
-            Self::Upgrade(_) => StatusCode::BAD_REQUEST,
-        };
-        text_response(status, self.metric_reason().as_str(), &self.to_string())
+            Self::NoIdentity(error) => (StatusCode::FORBIDDEN, error.reason()),
+            Self::Revoked(_) => (StatusCode::FORBIDDEN, "revoked"),
+            Self::Unknown(_) => (StatusCode::FORBIDDEN, "unknown_agent"),
+            Self::IdentityInUse(_) => (StatusCode::CONFLICT, "identity_in_use"),
+            Self::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
+            Self::Drill(_) => (StatusCode::SERVICE_UNAVAILABLE, "drill"),
+            Self::TunnelLimit { .. } => (StatusCode::SERVICE_UNAVAILABLE, "tunnel_limit"),
+            Self::ThroughputTestLimit => (StatusCode::TOO_MANY_REQUESTS, "throughput_test_limit"),
+            Self::Store(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unavailable"),
+            Self::Upgrade(_) => (StatusCode::BAD_REQUEST, "invalid_upgrade"),
+        }
     }
 }
 

@@ -48,11 +48,7 @@ use super::{
     CallerError, CallerServices, Principal, http::HttpFrontend, logins::LoginServer,
     token_auth::MAX_TOKEN_LEN,
 };
-use crate::{
-    access::Denial,
-    metrics::{RejectionReason, count_rejection},
-    tunnels::handshake_drain,
-};
+use crate::{access::Denial, metrics::count_rejected_request, tunnels::handshake_drain};
 
 mod client;
 
@@ -305,7 +301,7 @@ impl CallerTunnels {
             .tenant
             .map_or(BulkOwner::Token(principal.token_hash), BulkOwner::Tenant);
         let Ok(_permit) = self.bulk_limiter.try_acquire(owner) else {
-            count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
+            count_rejected_request("bulk_connection_limit");
             return debug!(
                 caller = &*principal.name,
                 "bulk connection rejected: limit reached"

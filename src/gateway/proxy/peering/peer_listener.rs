@@ -35,7 +35,7 @@ use warren_tunnel::{
 use crate::{
     client::error_response::text_response,
     dispatch::{CANCEL_LOOKUP, Dispatcher},
-    metrics::{RejectionReason, count_rejection},
+    metrics::count_rejected_request,
     peer_relay::PeerRelay,
     peering::{
         ForwardedName, PeerGateways, REVOCATION_LIST, TAKE_OVER,
@@ -139,10 +139,10 @@ impl PeerListener {
         api: Router,
     ) -> Response<Body> {
         self.accept_tunnel(request, identity, api).await.unwrap_or_else(|rejection| {
-            let reason = rejection.metric_reason();
-            count_rejection(reason);
+            let (status, reason) = rejection.status_and_reason();
+            count_rejected_request(reason);
             debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
-            text_response(rejection.status(), reason.as_str(), &rejection.to_string())
+            text_response(status, reason, &rejection.to_string())
         })
     }
 
@@ -197,7 +197,7 @@ impl PeerListener {
         self.inner
             .authorize_peer(identity)
             .await
-            .map_err(|rejection| rejection.metric_reason().as_str())
+            .map_err(|rejection| rejection.status_and_reason().1)
     }
 
     /// For tests: accepts sessions on a tunnel that the test has set up.
@@ -364,22 +364,15 @@ impl PeerListenerInner {
 }
 
 impl PeerTunnelRejection {
-    const fn metric_reason(&self) -> RejectionReason {
+    /// Returns the response's status, and a stable code for metrics and the peer.
+    const fn status_and_reason(&self) -> (StatusCode, &'static str) {
         match self {
-            Self::Stopping => RejectionReason::Stopping,
-            Self::OwnId | Self::Unknown(_) => RejectionReason::UnknownGateway,
-            Self::Expired(_) => RejectionReason::Identity("cert_expired"),
-            Self::Store(_) => RejectionReason::StoreUnavailable,
-            Self::TunnelLimit => RejectionReason::TunnelLimit,
-            Self::Upgrade(_) => RejectionReason::InvalidUpgrade,
-        }
-    }
-
-    const fn status(&self) -> StatusCode {
-        match self {
-            Self::OwnId | Self::Expired(_) | Self::Unknown(_) => StatusCode::FORBIDDEN,
-            Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Upgrade(_) => StatusCode::BAD_REQUEST,
+            Self::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
+            Self::OwnId | Self::Unknown(_) => (StatusCode::FORBIDDEN, "unknown_gateway"),
+            Self::Expired(_) => (StatusCode::FORBIDDEN, "cert_expired"),
+            Self::Store(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unavailable"),
+            Self::TunnelLimit => (StatusCode::SERVICE_UNAVAILABLE, "tunnel_limit"),
+            Self::Upgrade(_) => (StatusCode::BAD_REQUEST, "invalid_upgrade"),
         }
     }
 }
