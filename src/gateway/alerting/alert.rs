@@ -19,8 +19,11 @@ const GRACEFUL_STOP_PENDING_MS: u64 = 300 * SECOND_MS;
 
 /// The type of an alert, in ascending order of severity. Notifications list the most severe alert
 /// first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum AlertKind {
     /// A certificate expires soon and has not been renewed.
     CertificateExpiring,
@@ -73,19 +76,6 @@ pub(crate) enum AlertResolution {
 }
 
 impl AlertKind {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::CertificateExpiring => "certificate_expiring",
-            Self::AgentDegraded => "agent_degraded",
-            Self::AgentNotResponding => "agent_not_responding",
-            Self::GatewayDegraded => "gateway_degraded",
-            Self::GroupDegraded => "group_degraded",
-            Self::NoQuorum => "no_quorum",
-            Self::ResourceDown => "resource_down",
-            Self::GroupDown => "group_down",
-        }
-    }
-
     /// How long the condition must hold before the alert fires, like `for` in a Prometheus rule.
     /// Long enough to ignore an agent restart or a leader election.
     const fn pending_period_ms(self) -> u64 {
@@ -164,7 +154,7 @@ impl Alert {
 
     /// Returns the alert's identity: its type and subject, without the reason.
     pub fn key(&self) -> String {
-        format!("{}/{}", self.kind.as_str(), self.id)
+        format!("{}/{}", self.kind, self.id)
     }
 
     pub(crate) const fn pending_period_ms(&self) -> u64 {

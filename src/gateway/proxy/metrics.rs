@@ -388,7 +388,8 @@ pub(crate) fn set_unavailable_listeners(count: u32) {
 }
 
 /// A label of [`DEDICATED_PORT_EVENTS_TOTAL`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum DedicatedPortEvent {
     Leased,
     /// A request was rejected because no port was available.
@@ -403,16 +404,7 @@ pub(crate) enum DedicatedPortEvent {
 }
 
 pub(crate) fn count_dedicated_port_event(event: DedicatedPortEvent) {
-    let event = match event {
-        DedicatedPortEvent::Leased => "leased",
-        DedicatedPortEvent::Exhausted => "exhausted",
-        DedicatedPortEvent::Conflict => "conflict",
-        DedicatedPortEvent::BindFailed => "bind_failed",
-        DedicatedPortEvent::PeerUnconfirmed => "peer_unconfirmed",
-        DedicatedPortEvent::OutageTimeout => "outage_timeout",
-        DedicatedPortEvent::StoreFailed => "store_failed",
-    };
-    counter!(DEDICATED_PORT_EVENTS_TOTAL, "event" => event).increment(1);
+    counter!(DEDICATED_PORT_EVENTS_TOTAL, "event" => event.into_str()).increment(1);
 }
 
 pub(crate) fn set_dedicated_ports(state: &'static str, count: usize) {

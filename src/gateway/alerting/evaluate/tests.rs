@@ -102,7 +102,7 @@ impl EvaluatorFixture {
 fn describe_alerts(alerts: &[Alert]) -> Vec<String> {
     alerts
         .iter()
-        .map(|alert| format!("{} {}", alert.kind.as_str(), alert.name))
+        .map(|alert| format!("{} {}", alert.kind, alert.name))
         .collect()
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct AccessRequest {
 }
 
 /// How a caller has reached the gateway, as far as that decides whether it needs a token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum EntryPoint {
     /// The resource's own port, on a loopback address.
@@ -191,14 +191,6 @@ impl Denial {
 }
 
 impl EntryPoint {
-    pub(crate) const ALL: [Self; 5] = [
-        Self::LoopbackPort,
-        Self::ExposedPort,
-        Self::TrustedHostName,
-        Self::Authenticated,
-        Self::Internal,
-    ];
-
     pub(crate) fn of_port(listen: IpAddr) -> Self {
         if listen.to_canonical().is_loopback() {
             Self::LoopbackPort

@@ -47,12 +47,9 @@ impl ForwardedName {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         let (group, resource) = parse_resource_path(words.next()?)?;
-        let entry = words.next()?;
         Some(Self {
             key: ResourceKey { group, resource },
-            entry: EntryPoint::ALL
-                .into_iter()
-                .find(|known| known.into_str() == entry)?,
+            entry: words.next()?.parse().ok()?,
             protocol: parse_optional::<ResourceType>(words.next()?)?
                 .and_then(ResourceType::protocol),
             caller: parse_optional(words.next()?)?,

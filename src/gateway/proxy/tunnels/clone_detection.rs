@@ -7,6 +7,7 @@
 use std::{error::Error, time::Duration};
 
 use futures_util::future::join_all;
+use strum::VariantArray;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 use warren_core::{
@@ -40,7 +41,7 @@ const STORE_WAIT: Duration = Duration::from_millis(500);
 const MAX_SWAP_ATTEMPTS: usize = 4;
 
 /// Something that happened to an agent's identity without an admin's request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum IdentityEvent {
     Cloned,
     Restored,
@@ -62,17 +63,7 @@ impl IdentityEvent {
     /// Exports every event's counter as 0, because `rate()` misses the first increment of a new
     /// series.
     pub(crate) fn register_metrics() {
-        let all = [
-            Self::Cloned,
-            Self::Restored,
-            Self::CertificateAdopted,
-            Self::AgentAdopted,
-            Self::GroupAdopted,
-            Self::RevocationRelearned,
-            Self::RenewedLate,
-            Self::Swept,
-        ];
-        all.into_iter().for_each(|event| event.count(0));
+        Self::VARIANTS.iter().for_each(|event| event.count(0));
     }
 
     pub(crate) fn count(self, times: u64) {
