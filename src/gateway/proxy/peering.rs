@@ -28,7 +28,7 @@ use futures_util::future::join_all;
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::AsyncReadExt,
     sync::{Semaphore, SemaphorePermit, watch},
     time::timeout,
 };
@@ -36,13 +36,14 @@ use warren_core::id::{GatewayId, GroupId, Name, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_store::Store;
 use warren_tunnel::{
-    Bundles, Config, IncomingSession, Liveness, OpenRequest, OpenResult, TunnelHandle, TunnelStatus,
+    Bundles, Config, IncomingSession, Liveness, OpenResult, TunnelHandle, TunnelStatus,
 };
 
 use crate::metrics;
 use forward_throttle::ForwardThrottle;
 
 pub(crate) mod caller_lookup;
+pub(crate) mod control_session;
 mod dialer;
 mod forward_throttle;
 pub mod forwarded_api;
@@ -293,10 +294,7 @@ impl PeerGateways {
     pub async fn find_successor(&self) -> bool {
         self.inner.is_shutting_down.store(true, SeqCst);
         let requests = self.available().into_iter().map(|peer| async move {
-            let request = OpenRequest {
-                name: TAKE_OVER.to_owned(),
-                ..OpenRequest::control()
-            };
+            let request = control_session::open_request(TAKE_OVER);
             matches!(
                 timeout(TAKE_OVER_TIMEOUT, peer.tunnel.open(request)).await,
                 Ok(Ok(_))
@@ -349,23 +347,11 @@ pub(crate) async fn serve_revocations(incoming: IncomingSession, store: Store) {
 /// Lets a gateway that has lost the store learn of new revocations and locks from a peer.
 pub(crate) async fn fetch_revocations(tunnel: TunnelHandle, period: Duration) -> Option<String> {
     let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
-    timeout(TIMEOUT, request_revocations(tunnel, period_ms))
-        .await
+    let message = period_ms.to_be_bytes().to_vec().into();
+    let request = control_session::request(tunnel, REVOCATION_LIST, message, MAX_RESPONSE_BYTES);
+    let response = timeout(TIMEOUT, request).await.ok()??;
+    let lines = str::from_utf8(&response)
         .ok()?
-}
-
-async fn request_revocations(tunnel: TunnelHandle, period_ms: u64) -> Option<String> {
-    let open = OpenRequest {
-        name: REVOCATION_LIST.to_owned(),
-        ..OpenRequest::control()
-    };
-    let mut session = tunnel.open(open).await.ok()?;
-    session.write_u64(period_ms).await.ok()?;
-    session.finish();
-    let mut response = String::new();
-    AsyncReadExt::take(&mut session, MAX_RESPONSE_BYTES)
-        .read_to_string(&mut response)
-        .await
-        .ok()?;
-    response.strip_prefix(RESPONSE_PREFIX).map(str::to_owned)
+        .strip_prefix(RESPONSE_PREFIX);
+    lines.map(str::to_owned)
 }

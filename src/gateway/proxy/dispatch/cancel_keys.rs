@@ -14,16 +14,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::{io::AsyncReadExt, sync::Semaphore, time::timeout};
+use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::sync::CancellationToken;
-use warren_tunnel::{IncomingSession, OpenRequest, SessionStream, TunnelHandle};
+use warren_tunnel::{IncomingSession, TunnelHandle};
 
 use super::{CallerSession, Dispatcher};
 use crate::{
     access::Access,
-    peering::{PeerGateway, format_resource_path, parse_resource_path},
+    peering::{
+        PeerGateway,
+        control_session::{first_response, read_message, request},
+        format_resource_path, parse_resource_path,
+    },
     sessions::ResourceKey,
 };
 
@@ -122,15 +125,11 @@ impl Dispatcher {
         }
         let query_peers = async {
             let _permit = keys.lookups.acquire().await.ok()?;
-            let mut responses = FuturesUnordered::new();
-            for peer in self.inner.peers.predecessors().into_iter().chain(peers) {
-                responses.push(look_up_at_peer(peer.tunnel, key.clone()));
-            }
-            loop {
-                if let Some(target) = responses.next().await? {
-                    return Some(target);
-                }
-            }
+            let peers = self.inner.peers.predecessors().into_iter().chain(peers);
+            let requests = peers
+                .map(|peer| look_up_at_peer(peer.tunnel, key.clone()))
+                .collect();
+            first_response(requests).await
         };
         timeout(LOOKUP_TIMEOUT, query_peers).await.ok().flatten()
     }
@@ -138,10 +137,11 @@ impl Dispatcher {
     /// Answers a peer gateway's lookup from this gateway's own sessions.
     pub(crate) async fn serve_cancel_lookup(self, incoming: IncomingSession) {
         let mut session = incoming.accept();
-        let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, read_message(&mut session)).await else {
+        let reading = read_message(&mut session, MAX_MESSAGE_BYTES);
+        let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, reading).await else {
             return;
         };
-        if let Some(target) = self.find_cancel_target_at(&key, Vec::new()).await {
+        if let Some(target) = self.find_cancel_target_at(&key.into(), Vec::new()).await {
             // If this fails, the peer has stopped waiting.
             let _ = session.send_bytes(target.encode().into()).await;
         }
@@ -158,23 +158,7 @@ fn scope_call_key(access: &Access, key: &[u8]) -> Option<Bytes> {
 }
 
 async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarget> {
-    let request = OpenRequest {
-        name: CANCEL_LOOKUP.to_owned(),
-        ..OpenRequest::control()
-    };
-    let mut session = tunnel.open(request).await.ok()?;
-    session.send_bytes(key).await.ok()?;
-    session.finish();
-    CancelTarget::decode(&read_message(&mut session).await?)
-}
-
-async fn read_message(session: &mut SessionStream) -> Option<Bytes> {
-    let mut message = Vec::new();
-    AsyncReadExt::take(session, MAX_MESSAGE_BYTES)
-        .read_to_end(&mut message)
-        .await
-        .ok()?;
-    Some(message.into())
+    CancelTarget::decode(&request(tunnel, CANCEL_LOOKUP, key, MAX_MESSAGE_BYTES).await?)
 }
 
 impl CancelTarget {

@@ -3,17 +3,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt},
-    time::timeout,
-};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use warren_core::id::Name;
 use warren_store::{CallerRecord, Store, StoreError};
-use warren_tunnel::{IncomingSession, OpenRequest, TunnelHandle};
+use warren_tunnel::{IncomingSession, TunnelHandle};
 
-use super::PeerGateways;
+use super::{
+    PeerGateways,
+    control_session::{first_response, read_message, request},
+};
 
 /// Name of the control session. The request is a [`CallerQuery`], and the response a list of
 /// [`CallerRecord`]s, both in JSON. The response is empty if this gateway cannot read the store.
@@ -44,16 +43,12 @@ impl CallerQuery {
 impl PeerGateways {
     /// Returns the result from the first peer that reads it from the store, or nothing if none does.
     pub(crate) async fn find_callers(&self, query: &CallerQuery) -> Vec<CallerRecord> {
-        let mut requests = FuturesUnordered::new();
-        for peer in self.reachable() {
-            requests.push(timeout(TIMEOUT, request_callers(peer.tunnel, query)));
-        }
-        while let Some(response) = requests.next().await {
-            if let Ok(Some(callers)) = response {
-                return callers;
-            }
-        }
-        Vec::new()
+        let peers = self.reachable().into_iter();
+        let requests = peers
+            .map(|peer| request_callers(peer.tunnel, query))
+            .collect();
+        let response = timeout(TIMEOUT, first_response(requests)).await;
+        response.ok().flatten().unwrap_or_default()
     }
 }
 
@@ -61,7 +56,8 @@ impl PeerGateways {
 pub(crate) async fn serve_caller_lookup(incoming: IncomingSession, store: Store) {
     let mut session = incoming.accept();
     let respond = async {
-        let query: CallerQuery = read_message(&mut session).await?;
+        let message = read_message(&mut session, MAX_MESSAGE_BYTES).await?;
+        let query: CallerQuery = serde_json::from_slice(&message).ok()?;
         let callers = query.read(&store).await.ok()?;
         let response = serde_json::to_vec(&callers).ok()?;
         session.send_bytes(response.into()).await.ok()
@@ -72,20 +68,7 @@ pub(crate) async fn serve_caller_lookup(incoming: IncomingSession, store: Store)
 }
 
 async fn request_callers(tunnel: TunnelHandle, query: &CallerQuery) -> Option<Vec<CallerRecord>> {
-    let open = OpenRequest {
-        name: CALLER_LOOKUP.to_owned(),
-        ..OpenRequest::control()
-    };
-    let request = serde_json::to_vec(query).ok()?;
-    let mut session = tunnel.open(open).await.ok()?;
-    session.send_bytes(request.into()).await.ok()?;
-    session.finish();
-    read_message(&mut session).await
-}
-
-async fn read_message<T: DeserializeOwned>(session: impl AsyncRead + Unpin) -> Option<T> {
-    let mut message = Vec::new();
-    let mut limited = session.take(MAX_MESSAGE_BYTES);
-    limited.read_to_end(&mut message).await.ok()?;
-    serde_json::from_slice(&message).ok()
+    let message = serde_json::to_vec(query).ok()?.into();
+    let response = request(tunnel, CALLER_LOOKUP, message, MAX_MESSAGE_BYTES).await?;
+    serde_json::from_slice(&response).ok()
 }

@@ -314,34 +314,7 @@ impl PeerListenerInner {
                 self.tasks
                     .spawn(async move { serve_echo(incoming.accept()).await }),
             ),
-            SessionKind::Control if incoming.request().name == CANCEL_LOOKUP => {
-                self.tasks
-                    .spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
-            }
-            SessionKind::Control if incoming.request().name == PORT_SYNC => {
-                self.tasks
-                    .spawn(self.dispatcher.peers().clone().serve_port_sync(incoming));
-            }
-            SessionKind::Control if incoming.request().name == LEASE_LIST => {
-                self.tasks
-                    .spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
-            }
-            SessionKind::Control if incoming.request().name == REVOCATION_LIST => {
-                self.tasks
-                    .spawn(serve_revocations(incoming, self.store.clone()));
-            }
-            SessionKind::Control if incoming.request().name == CALLER_LOOKUP => {
-                self.tasks
-                    .spawn(serve_caller_lookup(incoming, self.store.clone()));
-            }
-            SessionKind::Control if incoming.request().name == TAKE_OVER => {
-                self.tasks
-                    .spawn(self.dispatcher.peers().clone().serve_take_over(incoming));
-            }
-            SessionKind::Control => drop(
-                self.tasks
-                    .spawn(forwarded_api::serve_request(incoming, api.clone())),
-            ),
+            SessionKind::Control => self.spawn_control_session(incoming, api),
             SessionKind::Relay => drop(
                 self.tasks
                     .spawn(self.relay.clone().serve_forwarded(incoming)),
@@ -360,6 +333,20 @@ impl PeerListenerInner {
                     .spawn_forwarded_session(incoming, name, from);
             }
         }
+    }
+
+    fn spawn_control_session(&self, incoming: IncomingSession, api: &Router) {
+        let tasks = &self.tasks;
+        let peers = self.dispatcher.peers().clone();
+        match incoming.request().name.as_str() {
+            CANCEL_LOOKUP => tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming)),
+            PORT_SYNC => tasks.spawn(peers.serve_port_sync(incoming)),
+            LEASE_LIST => tasks.spawn(peers.serve_lease_list(incoming)),
+            REVOCATION_LIST => tasks.spawn(serve_revocations(incoming, self.store.clone())),
+            CALLER_LOOKUP => tasks.spawn(serve_caller_lookup(incoming, self.store.clone())),
+            TAKE_OVER => tasks.spawn(peers.serve_take_over(incoming)),
+            _ => tasks.spawn(forwarded_api::serve_request(incoming, api.clone())),
+        };
     }
 }
 

@@ -7,20 +7,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::{
-    StreamExt,
-    future::{BoxFuture, join_all},
-    stream::FuturesUnordered,
-};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::{
     io::AsyncReadExt,
     sync::{Notify, Semaphore, watch},
     time::timeout,
 };
 use warren_net::sampled;
-use warren_tunnel::{IncomingSession, OpenRequest, TunnelHandle};
+use warren_tunnel::{IncomingSession, TunnelHandle};
 
-use super::PeerGateways;
+use super::{
+    PeerGateways,
+    control_session::{first_response, open_request, read_message, request},
+};
 use crate::metrics::{DedicatedPortEvent, count_dedicated_port_event};
 
 /// Name of the control session in which a peer gateway asks this one to read some dedicated
@@ -137,9 +137,7 @@ impl PeerGateways {
         let mut session = incoming.accept();
         let sync = self.port_sync();
         let update = async {
-            let mut request = Vec::new();
-            let mut reader = AsyncReadExt::take(&mut session, MAX_SYNC_BYTES);
-            reader.read_to_end(&mut request).await.ok()?;
+            let request = read_message(&mut session, MAX_SYNC_BYTES).await?;
             let (ports, _) = request.as_chunks();
             let ports = ports.iter().copied().map(u16::from_be_bytes).collect();
             // During a store outage, a peer must not wait for this gateway with each request.
@@ -149,23 +147,16 @@ impl PeerGateways {
         };
         if timeout(READ_TIMEOUT, update).await == Ok(Some(true)) {
             // If this fails, the peer has stopped waiting.
-            let _ = session.send_bytes(bytes::Bytes::from_static(&[1])).await;
+            let _ = session.send_bytes(Bytes::from_static(&[1])).await;
         }
         session.close_gracefully().await;
     }
 
     /// Returns the leases from the first peer that reads them from the store after this call.
     pub(crate) async fn fetch_leases_from_peers(&self) -> Option<LeaseHolders> {
-        let mut requests = FuturesUnordered::new();
-        for peer in self.reachable() {
-            requests.push(timeout(READ_TIMEOUT, request_leases(peer.tunnel)));
-        }
-        while let Some(response) = requests.next().await {
-            if let Ok(Some(holders)) = response {
-                return Some(holders);
-            }
-        }
-        None
+        let peers = self.reachable().into_iter();
+        let requests = peers.map(|peer| request_leases(peer.tunnel)).collect();
+        timeout(READ_TIMEOUT, first_response(requests)).await.ok()?
     }
 
     /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the
@@ -188,17 +179,7 @@ impl PeerGateways {
 }
 
 async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
-    let request = OpenRequest {
-        name: LEASE_LIST.to_owned(),
-        ..OpenRequest::control()
-    };
-    let mut session = tunnel.open(request).await.ok()?;
-    let mut response = Vec::new();
-    session.finish();
-    AsyncReadExt::take(&mut session, MAX_LEASE_LIST_BYTES)
-        .read_to_end(&mut response)
-        .await
-        .ok()?;
+    let response = request(tunnel, LEASE_LIST, Bytes::new(), MAX_LEASE_LIST_BYTES).await?;
     let leases = response
         .strip_prefix(&[1])?
         .chunks(LEASE_BYTES)
@@ -213,13 +194,9 @@ async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
 }
 
 async fn request_sync(tunnel: TunnelHandle, ports: &[u16]) -> Option<()> {
-    let request = OpenRequest {
-        name: PORT_SYNC.to_owned(),
-        ..OpenRequest::control()
-    };
     let ports = ports.iter().flat_map(|port| port.to_be_bytes()).collect();
     // A rejection resets the session.
-    let (mut session, _response) = tunnel.open_early(request).await.ok()?;
+    let (mut session, _response) = tunnel.open_early(open_request(PORT_SYNC)).await.ok()?;
     session.send_bytes(ports).await.ok()?;
     session.finish();
     session.read_u8().await.ok().map(drop)

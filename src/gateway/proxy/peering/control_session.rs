@@ -1,0 +1,48 @@
+//! Requests between gateways. Each has a control session of its own, which carries one message in
+//! each direction.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::io::AsyncReadExt;
+use warren_tunnel::{OpenRequest, SessionStream, TunnelHandle};
+
+/// Returns the request that opens the control session `name`.
+pub(super) fn open_request(name: &str) -> OpenRequest {
+    OpenRequest {
+        name: name.to_owned(),
+        ..OpenRequest::control()
+    }
+}
+
+/// Sends `message` in the control session `name`, and returns up to `max_bytes` of the response.
+/// Has no timeout.
+pub(crate) async fn request(
+    tunnel: TunnelHandle,
+    name: &str,
+    message: Bytes,
+    max_bytes: u64,
+) -> Option<Vec<u8>> {
+    let mut session = tunnel.open(open_request(name)).await.ok()?;
+    session.send_bytes(message).await.ok()?;
+    session.finish();
+    read_message(&mut session, max_bytes).await
+}
+
+/// Reads until the peer has finished sending, or has sent `max_bytes`.
+pub(crate) async fn read_message(session: &mut SessionStream, max_bytes: u64) -> Option<Vec<u8>> {
+    let mut message = Vec::new();
+    let mut limited = AsyncReadExt::take(session, max_bytes);
+    limited.read_to_end(&mut message).await.ok()?;
+    Some(message)
+}
+
+/// Returns the result of the first request that succeeds, or `None` once all have failed.
+pub(crate) async fn first_response<T>(
+    mut requests: FuturesUnordered<impl Future<Output = Option<T>>>,
+) -> Option<T> {
+    loop {
+        if let Some(response) = requests.next().await? {
+            return Some(response);
+        }
+    }
+}
