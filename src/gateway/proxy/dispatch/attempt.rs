@@ -1,4 +1,4 @@
-//! A single attempt to open a session on one agent.
+//! A single attempt to open a session on one agent or peer gateway.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ pub(super) struct AttemptTunnel<'a> {
 /// response. On success, all of `early` has been sent.
 ///
 /// `session_id` is set to the session's ID in the tunnel once the request is sent.
-pub(super) async fn try_open_on_agent(
+pub(super) async fn try_open(
     tunnel: AttemptTunnel<'_>,
     request: OpenRequest,
     preface: &Bytes,
@@ -127,7 +127,7 @@ async fn open_with_early_data(
 }
 
 impl AttemptError {
-    pub(super) fn from_open_error(error: OpenError, data_sent: bool) -> Self {
+    fn from_open_error(error: OpenError, data_sent: bool) -> Self {
         match error {
             OpenError::Rejected { result, detail } => Self::Rejected { result, detail },
             OpenError::Reset(reset) => Self::TunnelLost {

@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use tokio::time::timeout;
 use tracing::debug;
 use warren_core::{
     id::{AgentId, GatewayId, Tenant},
@@ -16,8 +15,10 @@ use warren_net::keyed_limiter::Permit;
 use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
 
 use super::{
-    DispatchError, DispatcherInner, SessionOpenOptions, attempt::AttemptError,
-    early_data::EarlyData, preface_len,
+    DispatchError, DispatcherInner, SessionOpenOptions,
+    attempt::{AttemptError, AttemptTunnel, try_open},
+    early_data::{EarlyData, EarlyDataSource},
+    preface_len,
 };
 use crate::{
     access::Access,
@@ -256,23 +257,22 @@ impl SessionForwarder<'_> {
                     .await,
             )
         };
-        let open = async {
-            let (session, response) = tunnel.open_early(request).await?;
-            *session_id = Some(session.id());
-            if let Some(resume_timeout) = resume_timeout {
-                session.set_resume_timeout(resume_timeout);
-            }
-            if !self.preface.is_empty() {
-                // If this fails, the peer's response explains why.
-                let _ = session.send_bytes(self.preface.clone()).await;
-            }
-            response.await.map(|()| session)
+        let tunnel = AttemptTunnel {
+            handle: tunnel,
+            resume_timeout,
         };
+        let mut no_early_data = EarlyData::default();
+        let open = try_open(
+            tunnel,
+            request,
+            self.preface,
+            &mut no_early_data,
+            EarlyDataSource::Silent,
+            open_timeout,
+            session_id,
+        );
         tokio::select! {
-            opened = timeout(open_timeout, open) => match opened {
-                Ok(opened) => opened.map(|session| (session, permit)).map_err(|error| AttemptError::from_open_error(error, false)),
-                Err(_) => Err(AttemptError::Timeout { data_sent: false, after: open_timeout }),
-            },
+            opened = open => Ok((opened?, permit)),
             () = unresponsive => {
                 Err(AttemptError::TunnelLost { data_sent: false, detail: "not responding".to_owned() })
             }

@@ -14,7 +14,7 @@ use warren_tunnel::{OpenRequest, OpenResult, SessionStream};
 use super::{
     DispatchError, DispatcherInner, OpenedSession, ResponseObserver, SessionOpenOptions,
     SessionSlot,
-    attempt::{AttemptError, AttemptTunnel, try_open_on_agent},
+    attempt::{AttemptError, AttemptTunnel, try_open},
     early_data::{EarlyData, EarlyDataSource},
     forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder},
     greeting::wait_for_refusal,
@@ -298,7 +298,7 @@ impl SessionOpener<'_> {
             handle: &tunnel.handle,
             resume_timeout: chosen.resume_timeout,
         };
-        let stream = try_open_on_agent(
+        let stream = try_open(
             tunnel,
             request,
             options.preface,
