@@ -32,14 +32,14 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
     time::timeout,
 };
-use warren_core::id::{GatewayId, GroupId, Name, Tenant};
+use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_store::Store;
 use warren_tunnel::{
     Bundles, Config, IncomingSession, Liveness, OpenResult, TunnelHandle, TunnelStatus,
 };
 
-use crate::metrics;
+use crate::{metrics, sessions::ResourceKey};
 use forward_throttle::ForwardThrottle;
 
 pub(crate) mod caller_lookup;
@@ -312,13 +312,16 @@ impl PeerGateways {
 }
 
 /// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
-pub(crate) fn format_resource_path(group: GroupId, resource: &Name) -> String {
-    format!("{group}/{resource}")
+pub(crate) fn format_resource_path(key: &ResourceKey) -> String {
+    format!("{}/{}", key.group, key.resource)
 }
 
-pub(crate) fn parse_resource_path(text: &str) -> Option<(GroupId, Name)> {
+pub(crate) fn parse_resource_path(text: &str) -> Option<ResourceKey> {
     let (group, resource) = text.split_once('/')?;
-    Some((group.parse().ok()?, resource.parse().ok()?))
+    Some(ResourceKey {
+        group: group.parse().ok()?,
+        resource: resource.parse().ok()?,
+    })
 }
 
 /// Name of the control session. The request is a period in milliseconds, as 8 bytes in network

@@ -163,19 +163,16 @@ async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarge
 
 impl CancelTarget {
     fn encode(&self) -> String {
-        let path = format_resource_path(self.resource_key.group, &self.resource_key.resource);
+        let path = format_resource_path(&self.resource_key);
         format!("{path} {} {}", self.connection_id, self.caller)
     }
 
     fn decode(message: &[u8]) -> Option<Self> {
         let mut fields = str::from_utf8(message).ok()?.splitn(3, ' ');
-        let (group, resource) = parse_resource_path(fields.next()?)?;
-        let connection_id = fields.next()?.parse().ok()?;
-        let caller = fields.next()?.into();
         Some(Self {
-            resource_key: ResourceKey { group, resource },
-            caller,
-            connection_id,
+            resource_key: parse_resource_path(fields.next()?)?,
+            connection_id: fields.next()?.parse().ok()?,
+            caller: fields.next()?.into(),
         })
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     access::Access,
     metrics,
     peering::{ForwardedName, PeerGateway},
-    sessions::{ForwardAttempt, ResourceKey, SessionRecorder},
+    sessions::{ForwardAttempt, SessionRecorder},
 };
 
 /// How long a peer gateway may take to try its agents.
@@ -118,10 +118,7 @@ impl SessionForwarder<'_> {
             self.recorder.record_forward_attempt(&attempt);
             let failed = match opened {
                 Ok((session, permit)) => {
-                    if peers
-                        .throttle()
-                        .lift(group, &self.access.request.key.resource)
-                    {
+                    if peers.throttle().lift(&self.access.request.key) {
                         registry.notify_group_changed(group);
                     }
                     metrics::count_forwarded_session(OpenResult::Ok.as_str());
@@ -176,21 +173,18 @@ impl SessionForwarder<'_> {
     /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check
     /// again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
-        let ResourceKey { group, resource } = &self.access.request.key;
         self.dispatcher
             .peers
             .throttle()
-            .try_acquire(*group, resource, tokio::time::Instant::now())
+            .try_acquire(&self.access.request.key, tokio::time::Instant::now())
     }
 
     /// Records that all peers declined, and returns when to try again.
     pub(super) fn record_all_declined(&self) -> tokio::time::Instant {
-        let ResourceKey { group, resource } = &self.access.request.key;
-        self.dispatcher.peers.throttle().record_declined(
-            *group,
-            resource,
-            tokio::time::Instant::now(),
-        )
+        self.dispatcher
+            .peers
+            .throttle()
+            .record_declined(&self.access.request.key, tokio::time::Instant::now())
     }
 
     /// Returns whether a peer gateway's rejection makes trying other peers pointless, because it

@@ -8,7 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use warren_core::id::{GroupId, Name};
+
+use crate::sessions::ResourceKey;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of tracked resources. Further ones are not throttled.
@@ -16,21 +17,15 @@ const MAX_TRACKED_RESOURCES: usize = 10_000;
 
 /// The time of the last unsuccessful forwarding attempt for each resource.
 #[derive(Debug, Default)]
-pub(crate) struct ForwardThrottle(Mutex<BTreeMap<(GroupId, Name), Instant>>);
+pub(crate) struct ForwardThrottle(Mutex<BTreeMap<ResourceKey, Instant>>);
 
 impl ForwardThrottle {
     /// Allows one attempt per interval to forward a resource's sessions to peer gateways. If the
     /// attempt is throttled, the error is the time at which the next one is allowed.
-    pub(crate) fn try_acquire(
-        &self,
-        group: GroupId,
-        resource: &Name,
-        now: Instant,
-    ) -> Result<(), Instant> {
-        let key = (group, resource.clone());
+    pub(crate) fn try_acquire(&self, key: &ResourceKey, now: Instant) -> Result<(), Instant> {
         let mut last_attempts = self.0.lock();
         if let Some(next) = last_attempts
-            .get(&key)
+            .get(key)
             .map(|at| *at + RETRY_INTERVAL)
             .filter(|next| *next > now)
         {
@@ -40,22 +35,22 @@ impl ForwardThrottle {
             last_attempts.retain(|_, at| *at + RETRY_INTERVAL > now);
         }
         if last_attempts.len() < MAX_TRACKED_RESOURCES {
-            last_attempts.insert(key, now);
+            last_attempts.insert(key.clone(), now);
         }
         Ok(())
     }
 
     /// Records that all peers declined, and returns when to try again.
-    pub(crate) fn record_declined(&self, group: GroupId, resource: &Name, now: Instant) -> Instant {
-        if let Some(at) = self.0.lock().get_mut(&(group, resource.clone())) {
+    pub(crate) fn record_declined(&self, key: &ResourceKey, now: Instant) -> Instant {
+        if let Some(at) = self.0.lock().get_mut(key) {
             *at = now;
         }
         now + RETRY_INTERVAL
     }
 
     /// Lifts the throttle for a resource. Returns whether it was throttled.
-    pub(crate) fn lift(&self, group: GroupId, resource: &Name) -> bool {
-        self.0.lock().remove(&(group, resource.clone())).is_some()
+    pub(crate) fn lift(&self, key: &ResourceKey) -> bool {
+        self.0.lock().remove(key).is_some()
     }
 
     /// Lifts all throttles, because a new peer has connected.
@@ -70,22 +65,26 @@ mod tests {
 
     use super::*;
 
+    fn key(resource: &str) -> ResourceKey {
+        ResourceKey {
+            group: test_group_id(),
+            resource: name(resource),
+        }
+    }
+
     #[test]
     fn one_attempt_per_interval_until_lifted() {
         let throttle = ForwardThrottle::default();
         let now = Instant::now();
-        let db = name("db");
-        let take = |resource: &str, after| {
-            throttle
-                .try_acquire(test_group_id(), &name(resource), now + after)
-                .is_ok()
-        };
+        let db = key("db");
+        let take =
+            |resource: &str, after| throttle.try_acquire(&key(resource), now + after).is_ok();
         let moment = Duration::from_millis(1);
         assert!(take("db", Duration::ZERO));
         assert!(!take("db", moment));
         assert!(take("files", moment), "other resources are not throttled");
         assert!(take("db", RETRY_INTERVAL) && !take("db", RETRY_INTERVAL + moment));
-        assert!(throttle.lift(test_group_id(), &db));
+        assert!(throttle.lift(&db));
         assert!(take("db", RETRY_INTERVAL + moment));
     }
 
@@ -93,19 +92,16 @@ mod tests {
     fn throttle_returns_next_attempt_time() {
         let throttle = ForwardThrottle::default();
         let now = Instant::now();
-        let db = name("db");
-        throttle.try_acquire(test_group_id(), &db, now).unwrap();
-        assert_eq!(
-            throttle.try_acquire(test_group_id(), &db, now),
-            Err(now + RETRY_INTERVAL)
-        );
-        assert!(!throttle.lift(test_group_id(), &name("other")));
+        let db = key("db");
+        throttle.try_acquire(&db, now).unwrap();
+        assert_eq!(throttle.try_acquire(&db, now), Err(now + RETRY_INTERVAL));
+        assert!(!throttle.lift(&key("other")));
         // A late rejection restarts the interval.
         let late = now + RETRY_INTERVAL;
         let next = now + 2 * RETRY_INTERVAL;
-        assert_eq!(throttle.record_declined(test_group_id(), &db, late), next);
-        assert_eq!(throttle.try_acquire(test_group_id(), &db, late), Err(next));
+        assert_eq!(throttle.record_declined(&db, late), next);
+        assert_eq!(throttle.try_acquire(&db, late), Err(next));
         throttle.lift_all();
-        assert_eq!(throttle.try_acquire(test_group_id(), &db, late), Ok(()));
+        assert_eq!(throttle.try_acquire(&db, late), Ok(()));
     }
 }

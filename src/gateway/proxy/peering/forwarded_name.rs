@@ -46,9 +46,8 @@ impl ForwardedName {
     /// Ignores further words, which a later version may add.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
-        let (group, resource) = parse_resource_path(words.next()?)?;
         Some(Self {
-            key: ResourceKey { group, resource },
+            key: parse_resource_path(words.next()?)?,
             entry: words.next()?.parse().ok()?,
             protocol: parse_optional::<ResourceType>(words.next()?)?
                 .and_then(ResourceType::protocol),
@@ -68,7 +67,7 @@ fn parse_optional<T: std::str::FromStr>(word: &str) -> Option<Option<T>> {
 
 impl fmt::Display for ForwardedName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = format_resource_path(self.key.group, &self.key.resource);
+        let path = format_resource_path(&self.key);
         let protocol = self.protocol.map_or(NONE, Protocol::as_str);
         let caller = self
             .caller

@@ -30,7 +30,9 @@ use crate::{
     dispatch::{DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
     peering::{PeerGateways, format_resource_path, parse_resource_path},
     registry::Registry,
-    sessions::{SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord},
+    sessions::{
+        ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord,
+    },
     testing::*,
 };
 
@@ -618,13 +620,16 @@ async fn unregistered_or_expired_peer_is_rejected() {
 
 #[test]
 fn resource_path_round_trips() {
+    let key = |resource: &str| ResourceKey {
+        group: test_group_id(),
+        resource: name(resource),
+    };
     assert_eq!(
-        parse_resource_path(&format_resource_path(test_group_id(), &name("db"))),
-        Some((test_group_id(), name("db")))
+        parse_resource_path(&format_resource_path(&key("db"))),
+        Some(key("db"))
     );
     assert!(
-        format_resource_path(test_group_id(), &name(&"a".repeat(63))).len()
-            <= warren_tunnel::frame::MAX_NAME_LEN
+        format_resource_path(&key(&"a".repeat(63))).len() <= warren_tunnel::frame::MAX_NAME_LEN
     );
     for odd in ["", "db", "grp-x/db", "/db", "grp-0000000001/d b"] {
         assert_eq!(parse_resource_path(odd), None, "{odd}");
