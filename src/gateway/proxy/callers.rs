@@ -44,7 +44,7 @@ use crate::{
     },
     dispatch::{Dispatcher, SessionPurpose},
     registry::Registry,
-    sessions::{ResourceKey, SessionMeters},
+    sessions::ResourceKey,
 };
 use cli_tunnels::CallerTunnels;
 use error::CallerError;
@@ -288,13 +288,7 @@ impl Callers {
 
     /// Spawns a task to reject a connection to a resource's port. A load balancer is often outside
     /// the allowed networks, so its health checks are not recorded.
-    pub(crate) fn deny(
-        &self,
-        socket: TcpStream,
-        access: Access,
-        denial: Denial,
-        meters: Arc<SessionMeters>,
-    ) {
+    pub(crate) fn deny(&self, socket: TcpStream, access: Access, denial: Denial) {
         let mut ticket = self.admit_unauthenticated(access.request.from);
         let dispatcher = self.services.dispatcher.clone();
         self.services.tasks.spawn(async move {
@@ -306,7 +300,7 @@ impl Callers {
                 // This fails only if the client has already reset the connection.
                 let _ = socket.set_zero_linger();
             } else {
-                dispatcher.reset_denied_caller(socket, &access, denial, &meters);
+                dispatcher.reset_denied_caller(socket, &access, denial);
             }
         });
     }

@@ -36,7 +36,7 @@ use warren_core::{
     balance::caller_key,
     config::{Protocol, Resource},
     group::state::Revision,
-    id::{AgentId, GroupId, Tenant},
+    id::{AgentId, Tenant},
     limits::quota::Quota,
     trace::TraceId,
 };
@@ -278,14 +278,10 @@ impl Dispatcher {
     }
 
     /// Spawns a task that opens a session for a raw TCP caller and proxies it.
-    pub(crate) fn spawn_tcp_session(
-        &self,
-        caller: TcpStream,
-        access: Access,
-        meters: Arc<SessionMeters>,
-    ) {
+    pub(crate) fn spawn_tcp_session(&self, caller: TcpStream, access: Access) {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
+        let meters = inner.registry.session_meters(access.request.key.group);
         let recorder = self.begin_tcp_record(&access, &meters);
         let permit = match inner.acquire_permit(&access) {
             Ok(permit) => permit,
@@ -300,14 +296,13 @@ impl Dispatcher {
     }
 
     /// Records and resets a connection that is denied.
-    pub(crate) fn reset_denied_caller(
-        &self,
-        caller: TcpStream,
-        access: &Access,
-        denial: Denial,
-        meters: &Arc<SessionMeters>,
-    ) {
-        DispatcherInner::reset_caller(caller, self.begin_tcp_record(access, meters), denial.into());
+    pub(crate) fn reset_denied_caller(&self, caller: TcpStream, access: &Access, denial: Denial) {
+        let meters = self.inner.registry.session_meters(access.request.key.group);
+        DispatcherInner::reset_caller(
+            caller,
+            self.begin_tcp_record(access, &meters),
+            denial.into(),
+        );
     }
 
     fn begin_tcp_record(&self, access: &Access, meters: &Arc<SessionMeters>) -> SessionRecorder {
@@ -321,10 +316,6 @@ impl Dispatcher {
             recorder.set_caller_name(access.caller_name());
         }
         recorder
-    }
-
-    pub(crate) fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
-        self.inner.registry.session_meters(group)
     }
 
     /// Returns the log of open and past sessions.

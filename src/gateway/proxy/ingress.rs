@@ -41,7 +41,7 @@ use crate::{
     client::address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
     dispatch::Dispatcher,
     registry::{PortErrors, Registry},
-    sessions::{ResourceKey, SessionMeters},
+    sessions::ResourceKey,
 };
 
 pub(crate) mod accept;
@@ -282,10 +282,7 @@ impl IngressInner {
         };
         let inner = self.clone();
         self.tasks.spawn(async move {
-            let on_accept = |socket, from: SocketAddr| {
-                let meters = inner.registry.session_meters(group);
-                inner.accept_caller(socket, from, port.clone(), meters);
-            };
+            let on_accept = |socket, from| inner.accept_caller(socket, from, port.clone());
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
             accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone())
@@ -297,19 +294,13 @@ impl IngressInner {
 
     /// Starts to serve a connection to a resource's port, after looking for a PROXY header if any
     /// proxy is trusted.
-    fn accept_caller(
-        self: &Arc<Self>,
-        mut socket: TcpStream,
-        from: SocketAddr,
-        port: Port,
-        meters: Arc<SessionMeters>,
-    ) {
+    fn accept_caller(self: &Arc<Self>, mut socket: TcpStream, from: SocketAddr, port: Port) {
         let Some(callers) = self
             .logins
             .get()
             .filter(|callers| !callers.trusted_proxies().is_empty())
         else {
-            return self.dispatch_caller(socket, from, port, meters);
+            return self.dispatch_caller(socket, from, port);
         };
         let ticket = callers.admit_unauthenticated(from);
         let callers = callers.clone();
@@ -324,33 +315,27 @@ impl IngressInner {
             if let Some(client) =
                 read_client_address(&mut socket, from, trusted, silence, ticket).await
             {
-                inner.dispatch_caller(socket, client, port, meters);
+                inner.dispatch_caller(socket, client, port);
             }
         });
     }
 
-    fn dispatch_caller(
-        &self,
-        socket: TcpStream,
-        from: SocketAddr,
-        port: Port,
-        meters: Arc<SessionMeters>,
-    ) {
+    fn dispatch_caller(&self, socket: TcpStream, from: SocketAddr, port: Port) {
         let access = self.dispatcher.port_access(&port, from);
         let Some(callers) = self.logins.get() else {
-            return self.dispatcher.spawn_tcp_session(socket, access, meters);
+            return self.dispatcher.spawn_tcp_session(socket, access);
         };
         // Each request from an HTTP proxy names its own client, and is checked by itself.
         let is_http_proxy =
             port.protocol == Some(Protocol::Http) && callers.trusted_proxies().contains(from.ip());
         match (port.protocol, access.check()) {
-            (None, Ok(())) => self.dispatcher.spawn_tcp_session(socket, access, meters),
-            (None, Err(denial)) => callers.deny(socket, access, denial, meters),
+            (None, Ok(())) => self.dispatcher.spawn_tcp_session(socket, access),
+            (None, Err(denial)) => callers.deny(socket, access, denial),
             (
                 Some(_),
                 Err(denial @ (Denial::SourceNotAllowed | Denial::SourceNotAllowedForCaller)),
             ) if !is_http_proxy => {
-                callers.deny(socket, access, denial, meters);
+                callers.deny(socket, access, denial);
             }
             // These clients authenticate first, and learn of any other denial in their own
             // protocol.

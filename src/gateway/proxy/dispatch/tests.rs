@@ -62,13 +62,9 @@ impl DispatchFixture {
 
     async fn connect_caller(&self) -> TcpStream {
         let (client, accepted) = tcp_pair().await;
-        let meters = SessionMeters::for_group("site".into());
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(
-            accepted,
-            loopback_access(&self.dispatcher, from, ""),
-            meters,
-        );
+        self.dispatcher
+            .spawn_tcp_session(accepted, loopback_access(&self.dispatcher, from, ""));
         client
     }
 

@@ -328,14 +328,13 @@ impl IngressInner {
         protocol: Option<Protocol>,
     ) {
         if lease.is_valid(now_s()) {
-            let meters = self.dispatcher.group_meters(lease.key.group);
             let port = Port {
                 key: lease.key.clone(),
                 entry: EntryPoint::Authenticated,
                 protocol,
                 lease: Some(lease),
             };
-            self.accept_caller(socket, from, port, meters);
+            self.accept_caller(socket, from, port);
         }
     }
 

@@ -30,9 +30,7 @@ use crate::{
     dispatch::{DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
     peering::{PeerGateways, format_resource_path, parse_resource_path},
     registry::Registry,
-    sessions::{
-        ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord,
-    },
+    sessions::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord},
     testing::*,
 };
 
@@ -119,13 +117,9 @@ impl TestGateway {
 
     async fn connect_caller(&self) -> (TcpStream, SocketAddr) {
         let (near, accepted) = tcp_pair().await;
-        let meters = SessionMeters::for_group("site".into());
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(
-            accepted,
-            loopback_access(&self.dispatcher, from, ""),
-            meters,
-        );
+        self.dispatcher
+            .spawn_tcp_session(accepted, loopback_access(&self.dispatcher, from, ""));
         (near, from)
     }
 
