@@ -74,7 +74,7 @@ pub(crate) struct OpenFailure {
 /// A session that has reached its target and is ready to be joined with the caller's stream.
 pub(crate) struct CallerSession {
     opened: OpenedSession,
-    access: Access,
+    pub(crate) access: Access,
     recorder: SessionRecorder,
     pub(super) cancel_key: Option<CancelKeyGuard>,
     /// Set if the session can be closed between transactions.
@@ -87,8 +87,9 @@ pub(crate) struct CallerSession {
 /// The record and permits of one HTTP request, whose stream the HTTP client owns.
 pub(crate) struct RequestSession {
     pub(super) slot: SessionSlot,
-    pub(super) recorder: SessionRecorder,
-    pub(super) reusable: ReusableSession,
+    pub(crate) recorder: SessionRecorder,
+    /// What a later request needs to reuse this session.
+    pub(crate) reusable: ReusableSession,
     pub(super) _permit: SessionPermit,
     pub(super) _task: TaskTrackerToken,
 }
@@ -371,13 +372,7 @@ impl CallerSession {
     /// caller loses access. `early` holds bytes that were already read from the stream.
     pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes) {
         let gate = self.gate();
-        let Self {
-            opened: OpenedSession { session, slot },
-            access,
-            recorder,
-            retirement,
-            ..
-        } = self;
+        let session = self.opened.session;
         if !early.is_empty() {
             // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
@@ -385,54 +380,43 @@ impl CallerSession {
         let ended = tokio::select! {
             report = stream.splice_client(session, gate) => session_outcome_of_splice(report.end),
             // Dropping the splice resets both sides.
-            denial = access.revoked() => revoked_outcome(denial),
+            denial = self.access.revoked() => revoked_outcome(denial),
         };
-        let (outcome, detail) = retirement
+        let (outcome, detail) = self
+            .retirement
             .as_ref()
             .and_then(Retirement::outcome)
             .unwrap_or(ended);
-        debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
-        recorder.end(outcome, detail);
-        drop(slot);
+        debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
+        self.recorder.end(outcome, detail);
     }
 
     /// Like [`Self::splice`], for a caller that has its own tunnel.
     pub(crate) async fn relay(self, caller: SessionStream) {
         let gate = self.gate();
-        let Self {
-            opened: OpenedSession { session, slot },
-            access,
-            recorder,
-            retirement,
-            ..
-        } = self;
+        let session = self.opened.session;
         let ended = tokio::select! {
             end = relay(GatedSession::new(caller, gate), session) => session_outcome_of_relay(end),
             // Dropping the relay resets both sides.
-            denial = access.revoked() => revoked_outcome(denial),
+            denial = self.access.revoked() => revoked_outcome(denial),
         };
-        let (outcome, detail) = retirement
+        let (outcome, detail) = self
+            .retirement
             .as_ref()
             .and_then(Retirement::outcome)
             .unwrap_or(ended);
-        recorder.end(outcome, detail);
-        drop(slot);
+        self.recorder.end(outcome, detail);
     }
 
     /// Like [`Self::splice`], for any kind of stream.
     pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_)) {
         let mut caller = GatedStream::new(caller, self.gate());
-        let Self {
-            opened: OpenedSession { mut session, slot },
-            access,
-            recorder,
-            retirement,
-            ..
-        } = self;
+        let mut session = self.opened.session;
         let copied = tokio::select! {
             copied = copy_bidirectional(&mut caller, &mut session) => copied,
-            denial = access.revoked() => {
-                return recorder.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
+            denial = self.access.revoked() => {
+                let (outcome, detail) = revoked_outcome(denial);
+                return self.recorder.end(outcome, detail);
             }
         };
         let ended = match (copied, session.wait_for_reset().now_or_never()) {
@@ -443,22 +427,18 @@ impl CallerSession {
                 error.to_string(),
             ),
         };
-        let (outcome, detail) = retirement
+        let (outcome, detail) = self
+            .retirement
             .as_ref()
             .and_then(Retirement::outcome)
             .unwrap_or(ended);
-        recorder.end(outcome, detail);
-        drop(slot);
+        self.recorder.end(outcome, detail);
     }
 
     fn gate(&self) -> Option<IdleGate> {
         self.retirement
             .as_ref()
             .map(|retirement| retirement.gate.clone())
-    }
-
-    pub(crate) const fn access(&self) -> &Access {
-        &self.access
     }
 
     /// Returns the stream to the agent, for the exchange that precedes the caller's data.
@@ -474,28 +454,14 @@ impl CallerSession {
 }
 
 impl RequestSession {
-    pub(crate) fn recorder(&self) -> &SessionRecorder {
-        &self.recorder
-    }
-
     /// Returns the observer of the response, unless a peer gateway has chosen the agent.
     pub(crate) fn observer(&self) -> Option<&ResponseObserver> {
         self.slot.observer.as_deref()
     }
 
-    /// Returns what a later request needs to reuse this session.
-    pub(crate) fn reusable(&self) -> &ReusableSession {
-        &self.reusable
-    }
-
     pub(crate) fn end(self, outcome: SessionOutcome, detail: String) {
         self.recorder.end(outcome, detail);
         drop(self.slot);
-    }
-
-    /// See [`SessionRecorder::set_request_summary`].
-    pub(crate) fn set_request(&self, request: String) {
-        self.recorder.set_request_summary(request);
     }
 }
 

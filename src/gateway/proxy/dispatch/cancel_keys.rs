@@ -72,13 +72,14 @@ pub(super) struct CancelKeyGuard {
 }
 
 impl Dispatcher {
-    /// Makes `key` resolve to `target` until `session` ends.
+    /// Makes `key` resolve to `session` until that ends. See [`CancelTarget::connection_id`].
     pub(crate) fn register_cancel_key(
         &self,
         session: &mut CallerSession,
         key: Bytes,
-        target: CancelTarget,
+        connection_id: u32,
     ) {
+        let target = CancelTarget::new(&session.access, connection_id);
         session.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
     }
 
@@ -89,11 +90,7 @@ impl Dispatcher {
         access: &Access,
         key: &[u8],
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let target = CancelTarget {
-            resource_key: access.request.key.clone(),
-            caller: access.caller_name(),
-            connection_id: 0,
-        };
+        let target = CancelTarget::new(access, 0);
         let guard = self
             .inner
             .cancel_keys
@@ -162,6 +159,14 @@ async fn look_up_at_peer(tunnel: TunnelHandle, key: Bytes) -> Option<CancelTarge
 }
 
 impl CancelTarget {
+    fn new(access: &Access, connection_id: u32) -> Self {
+        Self {
+            resource_key: access.request.key.clone(),
+            caller: access.caller_name(),
+            connection_id,
+        }
+    }
+
     fn encode(&self) -> String {
         let path = format_resource_path(&self.resource_key);
         format!("{path} {} {}", self.connection_id, self.caller)

@@ -195,7 +195,7 @@ impl HttpConnection {
         if policy.has_commands {
             command_outcome::record_command_result(
                 &mut head.headers,
-                &guard.recorder().public_id(),
+                &guard.recorder.public_id(),
                 &mut summary,
             );
         }
@@ -245,12 +245,9 @@ impl HttpConnection {
         reason: &'static str,
         guard: &RequestSession,
     ) -> FailureContext {
-        self.services().dispatcher.failure_context(
-            hop,
-            reason,
-            &self.resource_key,
-            guard.recorder(),
-        )
+        self.services()
+            .dispatcher
+            .failure_context(hop, reason, &self.resource_key, &guard.recorder)
     }
 
     /// Sends the request. Retries if a pooled session declines it, or if it is idempotent and its
@@ -338,10 +335,12 @@ impl HttpConnection {
         guard: RequestSession,
         progress: &mut RequestProgress,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        guard.set_request(request_summary(request.method(), request.uri()));
+        guard
+            .recorder
+            .set_request_summary(request_summary(request.method(), request.uri()));
         request.headers_mut().insert(
             SESSION_HEADER,
-            error_header_value(&guard.recorder().public_id()),
+            error_header_value(&guard.recorder.public_id()),
         );
         let exchange = async {
             let ready = session.sender.ready().await;
@@ -401,14 +400,14 @@ impl HttpConnection {
             .open_request_session(&stream, access.clone(), purpose)
             .await;
         let guard = opened.map_err(UpstreamError::Refused)?;
-        guard.set_request(summary);
+        guard.recorder.set_request_summary(summary);
         drop(stream);
         let exchange = async {
             let result = observe_response(&guard, response_future, classify_result).await;
             *progress = RequestProgress::from_result(&result);
             match sender {
                 Some(sender) => {
-                    let reuse_info = guard.reusable().clone();
+                    let reuse_info = guard.reusable.clone();
                     let session = PooledSession {
                         sender,
                         client,
@@ -435,7 +434,7 @@ impl HttpConnection {
 
     /// Records that the session failed before the response arrived.
     fn end_lost(&self, guard: RequestSession, error: &hyper::Error) -> UpstreamError {
-        let agent = guard.recorder().agent_label();
+        let agent = guard.recorder.agent_label();
         let (hop, detail) = match session_error(error) {
             Some(reset) if reset.reason == ResetReason::TargetReset => (
                 FailureHop::Agent,

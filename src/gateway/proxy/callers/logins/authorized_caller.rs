@@ -17,7 +17,7 @@ use warren_tunnel::{OpenResult, RetirementHandle, SessionStream};
 use super::{LoginServer, scoped_cancel_key};
 use crate::{
     access::Access,
-    dispatch::{CallerSession, CancelTarget, Dispatcher, OpenFailure, SessionPurpose},
+    dispatch::{CallerSession, Dispatcher, OpenFailure, SessionPurpose},
     sessions::SessionFailure,
 };
 
@@ -76,27 +76,15 @@ impl AuthorizedCaller for LoginCaller {
     }
 }
 
-impl LoginSession {
-    fn register_key(&mut self, key: Bytes, connection_id: u32) {
-        let resource_key = self.session.access().request.key.clone();
-        let caller = self.session.access().caller_name();
-        let target = CancelTarget {
-            resource_key,
-            caller,
-            connection_id,
-        };
-        self.dispatcher
-            .register_cancel_key(&mut self.session, key, target);
-    }
-}
-
 impl AgentSession for LoginSession {
     fn stream(&mut self) -> &mut SessionStream {
         self.session.agent_stream()
     }
 
     fn register_cancel_key(&mut self, key: &[u8]) {
-        self.register_key(scoped_cancel_key(self.protocol, key), 0);
+        let key = scoped_cancel_key(self.protocol, key);
+        self.dispatcher
+            .register_cancel_key(&mut self.session, key, 0);
     }
 
     fn register_connection_id_alias(
@@ -105,8 +93,8 @@ impl AgentSession for LoginSession {
         connection_id: u32,
         server: u64,
     ) -> AliasResolver {
-        let resource_key = self.session.access().request.key.clone();
-        let caller = self.session.access().caller_name();
+        let resource_key = self.session.access.request.key.clone();
+        let caller = self.session.access.caller_name();
         // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated
         // clients.
         let key_of = move |alias: u32| {
@@ -115,7 +103,8 @@ impl AgentSession for LoginSession {
                 resource_key.group, resource_key.resource
             ))
         };
-        self.register_key(key_of(alias), connection_id);
+        self.dispatcher
+            .register_cancel_key(&mut self.session, key_of(alias), connection_id);
         let dispatcher = self.dispatcher.clone();
         Box::new(move |alias| {
             let dispatcher = dispatcher.clone();
@@ -159,7 +148,7 @@ impl AgentSession for LoginSession {
 impl fmt::Debug for LoginSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LoginSession")
-            .field("resource", &self.session.access().request.key)
+            .field("resource", &self.session.access.request.key)
             .finish_non_exhaustive()
     }
 }
