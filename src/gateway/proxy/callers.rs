@@ -123,7 +123,7 @@ struct CallerServices {
     resolver: Arc<ResourceResolver>,
     rejections: Arc<RejectionReporter>,
     trusted_proxies: Arc<TrustedProxies>,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     tasks: TaskTracker,
     draining: CancellationToken,
     /// Canceled once each HTTP response should be the last on its connection.
@@ -158,10 +158,10 @@ impl Callers {
         config: CallersConfig,
         store: Store,
         registry: Registry,
-        dispatcher: Dispatcher,
+        dispatcher: Arc<Dispatcher>,
         draining: CancellationToken,
     ) -> Self {
-        let peers = dispatcher.peers().clone();
+        let peers = dispatcher.peers.clone();
         let authenticator = Arc::new(Authenticator::new(store, peers, config.access_keys));
         let resolver = Arc::new(ResourceResolver {
             registry: registry.clone(),
@@ -172,7 +172,7 @@ impl Callers {
         });
         let rejections = Arc::new(RejectionReporter {
             registry,
-            sessions: dispatcher.sessions().clone(),
+            sessions: dispatcher.sessions.clone(),
         });
         let tasks = TaskTracker::new();
         let trusted_proxies = Arc::new(config.trusted_proxies);

@@ -115,18 +115,13 @@ impl Default for DispatchLimits {
     }
 }
 
-/// Connects callers to their targets. Cheap to clone.
-#[derive(Debug, Clone)]
-pub struct Dispatcher {
-    inner: Arc<DispatcherInner>,
-}
-
+/// Connects callers to their targets.
 #[derive(Debug)]
-struct DispatcherInner {
-    registry: Registry,
-    peers: PeerGateways,
-    sessions: SessionLog,
-    limits: DispatchLimits,
+pub struct Dispatcher {
+    pub(crate) registry: Registry,
+    pub(crate) peers: PeerGateways,
+    pub(crate) sessions: SessionLog,
+    pub(crate) limits: DispatchLimits,
     limiter: SessionLimiter,
     resource_slots: KeyedLimiter<ResourceKey>,
     cancel_keys: Arc<CancelKeys>,
@@ -228,28 +223,21 @@ impl Dispatcher {
         sessions: SessionLog,
         limits: DispatchLimits,
         shutdown: ShutdownPhases,
-    ) -> Self {
-        let limiter = SessionLimiter::new(limits.max_sessions);
-        let tasks = TaskTracker::new();
-        let opening = TaskTracker::new();
-        let cancel_keys = CancelKeys::new();
-        let inner = DispatcherInner {
+    ) -> Arc<Self> {
+        Arc::new(Self {
             registry,
             peers,
             sessions,
+            limiter: SessionLimiter::new(limits.max_sessions),
             limits,
-            limiter,
             resource_slots: KeyedLimiter::default(),
-            cancel_keys,
-            tasks,
-            opening,
+            cancel_keys: CancelKeys::new(),
+            tasks: TaskTracker::new(),
+            opening: TaskTracker::new(),
             lingering: TaskTracker::new(),
             agents_expected_by: OnceLock::new(),
             shutdown,
-        };
-        Self {
-            inner: Arc::new(inner),
-        }
+        })
     }
 
     /// Returns the access of a caller, which is anonymous unless it has a `credential`.
@@ -259,7 +247,6 @@ impl Dispatcher {
         credential: Option<Arc<Credential>>,
     ) -> Access {
         let policy = self
-            .inner
             .registry
             .get_or_create_group(request.key.group)
             .watch_policy();
@@ -278,17 +265,17 @@ impl Dispatcher {
     }
 
     /// Spawns a task that opens a session for a raw TCP caller and proxies it.
-    pub(crate) fn spawn_tcp_session(&self, caller: TcpStream, access: Access) {
-        let inner = self.inner.clone();
-        let opening = inner.opening.token();
-        let meters = inner.registry.session_meters(access.request.key.group);
+    pub(crate) fn spawn_tcp_session(self: &Arc<Self>, caller: TcpStream, access: Access) {
+        let opening = self.opening.token();
+        let meters = self.registry.session_meters(access.request.key.group);
         let recorder = self.begin_tcp_record(&access, &meters);
-        let permit = match inner.acquire_permit(&access) {
+        let permit = match self.acquire_permit(&access) {
             Ok(permit) => permit,
-            Err(error) => return DispatcherInner::reset_caller(caller, recorder, error),
+            Err(error) => return Self::reset_caller(caller, recorder, error),
         };
-        self.inner.tasks.spawn(async move {
-            inner
+        let dispatcher = self.clone();
+        self.tasks.spawn(async move {
+            dispatcher
                 .serve_tcp_caller(caller, &access, recorder, meters, opening)
                 .await;
             drop(permit);
@@ -297,8 +284,8 @@ impl Dispatcher {
 
     /// Records and resets a connection that is denied.
     pub(crate) fn reset_denied_caller(&self, caller: TcpStream, access: &Access, denial: Denial) {
-        let meters = self.inner.registry.session_meters(access.request.key.group);
-        DispatcherInner::reset_caller(
+        let meters = self.registry.session_meters(access.request.key.group);
+        Self::reset_caller(
             caller,
             self.begin_tcp_record(access, &meters),
             denial.into(),
@@ -306,7 +293,7 @@ impl Dispatcher {
     }
 
     fn begin_tcp_record(&self, access: &Access, meters: &Arc<SessionMeters>) -> SessionRecorder {
-        let recorder = self.inner.sessions.begin(
+        let recorder = self.sessions.begin(
             &access.request.key,
             meters,
             access.request.from,
@@ -316,20 +303,6 @@ impl Dispatcher {
             recorder.set_caller_name(access.caller_name());
         }
         recorder
-    }
-
-    /// Returns the log of open and past sessions.
-    pub(crate) fn sessions(&self) -> &SessionLog {
-        &self.inner.sessions
-    }
-
-    pub(crate) fn peers(&self) -> &PeerGateways {
-        &self.inner.peers
-    }
-
-    /// Returns whether this gateway runs without peers.
-    pub(crate) fn is_standalone(&self) -> bool {
-        self.inner.peers.is_standalone()
     }
 
     /// Returns the protocol that the gateway terminates for the resource, or `None` for plain TCP
@@ -345,7 +318,7 @@ impl Dispatcher {
         key: &ResourceKey,
         read: impl FnOnce(&Resource) -> T,
     ) -> Option<T> {
-        let policy = self.inner.registry.get_group(key.group)?.policy();
+        let policy = self.registry.get_group(key.group)?.policy();
         policy
             .resources
             .get(&key.resource)
@@ -376,7 +349,7 @@ impl Dispatcher {
         &self,
         key: &ResourceKey,
     ) -> Option<(Revision, watch::Receiver<u64>)> {
-        let group = self.inner.registry.get_or_create_group(key.group);
+        let group = self.registry.get_or_create_group(key.group);
         let changes = group.watch();
         Some((
             group.view()?.resources.get(&key.resource)?.revision,
@@ -384,25 +357,18 @@ impl Dispatcher {
         ))
     }
 
-    /// Returns how long callers wait for an agent.
-    pub(crate) fn agent_wait_timeout(&self) -> Duration {
-        self.inner.limits.agent_wait_timeout
-    }
-
     /// Waits until no session is still being opened. Call this after the listeners have stopped.
     pub async fn wait_for_pending_opens(&self) {
-        self.inner.opening.close();
-        self.inner.opening.wait().await;
+        self.opening.close();
+        self.opening.wait().await;
     }
 
     /// Waits until all sessions have ended.
     pub async fn wait_for_sessions(&self) {
-        self.inner.tasks.close();
-        self.inner.tasks.wait().await;
+        self.tasks.close();
+        self.tasks.wait().await;
     }
-}
 
-impl DispatcherInner {
     /// Counts a session against the gateway's limits.
     fn acquire_permit(&self, access: &Access) -> Result<SessionPermit, DispatchError> {
         let tenant = access.tenant();

@@ -159,7 +159,7 @@ struct IngressInner {
     dedicated: dedicated::DedicatedPorts,
     store: Store,
     registry: Registry,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     /// Handles callers of resources whose protocol the gateway terminates.
     logins: OnceLock<Callers>,
     tasks: TaskTracker,
@@ -184,7 +184,7 @@ impl Ingress {
         config: &IngressConfig,
         store: Store,
         registry: Registry,
-        dispatcher: Dispatcher,
+        dispatcher: Arc<Dispatcher>,
         stop: CancellationToken,
     ) -> Self {
         let IngressConfig {
@@ -473,7 +473,7 @@ impl Ingress {
         if has_released_dedicated_ports {
             self.inner
                 .dispatcher
-                .peers()
+                .peers
                 .port_sync()
                 .wait_until_fresh(Duration::ZERO)
                 .await;

@@ -164,7 +164,7 @@ struct GatewayComponents {
     public_certificate: PublicCertificate,
     registry: Registry,
     sessions: SessionLog,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     ingress: Ingress,
     control: Control,
     tunnels: AgentTunnels,

@@ -550,7 +550,7 @@ impl HttpConnection {
         if let Err(denial @ Denial::SourceNotAllowed) = anonymous {
             let reason = denial.failure().as_str();
             let text = denial.to_string();
-            dispatcher.sessions().record_rejection(
+            dispatcher.sessions.record_rejection(
                 Some(&self.resource_key),
                 self.remote_addr,
                 reason,

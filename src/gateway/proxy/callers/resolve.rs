@@ -33,7 +33,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct ResourceResolver {
     pub(super) registry: Registry,
-    pub(super) dispatcher: Dispatcher,
+    pub(super) dispatcher: Arc<Dispatcher>,
     /// The source of connected callers' current permissions.
     pub(super) revocations: Arc<RevocationTracker>,
     /// The parent domain of the resources' host names.

@@ -3,6 +3,7 @@
 
 use std::{
     io,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -25,9 +26,8 @@ use warren_tunnel::{
 };
 
 use super::{
-    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession,
-    PendingStream, ResponseObserver, ReusableSession, SessionOpenOptions, SessionRoute,
-    SessionSlot,
+    DispatchError, Dispatcher, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
+    ResponseObserver, ReusableSession, SessionOpenOptions, SessionRoute, SessionSlot,
     attempt::AttemptError,
     cancel_keys::CancelKeyGuard,
     retirement::{Retirement, RetirementTriggers},
@@ -92,6 +92,37 @@ pub(crate) struct RequestSession {
     pub(crate) reusable: ReusableSession,
     pub(super) _permit: SessionPermit,
     pub(super) _task: TaskTrackerToken,
+}
+
+impl SessionPurpose {
+    fn open_options<'a>(&'a self, dispatcher: &Dispatcher) -> SessionOpenOptions<'a> {
+        match self {
+            Self::Plain => dispatcher.default_options(&NO_PREFACE),
+            Self::Login(preface) => dispatcher.default_options(preface),
+            Self::CachedGreeting => SessionOpenOptions {
+                takes_resource_slot: false,
+                is_observed: false,
+                ..dispatcher.default_options(&CACHED_GREETING)
+            },
+            Self::Request {
+                preface,
+                is_idempotent,
+                ..
+            } => SessionOpenOptions {
+                is_idempotent: *is_idempotent,
+                ..dispatcher.default_options(preface)
+            },
+            Self::Cancel(preface) => SessionOpenOptions {
+                agent_wait_timeout: CANCEL_TIMEOUT,
+                open_timeout: CANCEL_TIMEOUT,
+                retry_window: CANCEL_TIMEOUT,
+                takes_resource_slot: false,
+                is_best_effort: true,
+                is_observed: false,
+                ..dispatcher.default_options(preface)
+            },
+        }
+    }
 }
 
 impl Dispatcher {
@@ -161,10 +192,9 @@ impl Dispatcher {
         access: Access,
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
-        let inner = &self.inner;
-        let task = inner.tasks.token();
-        let opening = inner.opening.token();
-        let (recorder, opened) = inner.open_and_record(source, &access, purpose).await;
+        let task = self.tasks.token();
+        let opening = self.opening.token();
+        let (recorder, opened) = self.open_and_record(source, &access, purpose).await;
         drop(opening);
         match opened {
             Ok((opened, permit)) => Ok(CallerSession {
@@ -188,8 +218,7 @@ impl Dispatcher {
         tracker: Box<dyn ActivityTracker>,
         downstream: Option<RetirementHandle>,
     ) {
-        let triggers =
-            RetirementTriggers::new(&self.inner, &session.opened, &session.access, downstream);
+        let triggers = RetirementTriggers::new(self, &session.opened, &session.access, downstream);
         session.retirement = Some(Retirement::spawn(tracker, triggers));
     }
 
@@ -228,7 +257,7 @@ impl Dispatcher {
             true => String::new(),
             false => format!(
                 "{}/{}",
-                self.inner.registry.directory().group_label(key.group),
+                self.registry.directory().group_label(key.group),
                 key.resource
             ),
         };
@@ -263,10 +292,14 @@ impl Dispatcher {
     }
 
     /// Spawns a task that opens and relays a session requested over a caller's own tunnel.
-    pub(crate) fn spawn_tunneled_session(&self, incoming: IncomingSession, access: Access) {
+    pub(crate) fn spawn_tunneled_session(
+        self: &Arc<Self>,
+        incoming: IncomingSession,
+        access: Access,
+    ) {
         let dispatcher = self.clone();
-        let opening = self.inner.opening.token();
-        self.inner.tasks.spawn(async move {
+        let opening = self.opening.token();
+        self.tasks.spawn(async move {
             let source = EarlyDataSource::CallerTunnel(&incoming);
             let opened = dispatcher
                 .open_with_permit(source, access, SessionPurpose::Plain)
@@ -287,40 +320,7 @@ impl Dispatcher {
             }
         });
     }
-}
 
-impl SessionPurpose {
-    fn open_options<'a>(&'a self, inner: &DispatcherInner) -> SessionOpenOptions<'a> {
-        match self {
-            Self::Plain => inner.default_options(&NO_PREFACE),
-            Self::Login(preface) => inner.default_options(preface),
-            Self::CachedGreeting => SessionOpenOptions {
-                takes_resource_slot: false,
-                is_observed: false,
-                ..inner.default_options(&CACHED_GREETING)
-            },
-            Self::Request {
-                preface,
-                is_idempotent,
-                ..
-            } => SessionOpenOptions {
-                is_idempotent: *is_idempotent,
-                ..inner.default_options(preface)
-            },
-            Self::Cancel(preface) => SessionOpenOptions {
-                agent_wait_timeout: CANCEL_TIMEOUT,
-                open_timeout: CANCEL_TIMEOUT,
-                retry_window: CANCEL_TIMEOUT,
-                takes_resource_slot: false,
-                is_best_effort: true,
-                is_observed: false,
-                ..inner.default_options(preface)
-            },
-        }
-    }
-}
-
-impl DispatcherInner {
     async fn open_and_record(
         &self,
         source: EarlyDataSource<'_>,

@@ -80,7 +80,7 @@ impl Dispatcher {
         connection_id: u32,
     ) {
         let target = CancelTarget::new(&session.access, connection_id);
-        session.cancel_key = Some(self.inner.cancel_keys.insert(key, target));
+        session.cancel_key = Some(self.cancel_keys.insert(key, target));
     }
 
     /// Registers a command call. The future resolves when [`Self::cancel_call`] is called with the
@@ -92,7 +92,6 @@ impl Dispatcher {
     ) -> Option<impl Future<Output = ()> + use<>> {
         let target = CancelTarget::new(access, 0);
         let guard = self
-            .inner
             .cancel_keys
             .insert(scope_call_key(access, key)?, target);
         Some(guard.wait_until_found())
@@ -106,7 +105,7 @@ impl Dispatcher {
 
     /// Finds the open session with this key, at this gateway or at a peer.
     pub(crate) async fn find_cancel_target(&self, key: &Bytes) -> Option<CancelTarget> {
-        self.find_cancel_target_at(key, self.inner.peers.reachable())
+        self.find_cancel_target_at(key, self.peers.reachable())
             .await
     }
 
@@ -116,13 +115,13 @@ impl Dispatcher {
         key: &Bytes,
         peers: Vec<PeerGateway>,
     ) -> Option<CancelTarget> {
-        let keys = &self.inner.cancel_keys;
+        let keys = &self.cancel_keys;
         if let Some(target) = keys.get(key) {
             return Some(target);
         }
         let query_peers = async {
             let _permit = keys.lookups.acquire().await.ok()?;
-            let peers = self.inner.peers.predecessors().into_iter().chain(peers);
+            let peers = self.peers.predecessors().into_iter().chain(peers);
             let requests = peers
                 .map(|peer| look_up_at_peer(peer.tunnel, key.clone()))
                 .collect();
@@ -132,7 +131,7 @@ impl Dispatcher {
     }
 
     /// Answers a peer gateway's lookup from this gateway's own sessions.
-    pub(crate) async fn serve_cancel_lookup(self, incoming: IncomingSession) {
+    pub(crate) async fn serve_cancel_lookup(self: Arc<Self>, incoming: IncomingSession) {
         let mut session = incoming.accept();
         let reading = read_message(&mut session, MAX_MESSAGE_BYTES);
         let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, reading).await else {

@@ -15,7 +15,7 @@ use warren_net::keyed_limiter::Permit;
 use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
 
 use super::{
-    DispatchError, DispatcherInner, SessionOpenOptions,
+    DispatchError, Dispatcher, SessionOpenOptions,
     attempt::{AttemptError, AttemptTunnel, try_open},
     early_data::{EarlyData, EarlyDataSource},
     preface_len,
@@ -32,7 +32,7 @@ const PEER_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Forwards one caller's session.
 pub(super) struct SessionForwarder<'a> {
-    dispatcher: &'a DispatcherInner,
+    dispatcher: &'a Dispatcher,
     recorder: &'a SessionRecorder,
     access: &'a Access,
     /// No peer is tried after this time.
@@ -62,7 +62,7 @@ pub(super) struct PeerRejection {
     failed: AttemptError,
 }
 
-impl DispatcherInner {
+impl Dispatcher {
     pub(super) fn forwarder<'a>(
         &'a self,
         recorder: &'a SessionRecorder,

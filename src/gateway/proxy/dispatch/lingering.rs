@@ -43,7 +43,7 @@ impl Dispatcher {
     ) -> io::Result<()> {
         let mut reported = BTreeMap::new();
         loop {
-            let current = self.inner.sessions.list_usage();
+            let current = self.sessions.list_usage();
             let ended = reported
                 .keys()
                 .filter(|id| !current.contains_key(id))
@@ -82,14 +82,13 @@ impl Dispatcher {
     }
 
     pub fn has_lingering_sessions(&self) -> bool {
-        !self.inner.lingering.is_empty()
+        !self.lingering.is_empty()
     }
 
     /// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial
     /// this process.
     pub fn expect_agents_to_reconnect(&self) {
-        self.inner
-            .agents_expected_by
+        self.agents_expected_by
             .get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
     }
 
@@ -101,16 +100,14 @@ impl Dispatcher {
             agent,
             is_for_peer,
         } = usage;
-        let registry = &self.inner.registry;
+        let registry = &self.registry;
         HeldCapacity {
-            _counted: self.inner.lingering.token(),
+            _counted: self.lingering.token(),
             _permit: self
-                .inner
                 .limiter
                 .try_acquire(registry.directory().tenant(group), u64::MAX, caller)
                 .ok(),
             _resource_slot: self
-                .inner
                 .resource_slots
                 .acquire_slot(&ResourceKey { group, resource }, None)
                 .await

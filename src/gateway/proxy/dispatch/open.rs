@@ -12,8 +12,7 @@ use warren_net::keyed_limiter::Permit;
 use warren_tunnel::{OpenRequest, OpenResult, SessionStream};
 
 use super::{
-    DispatchError, DispatcherInner, OpenedSession, ResponseObserver, SessionOpenOptions,
-    SessionSlot,
+    DispatchError, Dispatcher, OpenedSession, ResponseObserver, SessionOpenOptions, SessionSlot,
     attempt::{AttemptError, AttemptTunnel, try_open},
     early_data::{EarlyData, EarlyDataSource},
     forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder},
@@ -34,7 +33,7 @@ const MAX_RETRIES: usize = 2;
 
 /// A session that is being opened, and what its attempts have shown so far.
 struct SessionOpener<'a> {
-    dispatcher: &'a DispatcherInner,
+    dispatcher: &'a Dispatcher,
     group: Arc<GroupEntry>,
     caller: EarlyDataSource<'a>,
     recorder: &'a SessionRecorder,
@@ -61,7 +60,7 @@ struct AcceptedSession {
     peer: Option<(GatewayId, Permit<Tenant>)>,
 }
 
-impl DispatcherInner {
+impl Dispatcher {
     /// Opens the session on the best available agent, with retries.
     pub(super) async fn open_with_retries(
         &self,
@@ -165,7 +164,7 @@ impl SessionOpener<'_> {
                 )
                 .await;
         }
-        let no_agent = match DispatcherInner::select_agent(&self.group, self.route_request()) {
+        let no_agent = match Dispatcher::select_agent(&self.group, self.route_request()) {
             Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
             Err(no_agent) => no_agent,
         };
@@ -330,7 +329,7 @@ impl SessionOpener<'_> {
         self.tried.push(agent);
         self.refused.push(agent);
         if self.may_retry() {
-            let next = DispatcherInner::select_agent(&self.group, self.route_request()).ok();
+            let next = Dispatcher::select_agent(&self.group, self.route_request()).ok();
             self.next = next.filter(|next| !next.plan.is_last_resort() && self.withdraw_retry());
         }
         self.next.is_some()

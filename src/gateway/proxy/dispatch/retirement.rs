@@ -13,7 +13,7 @@ use warren_core::{balance::retirement::time_for_age, id::AgentId};
 use warren_protocols::{activity::ActivityTracker, idle_gate::IdleGate};
 use warren_tunnel::RetirementHandle;
 
-use super::{DispatcherInner, OpenedSession};
+use super::{Dispatcher, OpenedSession};
 use crate::{
     access::Access,
     registry::{GroupEntry, Registry},
@@ -63,7 +63,7 @@ impl Retirement {
 
 impl RetirementTriggers {
     pub(super) fn new(
-        dispatcher: &DispatcherInner,
+        dispatcher: &Dispatcher,
         opened: &OpenedSession,
         access: &Access,
         downstream: Option<RetirementHandle>,

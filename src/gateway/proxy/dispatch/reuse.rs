@@ -55,7 +55,7 @@ impl Dispatcher {
     /// Gives a request on a reused session the deadline that opening a session has. Otherwise, it
     /// would wait until the resume timeout if its agent is frozen. Never returns.
     pub(crate) async fn enforce_open_timeout(&self, request: &RequestSession) -> Infallible {
-        let limits = &self.inner.limits;
+        let limits = &self.limits;
         tokio::time::sleep(limits.open_timeout + limits.response_grace).await;
         let resetter = &request.reusable.resetter;
         resetter.reset_if_stalled("the agent did not accept the request in time");
@@ -66,7 +66,7 @@ impl Dispatcher {
     /// session should choose instead. The choice must be used either way, or the agent would lose
     /// its turn.
     pub(crate) fn route_request(&self, access: &Access) -> Option<Box<ChosenAgent>> {
-        if self.inner.sessions.is_tracing() {
+        if self.sessions.is_tracing() {
             // Agents emit one span per session, so tracing needs a session for each request.
             return None;
         }
@@ -74,10 +74,10 @@ impl Dispatcher {
         access.check().ok()?;
         let AccessRequest { ref key, from, .. } = access.request;
         let request = RouteRequest {
-            may_forward: !self.is_standalone(),
+            may_forward: !self.peers.is_standalone(),
             ..RouteRequest::new(&key.resource, sticky_routing_key(from))
         };
-        let group = self.inner.registry.get_or_create_group(key.group);
+        let group = self.registry.get_or_create_group(key.group);
         match group.route(request, rand::random(), Instant::now()) {
             RouteResult::Agent(chosen) if !chosen.plan.is_last_resort() => Some(chosen),
             _ => None,
@@ -96,7 +96,6 @@ impl Dispatcher {
         chosen: Box<ChosenAgent>,
         take: impl FnOnce(SessionRoute) -> Option<(T, ReusableSession)>,
     ) -> Result<(T, RequestSession), Box<ChosenAgent>> {
-        let inner = &self.inner;
         let started = Instant::now();
         let AccessRequest { ref key, from, .. } = access.request;
         let member = chosen.session.agent;
@@ -108,7 +107,7 @@ impl Dispatcher {
         let Some((idle, reusable)) = idle else {
             return Err(chosen);
         };
-        let Ok(permit) = inner.acquire_permit(access) else {
+        let Ok(permit) = self.acquire_permit(access) else {
             return Err(chosen);
         };
         let ChosenAgent {
@@ -120,8 +119,8 @@ impl Dispatcher {
             targets,
             ..
         } = *chosen;
-        let meters = inner.registry.session_meters(key.group);
-        let recorder = inner.sessions.begin(key, &meters, from, rand::random());
+        let meters = self.registry.session_meters(key.group);
+        let recorder = self.sessions.begin(key, &meters, from, rand::random());
         recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
         recorder.record_attempt_started(member, name, targets);
@@ -136,7 +135,7 @@ impl Dispatcher {
         };
         recorder.record_reused(attempt, reusable.meter.clone());
         meters.record_open_duration(started.elapsed());
-        let group = inner.registry.get_or_create_group(key.group);
+        let group = self.registry.get_or_create_group(key.group);
         let observer = ResponseObserver {
             group,
             session,
@@ -158,7 +157,7 @@ impl Dispatcher {
                 recorder,
                 reusable,
                 _permit: permit,
-                _task: inner.tasks.token(),
+                _task: self.tasks.token(),
             },
         ))
     }

@@ -8,7 +8,7 @@ use std::{
 use tokio::{sync::watch, time::timeout_at};
 
 use super::{
-    DispatchError, DispatcherInner, SessionOpenOptions,
+    DispatchError, Dispatcher, SessionOpenOptions,
     early_data::EarlyData,
     forward_to_peer::{ForwardOutcome, ForwardedSession, PeerRejection, SessionForwarder},
 };
@@ -28,7 +28,7 @@ pub(super) enum SelectedRoute {
     Forwarded(ForwardedSession),
 }
 
-impl DispatcherInner {
+impl Dispatcher {
     /// Selects the route for the first attempt.
     ///
     /// If no agent is known to be available, waits for one while asking the peer gateways to choose

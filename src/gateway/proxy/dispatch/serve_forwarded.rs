@@ -23,7 +23,7 @@ use warren_tunnel::{
 };
 
 use super::{
-    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, SessionOpenOptions,
+    DispatchError, Dispatcher, EarlyDataSource, OpenedSession, SessionOpenOptions,
     retirement::RetirementTriggers,
 };
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
 impl Dispatcher {
     /// Spawns a task that opens and relays a forwarded session. `gateway` is the peer's numeric ID.
     pub(crate) fn spawn_forwarded_session(
-        &self,
+        self: &Arc<Self>,
         incoming: IncomingSession,
         name: ForwardedName,
         gateway: u64,
@@ -71,22 +71,20 @@ impl Dispatcher {
             },
             credential,
         );
-        let inner = self.inner.clone();
-        let opening = inner.opening.token();
-        let permit = match inner.acquire_permit(&access) {
+        let opening = self.opening.token();
+        let permit = match self.acquire_permit(&access) {
             Ok(permit) => permit,
             Err(error) => return incoming.reject(OpenResult::Busy, &error.detail),
         };
-        self.inner.tasks.spawn(async move {
-            inner
+        let dispatcher = self.clone();
+        self.tasks.spawn(async move {
+            dispatcher
                 .serve_forwarded_session(incoming, &access, only_agent, gateway, opening)
                 .await;
             drop(permit);
         });
     }
-}
 
-impl DispatcherInner {
     async fn serve_forwarded_session(
         self: Arc<Self>,
         incoming: IncomingSession,

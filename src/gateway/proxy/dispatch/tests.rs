@@ -18,7 +18,7 @@ use crate::{
 struct DispatchFixture {
     registry: Registry,
     sessions: SessionLog,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
 }
 
 impl DispatchFixture {

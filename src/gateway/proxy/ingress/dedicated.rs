@@ -296,13 +296,13 @@ impl IngressInner {
             count_rejected_request(reason);
             let detail =
                 "the gateway could not verify the dedicated port, because its store is not responding";
-            inner.dispatcher.sessions().record_rejection(Some(&lease.key), from, reason, detail);
+            inner.dispatcher.sessions.record_rejection(Some(&lease.key), from, reason, detail);
         });
     }
 
     /// Tries to update the copy of the table. Returns whether a connection can be served.
     async fn verify_leases(&self, is_same_protocol: bool) -> bool {
-        let port_sync = self.dispatcher.peers().port_sync();
+        let port_sync = self.dispatcher.peers.port_sync();
         let max_age = self.dedicated.max_unverified_age();
         if !is_same_protocol {
             return port_sync.wait_until_fresh(Duration::ZERO).await;
@@ -341,7 +341,7 @@ impl IngressInner {
     /// Returns whether the copy of the table is at most `max_age` old. A store that no other
     /// gateway uses cannot reassign a port behind this one's back.
     fn is_port_table_fresh(&self, max_age: Duration) -> bool {
-        !self.store.is_shared() || self.dispatcher.peers().port_sync().is_fresh(max_age)
+        !self.store.is_shared() || self.dispatcher.peers.port_sync().is_fresh(max_age)
     }
 }
 

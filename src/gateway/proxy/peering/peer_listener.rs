@@ -86,7 +86,7 @@ struct PeerListenerInner {
     /// The peers that the store has confirmed.
     confirmed_peers: Mutex<BTreeSet<GatewayId>>,
     registry: Registry,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     relay: PeerRelay,
     bundles: Bundles,
     connections: AtomicU64,
@@ -100,7 +100,7 @@ impl PeerListener {
     pub fn new(
         store: Store,
         registry: Registry,
-        dispatcher: Dispatcher,
+        dispatcher: Arc<Dispatcher>,
         own: GatewayId,
         tunnel_config: Config,
         budget: Budget,
@@ -182,7 +182,7 @@ impl PeerListener {
     }
 
     pub(crate) fn peer_gateways(&self) -> PeerGateways {
-        self.inner.dispatcher.peers().clone()
+        self.inner.dispatcher.peers.clone()
     }
 
     /// Whether this peer may speak for the client of a tunnel that it forwards.
@@ -337,7 +337,7 @@ impl PeerListenerInner {
 
     fn spawn_control_session(&self, incoming: IncomingSession, api: &Router) {
         let tasks = &self.tasks;
-        let peers = self.dispatcher.peers().clone();
+        let peers = self.dispatcher.peers.clone();
         match incoming.request().name.as_str() {
             CANCEL_LOOKUP => tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming)),
             PORT_SYNC => tasks.spawn(peers.serve_port_sync(incoming)),

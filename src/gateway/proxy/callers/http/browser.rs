@@ -171,7 +171,7 @@ impl HttpConnection {
     ) -> Response<Body> {
         count_rejected_request(reason);
         sampled!(info, remote_addr = %self.remote_addr, resource = self.resource_key.resource.as_str(), reason, "request rejected");
-        let sessions = self.services().dispatcher.sessions();
+        let sessions = &self.services().dispatcher.sessions;
         sessions.record_rejection(Some(&self.resource_key), self.remote_addr, reason, text);
         rejection_response(status, reason, text)
     }

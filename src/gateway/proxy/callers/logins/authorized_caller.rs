@@ -33,7 +33,7 @@ pub(super) struct LoginCaller {
 
 struct LoginSession {
     session: CallerSession,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     protocol: LoginProtocol,
     downstream: Option<RetirementHandle>,
 }

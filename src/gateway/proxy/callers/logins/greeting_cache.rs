@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -40,7 +41,7 @@ const MAX_GREETING_LEN: u64 = 64 << 10;
 #[derive(Debug)]
 pub(super) struct GreetingCache {
     table: GreetingTable,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     tasks: TaskTracker,
 }
 

@@ -97,7 +97,7 @@ impl Ingress {
             }
         })?;
         let changed: Vec<_> = records.iter().map(|record| record.port.port).collect();
-        inner.dispatcher.peers().sync_ports_at_peers(&changed).await;
+        inner.dispatcher.peers.sync_ports_at_peers(&changed).await;
         let held = records
             .into_iter()
             .filter(|record| matches!(record.holder, PortHolder::Caller(_)));
@@ -132,7 +132,7 @@ impl IngressInner {
     ) -> Result<Vec<PortRecord>, LeaseError> {
         let mut skipped = BTreeSet::new();
         let quarantine_s = self.dedicated.quarantine.as_secs();
-        let sync = self.dispatcher.peers().port_sync();
+        let sync = self.dispatcher.peers.port_sync();
         for attempt in 0..MAX_CLAIM_ATTEMPTS {
             if attempt > 0 {
                 sync.wait_until_fresh(Duration::ZERO).await;

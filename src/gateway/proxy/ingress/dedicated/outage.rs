@@ -38,7 +38,7 @@ impl IngressInner {
                 continue;
             }
             let asked_at = Instant::now();
-            let current = self.dispatcher.peers().fetch_leases_from_peers().await;
+            let current = self.dispatcher.peers.fetch_leases_from_peers().await;
             if current.is_some() || !self.are_leases_verified(limit) {
                 self.interrupt_unconfirmed(&served, current.as_ref());
             }

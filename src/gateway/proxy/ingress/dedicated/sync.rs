@@ -41,7 +41,7 @@ impl Ingress {
         let inner = &self.inner;
         inner
             .dispatcher
-            .peers()
+            .peers
             .port_sync()
             .set_table(Arc::<IngressInner>::downgrade(inner));
         tokio::join!(
@@ -57,7 +57,7 @@ impl Ingress {
 impl IngressInner {
     async fn follow_port_changes(self: &Arc<Self>) {
         let mut changes = self.dedicated.changes.clone();
-        let port_sync = self.dispatcher.peers().port_sync();
+        let port_sync = self.dispatcher.peers.port_sync();
         loop {
             tokio::select! {
                 // Even a read that finds no change shows that the copy is current.
@@ -102,7 +102,7 @@ impl IngressInner {
         );
         if let Some(read_at) = changes.read_at() {
             self.dispatcher
-                .peers()
+                .peers
                 .port_sync()
                 .record_read(read_at.into_std());
         }

@@ -40,7 +40,7 @@ struct TestGateway {
     registry: Registry,
     sessions: SessionLog,
     peers: PeerGateways,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     shutdown: ShutdownPhases,
     peer_listener: PeerListener,
     _dir: tempfile::TempDir,
