@@ -45,10 +45,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
-use warren_core::{
-    config::LoginProtocol,
-    id::{GatewayId, Tenant},
-};
+use warren_core::{config::LoginProtocol, id::Tenant};
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{
     keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener, preauth_pool::Ticket,
@@ -70,7 +67,7 @@ use crate::{
     },
     ingress::accept,
     metrics::count_rejected_request,
-    peering::{PeerGateways, peer_listener::PeerListener},
+    peering::peer_listener::PeerListener,
     tunnels::AgentTunnels,
 };
 
@@ -113,10 +110,8 @@ pub struct ListenerLimits {
 pub struct MainListener {
     tls: Arc<ServerConfig>,
     router: Router,
-    tunnels: AgentTunnels,
-    gateway: GatewayId,
-    peers: PeerGateways,
-    peer_listener: PeerListener,
+    tunnels: Arc<AgentTunnels>,
+    peer_listener: Arc<PeerListener>,
     callers: Callers,
     limits: ListenerLimits,
     connection_permits: ConnectionPermits,
@@ -168,21 +163,17 @@ impl MainListener {
     pub fn new(
         tls: Arc<ServerConfig>,
         router: Router,
-        tunnels: AgentTunnels,
-        peer_listener: PeerListener,
+        tunnels: Arc<AgentTunnels>,
+        peer_listener: Arc<PeerListener>,
         callers: Callers,
         limits: ListenerLimits,
         stop: CancellationToken,
     ) -> Arc<Self> {
         let connection_permits = ConnectionPermits::new(limits.max_connections);
-        let gateway = peer_listener.own_id();
-        let peers = peer_listener.peer_gateways();
         Arc::new(Self {
             tls,
             router,
             tunnels,
-            gateway,
-            peers,
             peer_listener,
             callers,
             limits,

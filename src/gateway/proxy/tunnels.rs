@@ -66,14 +66,9 @@ const FAIR_SHARE_FACTOR: usize = 1;
 /// How long a tunnel may outlive its agent's newest certificate, in seconds.
 const EXPIRY_GRACE_S: u64 = 300;
 
-/// Accepts and serves agents' tunnels. Cheap to clone.
-#[derive(Debug, Clone)]
-pub struct AgentTunnels {
-    inner: Arc<AgentTunnelsInner>,
-}
-
+/// Accepts and serves agents' tunnels.
 #[derive(Debug)]
-struct AgentTunnelsInner {
+pub struct AgentTunnels {
     registry: Registry,
     store: Store,
     relay: PeerRelay,
@@ -137,7 +132,7 @@ impl AgentTunnels {
         relay: PeerRelay,
         limits: TunnelLimits,
         draining: CancellationToken,
-    ) -> Self {
+    ) -> Arc<Self> {
         let hello = Hello {
             gateway_id: limits.gateway.number(),
             features: peer_relay::FEATURE
@@ -148,7 +143,7 @@ impl AgentTunnels {
                 },
             ..Hello::for_generation(registry.generation(), 0, 0)
         };
-        let inner = AgentTunnelsInner {
+        Arc::new(Self {
             registry,
             store,
             relay,
@@ -161,16 +156,13 @@ impl AgentTunnels {
             bulk_limiter: KeyedLimiter::fair_share(limits.max_tunnels / 4, FAIR_SHARE_FACTOR),
             tasks: TaskTracker::new(),
             draining,
-        };
-        Self {
-            inner: Arc::new(inner),
-        }
+        })
     }
 
     /// Handles an agent's tunnel request. On success, responds with 101 and spawns a task for the
     /// tunnel.
     pub(crate) async fn handle_upgrade<B>(
-        &self,
+        self: &Arc<Self>,
         request: &mut Request<B>,
         identity: Result<&PeerIdentity, IdentityError>,
     ) -> Response<Body> {
@@ -191,36 +183,35 @@ impl AgentTunnels {
     pub(crate) async fn is_authorized(&self, identity: &PeerIdentity) -> bool {
         !self.is_stopping()
             && identity.check_validity(SystemTime::now()).is_ok()
-            && self.inner.authorize_agent(identity).await.is_ok()
+            && self.authorize_agent(identity).await.is_ok()
     }
 
     /// Tells every agent to dial this process's successor.
     pub fn announce_handover(&self) {
-        self.inner.bundles.announce_handover();
+        self.bundles.announce_handover();
     }
 
     /// A process that has handed over still accepts the tunnels on which its sessions resume.
     fn is_stopping(&self) -> bool {
-        self.inner.draining.is_cancelled() && !self.inner.bundles.has_handed_over()
+        self.draining.is_cancelled() && !self.bundles.has_handed_over()
     }
 
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to
     /// finish. Returns how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        handshake_drain::drain_tunnels(&self.inner.bundles, &self.handles(), deadline).await
+        handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
     }
 
     /// Closes every tunnel, and waits briefly for the agents to be notified.
     pub async fn close(&self) {
         handshake_drain::close_tunnels(&self.handles());
-        self.inner.tasks.close();
+        self.tasks.close();
         // Do not wait long for an agent that has stopped reading.
-        drop(timeout(Duration::from_secs(2), self.inner.tasks.wait()).await);
+        drop(timeout(Duration::from_secs(2), self.tasks.wait()).await);
     }
 
     fn handles(&self) -> Vec<TunnelHandle> {
-        self.inner
-            .registry
+        self.registry
             .all_tunnels()
             .iter()
             .map(|tunnel| tunnel.handle.clone())
@@ -229,12 +220,12 @@ impl AgentTunnels {
 
     /// For tests: serves a tunnel that the test has set up.
     #[cfg(any(test, feature = "testing"))]
-    pub async fn run_tunnel(&self, handle: TunnelHandle, identity: PeerIdentity) {
-        self.inner.run_tunnel(handle, identity, None).await;
+    pub async fn run_test_tunnel(self: &Arc<Self>, handle: TunnelHandle, identity: PeerIdentity) {
+        self.run_tunnel(handle, identity, None).await;
     }
 
     async fn accept_tunnel<B>(
-        &self,
+        self: &Arc<Self>,
         request: &mut Request<B>,
         identity: Result<&PeerIdentity, IdentityError>,
     ) -> Result<Response<Body>, AgentTunnelRejection> {
@@ -245,9 +236,9 @@ impl AgentTunnels {
         if self.is_stopping() {
             return Err(AgentTunnelRejection::Stopping);
         }
-        let record = self.inner.authorize_agent(identity).await?;
+        let record = self.authorize_agent(identity).await?;
         if request.headers().contains_key(THROUGHPUT_HEADER) {
-            return self.inner.throughput_tests.start(request, identity);
+            return self.throughput_tests.start(request, identity);
         }
         // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be
         // out of date.
@@ -256,8 +247,7 @@ impl AgentTunnels {
                 .headers()
                 .get(INSTANCE_HEADER)
                 .and_then(|it| it.to_str().ok()?.parse().ok());
-            let tracker =
-                IdentityTracker::new(self.inner.registry.clone(), self.inner.store.clone());
+            let tracker = IdentityTracker::new(self.registry.clone(), self.store.clone());
             if Box::pin(tracker.observe(&record, instance, Some(identity))).await
                 == IdentityAccess::Refused
             {
@@ -265,7 +255,6 @@ impl AgentTunnels {
             }
         }
         if let Some(left) = self
-            .inner
             .registry
             .drills()
             .drill_disconnect_remaining(identity.group, identity.agent)
@@ -273,25 +262,22 @@ impl AgentTunnels {
             return Err(AgentTunnelRejection::Drill(left));
         }
         let permit = self
-            .inner
             .limiter
-            .try_acquire(self.inner.registry.directory().tenant(identity.group));
+            .try_acquire(self.registry.directory().tenant(identity.group));
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let inner = self.inner.clone();
         let identity = identity.clone();
         let remote_ip = request
             .extensions()
             .get::<ClientInfo>()
             .map(|client| client.address.ip());
-        self.inner
-            .tasks
-            .spawn(inner.handshake_and_run(upgrading, identity, remote_ip, permit));
+        self.tasks.spawn(
+            self.clone()
+                .handshake_and_run(upgrading, identity, remote_ip, permit),
+        );
         Ok(response)
     }
-}
 
-impl AgentTunnelsInner {
     /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While
     /// the store is unavailable, its local copy decides.
     async fn authorize_agent(

@@ -167,9 +167,9 @@ struct GatewayComponents {
     dispatcher: Arc<Dispatcher>,
     ingress: Ingress,
     control: Control,
-    tunnels: AgentTunnels,
+    tunnels: Arc<AgentTunnels>,
     peers: PeerGateways,
-    inbound_peers: PeerListener,
+    inbound_peers: Arc<PeerListener>,
     callers: Callers,
     /// Buffer budget for sessions on agent and peer gateway tunnels.
     budget: Budget,

@@ -113,7 +113,7 @@ impl FakeSite {
         tokio::spawn(serve_sessions(handle.clone(), member.clone()));
         let tunnels = fixture.tunnels.clone();
         let known = identity.clone();
-        tokio::spawn(async move { tunnels.run_tunnel(gateway, known).await });
+        tokio::spawn(async move { tunnels.run_test_tunnel(gateway, known).await });
         let seen = async {
             while fixture
                 .context

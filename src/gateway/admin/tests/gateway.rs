@@ -47,7 +47,7 @@ use crate::{AdminContext, routes};
 
 pub(crate) struct TestGateway {
     pub(crate) context: AdminContext,
-    pub(crate) tunnels: AgentTunnels,
+    pub(crate) tunnels: Arc<AgentTunnels>,
     routes: Routes,
     admin_token: String,
     dir: Arc<tempfile::TempDir>,

@@ -65,11 +65,12 @@ impl MainListener {
             return response;
         }
         let generation = requested_generation(request.headers());
-        if generation.is_some_and(|generation| generation != self.peer_listener.own_generation())
+        if generation
+            .is_some_and(|generation| generation != self.peer_listener.registry.generation().number)
             && self.is_authenticated(request.headers(), &client).await
         {
             let response = self
-                .forward(request, &client, self.gateway, generation)
+                .forward(request, &client, self.peer_listener.own, generation)
                 .await;
             return response.unwrap_or_else(|| {
                 decline("the gateway process that had the sessions has exited")
@@ -104,7 +105,7 @@ impl MainListener {
         request: &mut Request<Incoming>,
         client: &TunnelClient,
     ) -> Option<Response<Body>> {
-        let route = TunnelRoute::for_request(request.headers(), self.gateway);
+        let route = TunnelRoute::for_request(request.headers(), self.peer_listener.own);
         if route == TunnelRoute::Accept || !self.is_authenticated(request.headers(), client).await {
             return None;
         }
@@ -143,6 +144,8 @@ impl MainListener {
     ) -> Option<Response<Body>> {
         let address = client.info.address;
         match self
+            .peer_listener
+            .dispatcher
             .peers
             .forward_tunnel(
                 to,

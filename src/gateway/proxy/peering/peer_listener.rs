@@ -73,20 +73,15 @@ enum PeerTunnelRejection {
     Upgrade(#[from] UpgradeError),
 }
 
-/// Serves the inbound tunnels of peer gateways. Cheap to clone.
-#[derive(Debug, Clone)]
-pub struct PeerListener {
-    inner: Arc<PeerListenerInner>,
-}
-
+/// Serves the inbound tunnels of peer gateways.
 #[derive(Debug)]
-struct PeerListenerInner {
-    own: GatewayId,
+pub struct PeerListener {
+    pub(crate) own: GatewayId,
     store: Store,
     /// The peers that the store has confirmed.
     confirmed_peers: Mutex<BTreeSet<GatewayId>>,
-    registry: Registry,
-    dispatcher: Arc<Dispatcher>,
+    pub(crate) registry: Registry,
+    pub(crate) dispatcher: Arc<Dispatcher>,
     relay: PeerRelay,
     bundles: Bundles,
     connections: AtomicU64,
@@ -105,35 +100,33 @@ impl PeerListener {
         tunnel_config: Config,
         budget: Budget,
         draining: CancellationToken,
-    ) -> Self {
-        Self {
-            inner: Arc::new(PeerListenerInner {
-                own,
-                // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
-                relay: PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default()),
-                store,
-                confirmed_peers: Mutex::default(),
-                registry,
-                dispatcher,
-                bundles: Bundles::with_side(
-                    WebSocketSide::Server,
-                    TunnelRole::Agent,
-                    tunnel_config,
-                    budget,
-                ),
-                connections: AtomicU64::new(0),
-                tunnels: Mutex::default(),
-                tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
-                tasks: TaskTracker::new(),
-                draining,
-            }),
-        }
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            own,
+            // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
+            relay: PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default()),
+            store,
+            confirmed_peers: Mutex::default(),
+            registry,
+            dispatcher,
+            bundles: Bundles::with_side(
+                WebSocketSide::Server,
+                TunnelRole::Agent,
+                tunnel_config,
+                budget,
+            ),
+            connections: AtomicU64::new(0),
+            tunnels: Mutex::default(),
+            tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
+            tasks: TaskTracker::new(),
+            draining,
+        })
     }
 
     /// Handles a tunnel request from a peer whose certificate TLS has verified. On success,
     /// responds with 101 and spawns a task for the tunnel. `api` serves forwarded API requests.
     pub(crate) async fn handle_upgrade<B>(
-        &self,
+        self: &Arc<Self>,
         request: &mut Request<B>,
         identity: &GatewayIdentity,
         api: Router,
@@ -147,84 +140,63 @@ impl PeerListener {
     }
 
     async fn accept_tunnel<B>(
-        &self,
+        self: &Arc<Self>,
         request: &mut Request<B>,
         identity: &GatewayIdentity,
         api: Router,
     ) -> Result<Response<Body>, PeerTunnelRejection> {
-        if self.inner.is_stopping() {
+        if self.is_stopping() {
             return Err(PeerTunnelRejection::Stopping);
         }
-        self.inner.authorize_peer(identity).await?;
-        let permit = self.inner.tunnel_permits.clone().try_acquire_owned();
+        self.authorize_peer(identity).await?;
+        let permit = self.tunnel_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| PeerTunnelRejection::TunnelLimit)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let inner = self.inner.clone();
+        let listener = self.clone();
         let gateway = identity.gateway;
-        self.inner.tasks.spawn(async move {
-            inner.serve_tunnel(upgrading, gateway, &api).await;
+        self.tasks.spawn(async move {
+            listener.serve_tunnel(upgrading, gateway, &api).await;
             drop(permit);
         });
         Ok(response)
     }
 
-    pub(crate) fn own_id(&self) -> GatewayId {
-        self.inner.own
-    }
-
-    pub(crate) fn own_generation(&self) -> u32 {
-        self.inner.registry.generation().number
-    }
-
     /// Tells the peers to dial this process's successor, and admits that process as a peer.
     pub fn announce_handover(&self) {
-        self.inner.bundles.announce_handover();
-    }
-
-    pub(crate) fn peer_gateways(&self) -> PeerGateways {
-        self.inner.dispatcher.peers.clone()
+        self.bundles.announce_handover();
     }
 
     /// Whether this peer may speak for the client of a tunnel that it forwards.
     pub(crate) async fn is_authorized(&self, identity: &GatewayIdentity) -> bool {
-        self.inner.authorize_peer(identity).await.is_ok()
+        self.authorize_peer(identity).await.is_ok()
     }
 
     /// For tests: checks whether the peer gateway is authorized. The error is the rejection's
     /// metric label.
     #[cfg(test)]
     async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {
-        self.inner
-            .authorize_peer(identity)
+        self.authorize_peer(identity)
             .await
             .map_err(|rejection| rejection.status_and_reason().1)
-    }
-
-    /// For tests: accepts sessions on a tunnel that the test has set up.
-    #[cfg(test)]
-    async fn accept_sessions(&self, tunnel: &TunnelHandle, api: &Router) {
-        self.inner.accept_sessions(tunnel, api).await;
     }
 
     /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to
     /// be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        handshake_drain::drain_tunnels(&self.inner.bundles, &self.tunnels(), deadline).await
+        handshake_drain::drain_tunnels(&self.bundles, &self.tunnels(), deadline).await
     }
 
     /// Closes every tunnel, and waits briefly for the peers to be notified.
     pub async fn close(&self) {
         handshake_drain::close_tunnels(&self.tunnels());
-        self.inner.tasks.close();
-        drop(timeout(CLOSE_TIMEOUT, self.inner.tasks.wait()).await);
+        self.tasks.close();
+        drop(timeout(CLOSE_TIMEOUT, self.tasks.wait()).await);
     }
 
     fn tunnels(&self) -> Vec<TunnelHandle> {
-        self.inner.tunnels.lock().values().cloned().collect()
+        self.tunnels.lock().values().cloned().collect()
     }
-}
 
-impl PeerListenerInner {
     /// A process that has handed over still accepts the tunnels on which its sessions resume.
     fn is_stopping(&self) -> bool {
         self.draining.is_cancelled() && !self.bundles.has_handed_over()

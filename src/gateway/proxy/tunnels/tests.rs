@@ -6,7 +6,7 @@ use warren_tunnel::{OpenResult, SessionKind, echo::serve_echo};
 use super::*;
 use crate::testing::{identity, tunnel_pair, wait_until};
 
-async fn new_tunnels(dir: &tempfile::TempDir) -> AgentTunnels {
+async fn new_tunnels(dir: &tempfile::TempDir) -> Arc<AgentTunnels> {
     let limits = TunnelLimits {
         gateway: GatewayId::from_random(7),
         tunnel_config: Config::default(),
@@ -44,8 +44,12 @@ async fn tunnel_failing_echo_checks_is_closed() {
     let (near, far) = tunnel_pair(Hello::new(1, 1, 0));
     serve_limited_echoes(far.clone(), 3);
     let served = tunnels.clone();
-    tokio::spawn(async move { served.run_tunnel(near, identity(test_agent_id(1))).await });
-    let registry = &tunnels.inner.registry;
+    tokio::spawn(async move {
+        served
+            .run_test_tunnel(near, identity(test_agent_id(1)))
+            .await
+    });
+    let registry = &tunnels.registry;
     wait_until("it is verified", || {
         registry.group(test_group_id()).is_some()
     })
@@ -72,7 +76,9 @@ async fn tunnel_failing_first_echo_is_not_registered() {
             incoming.reject(OpenResult::Internal, "broken");
         }
     });
-    tunnels.run_tunnel(near, identity(test_agent_id(1))).await;
+    tunnels
+        .run_test_tunnel(near, identity(test_agent_id(1)))
+        .await;
     assert_eq!(
         timeout(Duration::from_secs(30), far.closed())
             .await
@@ -80,7 +86,7 @@ async fn tunnel_failing_first_echo_is_not_registered() {
             .reason,
         CloseReason::ConnectionLost
     );
-    assert!(tunnels.inner.registry.group(test_group_id()).is_none());
+    assert!(tunnels.registry.group(test_group_id()).is_none());
 }
 
 #[tokio::test]
@@ -116,16 +122,14 @@ async fn rejected_tunnel_requests_carry_status_and_reason() {
         request_tunnel(Ok(&identity(test_agent_id(1)))).await,
         (403, "unknown_agent".into())
     );
-    tunnels.inner.registry.disconnect_agent(
-        test_group_id(),
-        test_agent_id(1),
-        CloseReason::Revoked,
-    );
+    tunnels
+        .registry
+        .disconnect_agent(test_group_id(), test_agent_id(1), CloseReason::Revoked);
     assert_eq!(
         request_tunnel(Ok(&identity(test_agent_id(1)))).await,
         (403, "revoked".into())
     );
-    tunnels.inner.draining.cancel();
+    tunnels.draining.cancel();
     assert_eq!(
         request_tunnel(Ok(&identity(test_agent_id(2)))).await,
         (503, "stopping".into())
@@ -136,7 +140,7 @@ async fn rejected_tunnel_requests_carry_status_and_reason() {
 async fn one_group_cannot_take_all_tunnels() {
     let dir = tempfile::tempdir().unwrap();
     let tunnels = new_tunnels(&dir).await;
-    enroll_agents(&tunnels.inner.store, &[test_agent_id(1)]).await;
+    enroll_agents(&tunnels.store, &[test_agent_id(1)]).await;
     let reason = async || {
         let response = tunnels
             .handle_upgrade(&mut Request::new(()), Ok(&identity(test_agent_id(1))))
@@ -146,7 +150,7 @@ async fn one_group_cannot_take_all_tunnels() {
             .unwrap()
             .to_owned()
     };
-    let limiter = &tunnels.inner.limiter;
+    let limiter = &tunnels.limiter;
     assert_eq!(
         reason().await,
         "invalid_upgrade",

@@ -42,7 +42,7 @@ struct TestGateway {
     peers: PeerGateways,
     dispatcher: Arc<Dispatcher>,
     shutdown: ShutdownPhases,
-    peer_listener: PeerListener,
+    peer_listener: Arc<PeerListener>,
     _dir: tempfile::TempDir,
 }
 
