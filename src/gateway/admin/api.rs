@@ -48,7 +48,7 @@ pub(crate) struct ScopedApi {
 #[derive(Debug, Clone)]
 pub(crate) struct GatewayHandles {
     pub(crate) registry: Registry,
-    pub(crate) ingress: Ingress,
+    pub(crate) ingress: Arc<Ingress>,
     pub(crate) control: Control,
     pub(crate) peers: PeerGateways,
     pub(crate) gateway: GatewayId,

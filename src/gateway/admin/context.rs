@@ -20,7 +20,7 @@ use crate::ApiThreads;
 pub struct AdminContext {
     pub store: Store,
     pub registry: Registry,
-    pub ingress: Ingress,
+    pub ingress: Arc<Ingress>,
     pub control: Control,
     pub sessions: SessionLog,
     /// Peer gateways, which serve requests for groups that have no tunnel here.

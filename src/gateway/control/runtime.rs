@@ -62,7 +62,7 @@ pub struct Control {
 struct Services {
     store: Store,
     registry: Registry,
-    ingress: Ingress,
+    ingress: Arc<Ingress>,
     key: Arc<dyn GatewayKey>,
     gateway: GatewayId,
     /// Canceled when the gateway starts to drain.
@@ -86,7 +86,7 @@ impl Control {
     pub fn new(
         store: Store,
         registry: Registry,
-        ingress: Ingress,
+        ingress: Arc<Ingress>,
         key: Arc<dyn GatewayKey>,
         gateway: GatewayId,
         drain: CancellationToken,

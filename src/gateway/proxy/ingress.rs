@@ -138,14 +138,9 @@ impl IngressError {
     }
 }
 
-/// Manages the resource listeners of one gateway. Cheap to clone.
-#[derive(Debug, Clone)]
-pub struct Ingress {
-    inner: Arc<IngressInner>,
-}
-
+/// Manages the resource listeners of one gateway.
 #[derive(Debug)]
-struct IngressInner {
+pub struct Ingress {
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
     /// The sockets of each [`Reservation`].
     reserved: Mutex<BTreeMap<SocketAddr, (GroupId, Listener)>>,
@@ -186,14 +181,14 @@ impl Ingress {
         registry: Registry,
         dispatcher: Arc<Dispatcher>,
         stop: CancellationToken,
-    ) -> Self {
+    ) -> Arc<Self> {
         let IngressConfig {
             host,
             ports: range,
             dead_peer_timeout,
             ..
         } = *config;
-        let inner = IngressInner {
+        Arc::new(Self {
             listeners: Mutex::default(),
             reserved: Mutex::default(),
             closing: Mutex::default(),
@@ -208,23 +203,18 @@ impl Ingress {
             logins: OnceLock::new(),
             tasks: TaskTracker::new(),
             stop,
-        };
-        Self {
-            inner: Arc::new(inner),
-        }
+        })
     }
 
     /// Sets the handler for callers that log in at the gateway. Only the first call has an effect.
-    pub fn with_login_handler(self, callers: Callers) -> Self {
-        let _ = self.inner.logins.set(callers);
-        self
+    pub fn set_login_handler(&self, callers: Callers) {
+        let _ = self.logins.set(callers);
     }
 
     /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
         Some(
-            self.inner
-                .listeners
+            self.listeners
                 .lock()
                 .get(&ResourceKey {
                     group,
@@ -236,22 +226,20 @@ impl Ingress {
 
     /// Returns what a listen address in a config means on this gateway.
     pub fn local_address(&self, listen: ListenAddress) -> SocketAddr {
-        listen.with_default_host(self.inner.host)
+        listen.with_default_host(self.host)
     }
 
     /// Pauses listeners whose target is unavailable. Runs until `stop` is canceled.
     pub async fn run(&self) {
-        availability::run(&self.inner).await;
+        availability::run(self).await;
     }
 
     /// Waits for all accept loops to exit. Call this after canceling `stop`.
     pub async fn wait_for_accept_loops(&self) {
-        self.inner.tasks.close();
-        self.inner.tasks.wait().await;
+        self.tasks.close();
+        self.tasks.wait().await;
     }
-}
 
-impl IngressInner {
     fn spawn_accept_loop(
         self: Arc<Self>,
         key: ResourceKey,
@@ -280,11 +268,11 @@ impl IngressInner {
             protocol,
             lease: None,
         };
-        let inner = self.clone();
+        let ingress = self.clone();
         self.tasks.spawn(async move {
-            let on_accept = |socket, from| inner.accept_caller(socket, from, port.clone());
-            let pool = inner.logins.get().map(Callers::unauthenticated_pool);
-            let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
+            let on_accept = |socket, from| ingress.accept_caller(socket, from, port.clone());
+            let pool = ingress.logins.get().map(Callers::unauthenticated_pool);
+            let on_listen = |error: Option<String>| ingress.set_port_error(&key, error);
             accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone())
                 .await;
             // The socket is closed now.
@@ -304,7 +292,7 @@ impl IngressInner {
         };
         let ticket = callers.admit_unauthenticated(from);
         let callers = callers.clone();
-        let inner = self.clone();
+        let ingress = self.clone();
         self.tasks.spawn(async move {
             let trusted = callers.trusted_proxies();
             let silence = if trusted.contains(from.ip()) {
@@ -315,7 +303,7 @@ impl IngressInner {
             if let Some(client) =
                 read_client_address(&mut socket, from, trusted, silence, ticket).await
             {
-                inner.dispatch_caller(socket, client, port);
+                ingress.dispatch_caller(socket, client, port);
             }
         });
     }
@@ -388,7 +376,7 @@ impl Ingress {
     /// Closes the group's listeners whose address or protocol is not that of their resource in
     /// `config`.
     pub fn close_stale_ports(&self, group: GroupId, config: &SignedConfig) {
-        let mut listeners = self.inner.listeners.lock();
+        let mut listeners = self.listeners.lock();
         let stale = listeners.extract_if(ResourceKey::range_of_group(group), |key, listener| {
             let protocol = config
                 .resource_type(&key.resource)
@@ -398,8 +386,7 @@ impl Ingress {
         });
         let stale: Vec<_> = stale.collect();
         drop(listeners);
-        self.inner
-            .closing
+        self.closing
             .lock()
             .retain(|accepting| !accepting.is_closed());
         for (
@@ -414,21 +401,21 @@ impl Ingress {
         {
             stop.cancel();
             info!(%group, resource = %key.resource, %address, "resource listener stopped");
-            self.inner.closing.lock().push(accepting);
-            self.inner.registry.mark_group(group);
+            self.closing.lock().push(accepting);
+            self.registry.mark_group(group);
         }
     }
 
     /// Starts a listener for each resource in `config` that has a port and no listener. An address
     /// that is in use is retried in the background.
-    pub fn open_ports(&self, group: GroupId, config: &SignedConfig) {
+    pub fn open_ports(self: &Arc<Self>, group: GroupId, config: &SignedConfig) {
         for (name, known) in config
             .resources()
             .filter(|(name, _)| self.address(group, name).is_none())
         {
             let Some(address) = self
                 .wanted_address(config, name)
-                .filter(|_| !self.inner.stop.is_cancelled())
+                .filter(|_| !self.stop.is_cancelled())
             else {
                 continue;
             };
@@ -436,7 +423,7 @@ impl Ingress {
                 group,
                 resource: name.clone(),
             };
-            let stop = self.inner.stop.child_token();
+            let stop = self.stop.child_token();
             let listener = ResourceListener {
                 address,
                 protocol: known.resource.protocol(),
@@ -444,22 +431,24 @@ impl Ingress {
                 is_bound: false,
                 accepting: watch::Sender::new(true),
             };
-            self.inner.listeners.lock().insert(key.clone(), listener);
-            self.inner.registry.mark_group(group);
-            if self.inner.bind_listener(&key).is_err() {
-                self.inner.tasks.spawn(
-                    stop.run_until_cancelled_owned(self.inner.clone().retry_bind(key, address)),
-                );
+            self.listeners.lock().insert(key.clone(), listener);
+            self.registry.mark_group(group);
+            if self.bind_listener(&key).is_err() {
+                self.tasks
+                    .spawn(stop.run_until_cancelled_owned(self.clone().retry_bind(key, address)));
             }
         }
     }
 
     /// Waits until the ports that a change has given up are closed, and those that it has handed
     /// over are open.
-    pub async fn wait_for_port_changes(&self, group: GroupId, has_released_dedicated_ports: bool) {
-        self.inner.wait_for_closing_sockets().await;
+    pub async fn wait_for_port_changes(
+        self: &Arc<Self>,
+        group: GroupId,
+        has_released_dedicated_ports: bool,
+    ) {
+        self.wait_for_closing_sockets().await;
         let listeners = self
-            .inner
             .listeners
             .lock()
             .range(ResourceKey::range_of_group(group))
@@ -468,11 +457,10 @@ impl Ingress {
             .collect::<Vec<_>>();
         for key in listeners {
             // The listener's own task retries, and reports the error.
-            drop(self.inner.bind_listener(&key));
+            drop(self.bind_listener(&key));
         }
         if has_released_dedicated_ports {
-            self.inner
-                .dispatcher
+            self.dispatcher
                 .peers
                 .port_sync()
                 .wait_until_fresh(Duration::ZERO)
@@ -484,9 +472,7 @@ impl Ingress {
         let listen = config.resource(resource)?.listen;
         (listen.port != 0).then(|| self.local_address(listen))
     }
-}
 
-impl IngressInner {
     async fn wait_for_closing_sockets(&self) {
         let closing = self.closing.lock().clone();
         drop(

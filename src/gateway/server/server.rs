@@ -165,7 +165,7 @@ struct GatewayComponents {
     registry: Registry,
     sessions: SessionLog,
     dispatcher: Arc<Dispatcher>,
-    ingress: Ingress,
+    ingress: Arc<Ingress>,
     control: Control,
     tunnels: Arc<AgentTunnels>,
     peers: PeerGateways,
@@ -700,7 +700,7 @@ impl GatewayComponents {
             dispatcher.clone(),
             drain.clone(),
         );
-        let ingress = ingress.with_login_handler(callers.clone());
+        ingress.set_login_handler(callers.clone());
         let control = Control::new(
             store.clone(),
             registry.clone(),

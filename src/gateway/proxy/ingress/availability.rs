@@ -8,7 +8,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -22,7 +21,7 @@ use warren_core::{
 };
 use warren_store::clock::now_ms;
 
-use super::{IngressInner, ResourceKey};
+use super::{Ingress, ResourceKey};
 use crate::{
     metrics,
     registry::{GroupEntry, ResourceAvailability},
@@ -34,7 +33,7 @@ const PORTS_PER_YIELD: usize = 50;
 /// Delay that batches a burst of changes.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 
-pub(super) async fn run(ingress: &Arc<IngressInner>) {
+pub(super) async fn run(ingress: &Ingress) {
     let mut changes = ingress.registry.watch_all();
     let mut changed = ingress.registry.subscribe();
     let mut ticks = interval(CHECK_INTERVAL);
@@ -85,7 +84,7 @@ struct GroupPortCheck {
 
 impl PortChecker {
     /// Pauses or resumes the group's listeners.
-    async fn check_group(&mut self, ingress: &IngressInner, id: GroupId, is_tick: bool) {
+    async fn check_group(&mut self, ingress: &Ingress, id: GroupId, is_tick: bool) {
         let group = ingress.registry.get_group(id);
         let version = group.as_ref().map_or(0, |group| *group.watch().borrow());
         // Sessions mark their group too. Another group's updates must not cause a scan of its ports.
@@ -133,7 +132,7 @@ impl GroupPortCheck {
     /// agent on this gateway, `since` is when it lost the last one.
     fn update_listener(
         &mut self,
-        ingress: &IngressInner,
+        ingress: &Ingress,
         group: &GroupEntry,
         key: &ResourceKey,
         since: Instant,

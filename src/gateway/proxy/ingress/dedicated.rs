@@ -35,7 +35,7 @@ use warren_store::{
 };
 
 use super::{
-    IngressInner,
+    Ingress,
     accept::accept_loop,
     bind,
     port_allocator::{PortAllocator, PortUse},
@@ -200,7 +200,7 @@ impl DedicatedState {
     }
 }
 
-impl IngressInner {
+impl Ingress {
     /// Binds those of `ports` that have a valid lease and are not listening.
     fn bind_leased_ports(
         self: &Arc<Self>,
@@ -245,17 +245,17 @@ impl IngressInner {
     }
 
     fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: Listener) {
-        let inner = self.clone();
+        let ingress = self.clone();
         let lease = leased.lease.clone();
         let stop = self.stop.child_token();
         leased.listening = Some(stop.clone().drop_guard());
         leased.may_have_sessions = true;
         *lease.protocol.lock() = self.dispatcher.protocol(&lease.key);
         self.tasks.spawn(async move {
-            let pool = inner.logins.get().map(Callers::unauthenticated_pool);
+            let pool = ingress.logins.get().map(Callers::unauthenticated_pool);
             accept_loop(
                 &listener,
-                |socket, from| inner.accept_if_current(socket, from, &lease),
+                |socket, from| ingress.accept_if_current(socket, from, &lease),
                 pool,
                 &stop,
             )
@@ -280,23 +280,23 @@ impl IngressInner {
         let Some(callers) = self.logins.get() else {
             return;
         };
-        let inner = self.clone();
+        let ingress = self.clone();
         let lease = lease.clone();
         let mut ticket = callers.admit_unauthenticated(from);
         self.tasks.spawn(async move {
             let is_verified = tokio::select! {
-                is_verified = inner.verify_leases(is_same_protocol) => is_verified,
+                is_verified = ingress.verify_leases(is_same_protocol) => is_verified,
                 () = ticket.evicted() => false,
             };
             if is_verified {
                 *lease.protocol.lock() = protocol;
-                return inner.accept_for_lease(socket, from, lease, protocol);
+                return ingress.accept_for_lease(socket, from, lease, protocol);
             }
             let reason = "dedicated_port_unverified";
             count_rejected_request(reason);
             let detail =
                 "the gateway could not verify the dedicated port, because its store is not responding";
-            inner.dispatcher.sessions.record_rejection(Some(&lease.key), from, reason, detail);
+            ingress.dispatcher.sessions.record_rejection(Some(&lease.key), from, reason, detail);
         });
     }
 

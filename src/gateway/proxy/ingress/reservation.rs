@@ -19,7 +19,7 @@ use warren_net::listener::Listener;
 use warren_store::{PortOwner, QUARANTINE_S, RetiredPort, StoreError, clock::now_s};
 
 use super::{
-    Ingress, IngressError, IngressInner, ResourceKey, bind,
+    Ingress, IngressError, ResourceKey, bind,
     port_allocator::{PortAllocator, PortUse},
 };
 
@@ -40,14 +40,14 @@ pub struct PortPolicy {
 /// started.
 #[derive(Debug)]
 pub struct Reservation {
-    ingress: Arc<IngressInner>,
+    ingress: Arc<Ingress>,
     address: SocketAddr,
 }
 
 /// Binds the addresses of one change.
 #[derive(Debug)]
 pub struct PortBinder {
-    ingress: Arc<IngressInner>,
+    ingress: Arc<Ingress>,
     allocator: PortAllocator,
     /// The ports on each host that have not been tried yet. Listing them takes too long to do for
     /// each resource.
@@ -71,7 +71,7 @@ impl Drop for Reservation {
 
 impl Reservation {
     pub(super) fn new(
-        ingress: &Arc<IngressInner>,
+        ingress: &Arc<Ingress>,
         group: GroupId,
         address: SocketAddr,
         socket: Listener,
@@ -106,7 +106,7 @@ impl Ingress {
     /// Fails if an address is in use or not allowed by `policy`, if a required port cannot be
     /// found, or if the store cannot be read.
     pub async fn reserve_ports(
-        &self,
+        self: &Arc<Self>,
         group: GroupId,
         base: &SignedConfig,
         settings: &mut [Setting],
@@ -130,7 +130,7 @@ impl Ingress {
         // A request for any free port must not get one that another resource names.
         moved.sort_by_key(|(_, new)| new.listen.port == 0);
         let mut binder = self.port_binder().await?;
-        let tenant = self.inner.registry.directory().tenant(group);
+        let tenant = self.registry.directory().tenant(group);
         let mut reservations = Vec::new();
         let mut shortage = None;
         for (name, new) in moved {
@@ -171,28 +171,26 @@ impl Ingress {
     }
 
     /// Returns a binder that knows which addresses are in use or retired now.
-    pub async fn port_binder(&self) -> Result<PortBinder, StoreError> {
-        let inner = &self.inner;
-        let mut used: Vec<_> = inner
+    pub async fn port_binder(self: &Arc<Self>) -> Result<PortBinder, StoreError> {
+        let mut used: Vec<_> = self
             .listeners
             .lock()
             .iter()
             .map(|(key, listener)| (listener.address, key.group))
             .collect();
         used.extend(
-            inner
-                .reserved
+            self.reserved
                 .lock()
                 .iter()
                 .map(|(address, (group, _))| (*address, *group)),
         );
         // Read these second, so that an address that is retired meanwhile is in one of the lists.
-        let retired = inner
+        let retired = self
             .store
             .listeners()
-            .list_retired(inner.range.low, inner.range.high)
+            .list_retired(self.range.low, self.range.high)
             .await?;
-        let mut allocator = PortAllocator::new(inner.range, QUARANTINE_S, now_s());
+        let mut allocator = PortAllocator::new(self.range, QUARANTINE_S, now_s());
         for RetiredPort {
             address,
             owner,
@@ -209,15 +207,15 @@ impl Ingress {
         }
         for (address, group) in used
             .into_iter()
-            .filter(|(address, _)| !inner.dedicated.range.contains(address.port()))
+            .filter(|(address, _)| !self.dedicated.range.contains(address.port()))
         {
             allocator.set(
                 address,
-                PortUse::Active(inner.registry.directory().tenant(group)),
+                PortUse::Active(self.registry.directory().tenant(group)),
             );
         }
         Ok(PortBinder {
-            ingress: inner.clone(),
+            ingress: self.clone(),
             allocator,
             free: BTreeMap::new(),
         })
@@ -265,7 +263,6 @@ impl Ingress {
             resource: resource.clone(),
         };
         if self
-            .inner
             .port_errors
             .lock()
             .insert(key, error.describe_for_status())

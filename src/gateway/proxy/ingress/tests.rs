@@ -30,7 +30,7 @@ const REQUIRED: PortPolicy = PortPolicy {
 };
 
 struct IngressFixture {
-    ingress: Ingress,
+    ingress: Arc<Ingress>,
     registry: Registry,
     config: SignedConfig,
     _dir: tempfile::TempDir,
@@ -85,7 +85,6 @@ impl IngressFixture {
         }
         let audit = vec![Default::default()];
         self.ingress
-            .inner
             .store
             .group_states()
             .commit(test_group_id(), &self.config, &next, audit)

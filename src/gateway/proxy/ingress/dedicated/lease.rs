@@ -11,9 +11,7 @@ use warren_store::{
 };
 
 use crate::{
-    ingress::{
-        Ingress, IngressError, IngressInner, Reservation, bind, port_allocator::LeaseRequest,
-    },
+    ingress::{Ingress, IngressError, Reservation, bind, port_allocator::LeaseRequest},
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
     sessions::ResourceKey,
 };
@@ -62,11 +60,10 @@ impl Ingress {
     ///
     /// Fails if too few ports are available, or if the store rejects the caller.
     pub async fn lease_ports(
-        &self,
+        self: &Arc<Self>,
         previous: Option<&CallerRecord>,
         caller: &CallerRecord,
     ) -> Result<Vec<DedicatedPort>, LeaseError> {
-        let inner = &self.inner;
         let mut missing: BTreeSet<_> = caller
             .allow
             .iter()
@@ -78,7 +75,7 @@ impl Ingress {
             })
             .collect();
         if previous.is_some_and(|previous| previous.token_hash == caller.token_hash) {
-            for (_, held) in inner
+            for (_, held) in self
                 .store
                 .dedicated_ports()
                 .list_held_by(vec![caller.id])
@@ -90,14 +87,14 @@ impl Ingress {
                 });
             }
         }
-        let records = inner.claim_ports(previous, caller, &missing).await.inspect_err(|error| {
+        let records = self.claim_ports(previous, caller, &missing).await.inspect_err(|error| {
             if matches!(error, LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }) {
                 count_dedicated_port_event(DedicatedPortEvent::Exhausted);
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
             }
         })?;
         let changed: Vec<_> = records.iter().map(|record| record.port.port).collect();
-        inner.dispatcher.peers.sync_ports_at_peers(&changed).await;
+        self.dispatcher.peers.sync_ports_at_peers(&changed).await;
         let held = records
             .into_iter()
             .filter(|record| matches!(record.holder, PortHolder::Caller(_)));
@@ -111,19 +108,12 @@ impl Ingress {
     ///
     /// Fails if the caller does not exist or the store cannot be written.
     pub async fn release_ports(&self, caller: CallerId) -> Result<(), StoreError> {
-        let released = self
-            .inner
-            .store
-            .dedicated_ports()
-            .delete_caller(caller)
-            .await?;
-        let mut state = self.inner.dedicated.state.lock();
+        let released = self.store.dedicated_ports().delete_caller(caller).await?;
+        let mut state = self.dedicated.state.lock();
         released.iter().for_each(|record| state.apply(record));
         Ok(())
     }
-}
 
-impl IngressInner {
     async fn claim_ports(
         self: &Arc<Self>,
         previous: Option<&CallerRecord>,

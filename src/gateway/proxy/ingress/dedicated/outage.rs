@@ -16,14 +16,14 @@ use warren_store::clock::now_s;
 
 use super::{LeasedPort, MAX_STALENESS};
 use crate::{
-    ingress::IngressInner,
+    ingress::Ingress,
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
     peering::port_sync::LeaseHolders,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl IngressInner {
+impl Ingress {
     /// Never returns.
     pub(super) async fn check_leases_during_outages(&self) {
         let limit = self.dedicated.outage_timeout;

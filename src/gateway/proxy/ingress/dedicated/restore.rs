@@ -13,7 +13,7 @@ use warren_core::settings::config_reader::format_duration;
 use warren_store::{PortActivity, StoreError};
 
 use super::report_store_error;
-use crate::ingress::IngressInner;
+use crate::ingress::Ingress;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the store is marked as in use within one quarantine period.
@@ -40,7 +40,7 @@ impl LeaseSuspension {
     }
 }
 
-impl IngressInner {
+impl Ingress {
     /// Decides which leases are suspended, once after the gateway starts. No stored lease is served
     /// before.
     pub(super) async fn load_suspension(&self) -> Result<(), StoreError> {

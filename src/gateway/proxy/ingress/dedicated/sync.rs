@@ -15,7 +15,7 @@ use warren_store::{
 
 use super::{DedicatedState, LeasedPort, MAX_STALENESS, report_store_error};
 use crate::{
-    ingress::{Ingress, IngressInner, port_allocator::PortUse},
+    ingress::{Ingress, port_allocator::PortUse},
     metrics,
     peering::port_sync::{LeaseHolders, LeaseTable},
 };
@@ -31,30 +31,26 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(30);
 impl Ingress {
     /// Opens the dedicated ports that are in the store. If that fails,
     /// [`Self::run_dedicated_ports`] does it later.
-    pub async fn load_dedicated_ports(&self) {
-        self.inner.read_ports().await;
+    pub async fn load_dedicated_ports(self: &Arc<Self>) {
+        self.read_ports().await;
     }
 
     /// Opens and closes dedicated ports as their callers change. Never returns, because sessions
     /// must also end while the gateway drains.
-    pub async fn run_dedicated_ports(self) {
-        let inner = &self.inner;
-        inner
-            .dispatcher
+    pub async fn run_dedicated_ports(self: Arc<Self>) {
+        self.dispatcher
             .peers
             .port_sync()
-            .set_table(Arc::<IngressInner>::downgrade(inner));
+            .set_table(Arc::<Self>::downgrade(&self));
         tokio::join!(
-            inner.follow_port_changes(),
-            inner.close_invalid_ports(),
-            inner.release_expired_ports(),
-            inner.check_leases_during_outages(),
-            inner.mark_activity_periodically()
+            self.follow_port_changes(),
+            self.close_invalid_ports(),
+            self.release_expired_ports(),
+            self.check_leases_during_outages(),
+            self.mark_activity_periodically()
         );
     }
-}
 
-impl IngressInner {
     async fn follow_port_changes(self: &Arc<Self>) {
         let mut changes = self.dedicated.changes.clone();
         let port_sync = self.dispatcher.peers.port_sync();
@@ -179,7 +175,7 @@ impl IngressInner {
     }
 }
 
-impl LeaseTable for IngressInner {
+impl LeaseTable for Ingress {
     fn lease_holders(&self) -> LeaseHolders {
         let state = self.dedicated.state.lock();
         state
