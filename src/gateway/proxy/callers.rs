@@ -50,7 +50,6 @@ use cli_tunnels::CallerTunnels;
 use error::CallerError;
 use http::HttpFrontend;
 use logins::{LoginRoute, LoginServer};
-use rejections::RejectionReporter;
 use resolve::ResourceResolver;
 use token_auth::Authenticator;
 
@@ -77,7 +76,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Routes each caller's connection to the component that serves it. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Callers {
-    services: CallerServices,
+    services: Arc<CallerServices>,
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     tunnels: Arc<CallerTunnels>,
@@ -116,13 +115,12 @@ pub struct CallersConfig {
     pub unauthenticated: Pool,
 }
 
-/// What the login server, the HTTP frontend and caller tunnels all depend on. Cheap to clone.
-#[derive(Debug, Clone)]
+/// What the login server, the HTTP frontend and caller tunnels all depend on.
+#[derive(Debug)]
 struct CallerServices {
-    authenticator: Arc<Authenticator>,
-    resolver: Arc<ResourceResolver>,
-    rejections: Arc<RejectionReporter>,
-    trusted_proxies: Arc<TrustedProxies>,
+    authenticator: Authenticator,
+    resolver: ResourceResolver,
+    trusted_proxies: TrustedProxies,
     dispatcher: Arc<Dispatcher>,
     tasks: TaskTracker,
     draining: CancellationToken,
@@ -162,30 +160,23 @@ impl Callers {
         draining: CancellationToken,
     ) -> Self {
         let peers = dispatcher.peers.clone();
-        let authenticator = Arc::new(Authenticator::new(store, peers, config.access_keys));
-        let resolver = Arc::new(ResourceResolver {
-            registry: registry.clone(),
+        let authenticator = Authenticator::new(store, peers, config.access_keys);
+        let resolver = ResourceResolver {
+            registry,
             dispatcher: dispatcher.clone(),
             revocations: authenticator.revocations.clone(),
             domain: config.domain,
             trust_source_networks: config.trust_source_networks,
-        });
-        let rejections = Arc::new(RejectionReporter {
-            registry,
-            sessions: dispatcher.sessions.clone(),
-        });
-        let tasks = TaskTracker::new();
-        let trusted_proxies = Arc::new(config.trusted_proxies);
-        let services = CallerServices {
+        };
+        let services = Arc::new(CallerServices {
             authenticator,
             resolver,
-            rejections,
-            trusted_proxies,
+            trusted_proxies: config.trusted_proxies,
             dispatcher,
-            tasks,
+            tasks: TaskTracker::new(),
             keep_alive_ended: draining.child_token(),
             draining,
-        };
+        });
         let logins = Arc::new(LoginServer::new(services.clone(), &config.tls));
         let http = Arc::new(HttpFrontend::new(
             services.clone(),
@@ -387,10 +378,9 @@ impl Callers {
                 .filter(|_| kind == CallerRequestKind::Connect);
             let key =
                 host.and_then(|host| self.services.resolver.resolve_for_rejection_record(host));
-            let context =
-                self.services
-                    .rejections
-                    .report_http(&error, client.address, key.as_ref());
+            let context = self
+                .services
+                .report_http_rejection(&error, client.address, key.as_ref());
             error.into_response(&context, matches!(kind, CallerRequestKind::Connect))
         })
     }

@@ -69,7 +69,7 @@ const MAX_CONTROL_SESSIONS: usize = 4;
 /// Accepts and tracks caller tunnels, and serves their sessions.
 #[derive(Debug)]
 pub(super) struct CallerTunnels {
-    services: CallerServices,
+    services: Arc<CallerServices>,
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     bundles: Bundles,
@@ -101,7 +101,7 @@ struct CallerTunnel {
 
 impl CallerTunnels {
     pub(super) fn new(
-        services: CallerServices,
+        services: Arc<CallerServices>,
         logins: Arc<LoginServer>,
         http: Arc<HttpFrontend>,
         gateway: GatewayId,
@@ -362,7 +362,7 @@ impl CallerTunnels {
                     .await
                     .err();
                 if let Some(error) = &error {
-                    self.services.rejections.report(error, remote_addr, None);
+                    self.services.report_rejection(error, remote_addr, None);
                 }
                 serde_json::json!({ "error": error.map(|error| error.to_string()) }).to_string()
             }
@@ -426,9 +426,7 @@ impl CallerTunnels {
             Ok((key, credential)) => services.named_access(key, remote_addr, credential),
             Err(error) => {
                 let key = services.resolver.resolve_for_rejection_record(host);
-                let context = services
-                    .rejections
-                    .report(&error, remote_addr, key.as_ref());
+                let context = services.report_rejection(&error, remote_addr, key.as_ref());
                 incoming.reject(
                     OpenResult::Denied,
                     &context.compose(&error.to_string(), MAX_MESSAGE_LEN),

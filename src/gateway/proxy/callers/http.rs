@@ -107,7 +107,7 @@ const MAX_CONCURRENT_STREAMS: u32 = 128;
 /// Serves the connections of HTTP resources, folders and commands.
 #[derive(Debug)]
 pub(super) struct HttpFrontend {
-    services: CallerServices,
+    services: Arc<CallerServices>,
     tls: Arc<ServerConfig>,
     cookie_key: CookieKey,
     /// The port of the gateway's public URL.
@@ -178,7 +178,7 @@ enum RequestProof<'a> {
 
 impl HttpFrontend {
     pub(super) fn new(
-        services: CallerServices,
+        services: Arc<CallerServices>,
         base_tls: &ServerConfig,
         cookie_key: CookieKey,
         public_port: Option<u16>,
@@ -608,7 +608,7 @@ impl HttpConnection {
                 if has_login && matches!(error, CallerError::MissingToken) {
                     error = CallerError::NotAToken;
                 }
-                let context = self.services().rejections.report_http(
+                let context = self.services().report_http_rejection(
                     &error,
                     self.remote_addr,
                     Some(&self.resource_key),

@@ -48,7 +48,7 @@ const CANCELS_PER_SECOND: u32 = 5;
 /// Runs the frontends of all login protocols.
 #[derive(Debug)]
 pub(super) struct LoginServer {
-    services: CallerServices,
+    services: Arc<CallerServices>,
     /// The frontend and TLS config of every login protocol.
     protocols: BTreeMap<LoginProtocol, ProtocolHandler>,
     tls12: Arc<ServerConfig>,
@@ -74,7 +74,7 @@ struct ProtocolHandler {
 }
 
 impl LoginServer {
-    pub(super) fn new(services: CallerServices, tls: &ServerConfig) -> Self {
+    pub(super) fn new(services: Arc<CallerServices>, tls: &ServerConfig) -> Self {
         let protocols = LoginProtocol::ALL.map(|protocol| {
             let frontend = frontend_for(protocol);
             let mut tls = tls.clone();

@@ -8,24 +8,14 @@ use warren_net::{
 };
 use warren_protocols::rejection::FailureContext;
 
-use super::error::CallerError;
-use crate::{
-    metrics::count_rejected_request,
-    registry::Registry,
-    sessions::{ResourceKey, SessionLog},
-};
+use super::{CallerServices, error::CallerError};
+use crate::{metrics::count_rejected_request, sessions::ResourceKey};
 
-#[derive(Debug)]
-pub(super) struct RejectionReporter {
-    pub(super) registry: Registry,
-    pub(super) sessions: SessionLog,
-}
-
-impl RejectionReporter {
+impl CallerServices {
     /// Reports a rejected caller in the metrics, the log and the list of failed sessions. Returns
     /// the context for the caller's error message, which has a session ID only if the caller has a
     /// real token.
-    pub(super) fn report(
+    pub(super) fn report_rejection(
         &self,
         error: &CallerError,
         remote_addr: SocketAddr,
@@ -41,9 +31,14 @@ impl RejectionReporter {
         let (key, caller) = attribute_rejection(error, key);
         let key = key.as_ref();
         let detail = customer_visible_detail(error);
-        let session =
-            self.sessions
-                .record_caller_rejection(key, remote_addr, caller, reason, &detail);
+        let session = self.dispatcher.sessions.record_caller_rejection(
+            key,
+            remote_addr,
+            caller,
+            reason,
+            &detail,
+        );
+        let directory = self.dispatcher.registry.directory();
         let is_authenticated = error.is_after_authentication();
         let sampler = if is_authenticated {
             failed_session_sampler(true)
@@ -55,7 +50,7 @@ impl RejectionReporter {
             info,
             %session,
             %remote_addr,
-            group = key.map(|key| self.registry.directory().group_label(key.group)).as_deref(),
+            group = key.map(|key| directory.group_label(key.group)).as_deref(),
             resource = key.map(|key| key.resource.as_str()),
             reason,
             error = error as &dyn Error,
@@ -72,9 +67,9 @@ impl RejectionReporter {
         }
     }
 
-    /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic
-    /// authentication (RFC 9110, section 11.6.1), so it is only counted.
-    pub(super) fn report_http(
+    /// Like [`Self::report_rejection`], for HTTP. A request without a token is the normal first
+    /// step of Basic authentication (RFC 9110, section 11.6.1), so it is only counted.
+    pub(super) fn report_http_rejection(
         &self,
         error: &CallerError,
         remote_addr: SocketAddr,
@@ -85,7 +80,7 @@ impl RejectionReporter {
                 count_rejected_request(error.reason());
                 FailureContext::gateway(error.reason())
             }
-            _ => self.report(error, remote_addr, key),
+            _ => self.report_rejection(error, remote_addr, key),
         }
     }
 }

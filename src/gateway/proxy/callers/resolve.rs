@@ -203,13 +203,8 @@ impl ResourceResolver {
 
     /// Returns the caller's name and the resources that it may use, as JSON.
     pub(super) fn endpoints_json(&self, principal: &Principal) -> String {
-        serde_json::json!({ "caller": &*principal.name, "endpoints": self.list_endpoints(principal) })
-            .to_string()
-    }
-
-    /// Returns the resources that the caller may use, sorted by name.
-    pub(super) fn list_endpoints(&self, principal: &Principal) -> Vec<CallerEndpoint> {
-        self.filter_endpoints(principal, |_| true)
+        let endpoints = self.filter_endpoints(principal, |_| true);
+        serde_json::json!({ "caller": &*principal.name, "endpoints": endpoints }).to_string()
     }
 
     /// Returns the resource that has this host name.
@@ -313,7 +308,8 @@ impl ResourceResolver {
         )
     }
 
-    fn filter_endpoints(
+    /// Returns the resources that the caller may use and `predicate` accepts, sorted by name.
+    pub(super) fn filter_endpoints(
         &self,
         principal: &Principal,
         predicate: impl Fn(&Resource) -> bool,

@@ -118,7 +118,10 @@ async fn caller_resolves_only_allowed_resources() {
             .await
             .unwrap();
         assert_eq!(
-            fixture.resolver.list_endpoints(&principal).len(),
+            fixture
+                .resolver
+                .filter_endpoints(&principal, |_| true)
+                .len(),
             allowed.len()
         );
         for resource in 0..RESOURCES {

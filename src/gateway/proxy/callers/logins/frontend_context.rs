@@ -238,9 +238,7 @@ impl FrontendContext for ConnectionContext {
                         .resolve_for_rejection_record(hint.database)
                 });
                 let context =
-                    services
-                        .rejections
-                        .report(&error, self.remote_addr, resource_key.as_ref());
+                    services.report_rejection(&error, self.remote_addr, resource_key.as_ref());
                 Err(error.to_rejection(context))
             }
         }
