@@ -49,7 +49,7 @@ use warren_net::{
     tls::TlsStream,
 };
 use warren_protocols::{
-    frontend::TLS_HANDSHAKE,
+    frontend::{ClientConnection, TLS_HANDSHAKE},
     http::{
         ALPN, CredentialKind, Origin, OriginRewriter, find_method_override,
         has_unsupported_transfer_coding, is_refused_method, sandbox_response,
@@ -236,11 +236,11 @@ impl HttpFrontend {
             ..HttpConnection::new(&self, port.key, remote_addr, is_tls, None)
         };
         match accepted {
-            Ok(Ok(AcceptedStream::Tls(stream))) => {
+            Ok(Ok(ClientConnection::Tls(stream))) => {
                 let downstream = DownstreamStream::new(*stream, Bytes::new());
                 Arc::new(state(true)).serve(downstream, Some(ticket)).await;
             }
-            Ok(Ok(AcceptedStream::Plain(socket))) => {
+            Ok(Ok(ClientConnection::Tcp(socket))) => {
                 let downstream = DownstreamStream::new(socket, Bytes::new());
                 Arc::new(state(false)).serve(downstream, Some(ticket)).await;
             }
@@ -290,14 +290,14 @@ impl HttpFrontend {
         &self,
         socket: TcpStream,
         remote_addr: SocketAddr,
-    ) -> std::io::Result<AcceptedStream> {
+    ) -> std::io::Result<ClientConnection> {
         limit_unsent_socket_bytes(&socket);
         if peek_first_byte(&socket, remote_addr).await? == Some(TLS_HANDSHAKE) {
-            return Ok(AcceptedStream::Tls(Box::new(
+            return Ok(ClientConnection::Tls(Box::new(
                 TlsStream::accept(self.tls_config(), socket).await?,
             )));
         }
-        Ok(AcceptedStream::Plain(socket))
+        Ok(ClientConnection::Tcp(socket))
     }
 }
 
@@ -313,11 +313,6 @@ fn limit_unsent_socket_bytes(socket: &TcpStream) {
     }
     #[cfg(not(target_os = "linux"))]
     let _ = socket;
-}
-
-enum AcceptedStream {
-    Tls(Box<TlsStream>),
-    Plain(TcpStream),
 }
 
 impl HttpConnection {
@@ -402,7 +397,7 @@ impl HttpConnection {
             .max_send_buf_size(MAX_HEAD_LEN)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
         let state = self.clone();
-        let monitor = downstream.monitor();
+        let monitor = downstream.monitor.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let state = state.for_request(request.headers());
             async move {
@@ -517,7 +512,8 @@ impl HttpConnection {
         let _busy = self.busy.clone();
         self.request_count.fetch_add(1, Relaxed);
         let presented = PresentedToken::extract(request.headers_mut());
-        let host = request_authority(&request);
+        let authority = request_authority(&request).parse::<Authority>();
+        let host = authority.map(|host| host.to_string()).unwrap_or_default();
         let origin = Origin::new(self.is_tls, &host);
         let dispatcher = &self.services().dispatcher;
         let anonymous = self.access(None).check();
@@ -804,19 +800,16 @@ fn matches_server_name(name: &str, host: &str) -> bool {
 }
 
 /// Returns the request's authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
-fn request_authority<B>(request: &Request<B>) -> String {
+fn request_authority<B>(request: &Request<B>) -> &str {
     let header = request
         .headers()
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
-    let host = request
+    request
         .uri()
         .authority()
         .map(Authority::as_str)
         .or(header)
-        .unwrap_or_default();
-    host.parse::<Authority>()
-        .map(|host| host.to_string())
         .unwrap_or_default()
 }
 

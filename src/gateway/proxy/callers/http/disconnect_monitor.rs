@@ -76,13 +76,11 @@ impl GracefulClose for SessionStream {
 pub(super) struct DownstreamStream<S: GracefulClose> {
     /// Bytes that were already read from the stream, and are returned first.
     prefix: Bytes,
-    shared: Arc<DownstreamState<S>>,
+    pub(super) monitor: Arc<DownstreamMonitor<S>>,
 }
 
 /// Observes the stream while the HTTP server uses it.
-pub(super) struct DownstreamMonitor<S>(Arc<DownstreamState<S>>);
-
-struct DownstreamState<S> {
+pub(super) struct DownstreamMonitor<S> {
     stream: Mutex<Option<S>>,
     /// Whether all responses were written completely.
     is_done: AtomicBool,
@@ -92,28 +90,19 @@ struct DownstreamState<S> {
 
 impl<S: GracefulClose> DownstreamStream<S> {
     pub(super) fn new(stream: S, prefix: Bytes) -> Self {
-        let stream = Mutex::new(Some(stream));
-        let is_done = AtomicBool::new(false);
-        let shared = DownstreamState {
-            stream,
-            is_done,
+        let monitor = Arc::new(DownstreamMonitor {
+            stream: Mutex::new(Some(stream)),
+            is_done: AtomicBool::new(false),
             blocked_since: Mutex::default(),
-        };
-        Self {
-            prefix,
-            shared: Arc::new(shared),
-        }
-    }
-
-    pub(super) fn monitor(&self) -> DownstreamMonitor<S> {
-        DownstreamMonitor(self.shared.clone())
+        });
+        Self { prefix, monitor }
     }
 
     fn with_stream<T>(
         &self,
         operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        match self.shared.stream.lock().as_mut() {
+        match self.monitor.stream.lock().as_mut() {
             Some(stream) => operation(Pin::new(stream)),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
@@ -125,7 +114,7 @@ impl<S: GracefulClose> DownstreamStream<S> {
         operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         let written = self.with_stream(operation);
-        let mut blocked_since = self.shared.blocked_since.lock();
+        let mut blocked_since = self.monitor.blocked_since.lock();
         *blocked_since = if written.is_pending() {
             blocked_since.or_else(|| Some(Instant::now()))
         } else {
@@ -140,12 +129,11 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
     pub(super) async fn wait_for_disconnect_or_stall(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let blocked_since = *self.0.blocked_since.lock();
+            let blocked_since = *self.blocked_since.lock();
             let is_stalled =
                 blocked_since.is_some_and(|since| since.elapsed() > WRITE_STALL_TIMEOUT);
             if is_stalled
                 || self
-                    .0
                     .stream
                     .lock()
                     .as_ref()
@@ -158,7 +146,7 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
 
     /// Closes the stream in the current task, after the caller has read what was written.
     pub(super) async fn close_gracefully(&self) {
-        let stream = self.0.stream.lock().take();
+        let stream = self.stream.lock().take();
         if let Some(stream) = stream {
             stream.close_gracefully().await;
         }
@@ -166,7 +154,7 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
 
     /// Makes the stream close gracefully when the HTTP server drops it.
     pub(super) fn close_on_drop(&self) {
-        self.0.is_done.store(true, Relaxed);
+        self.is_done.store(true, Relaxed);
     }
 }
 
@@ -174,10 +162,10 @@ impl<S: GracefulClose> Drop for DownstreamStream<S> {
     /// Closes the stream gracefully only if all responses were complete. Otherwise closes it
     /// abruptly, so that the caller cannot mistake a truncated response for a complete one.
     fn drop(&mut self) {
-        let stream = self.shared.stream.lock().take();
+        let stream = self.monitor.stream.lock().take();
         if let (Some(stream), true, Ok(runtime)) = (
             stream,
-            self.shared.is_done.load(Relaxed),
+            self.monitor.is_done.load(Relaxed),
             Handle::try_current(),
         ) {
             runtime.spawn(stream.close_gracefully());
@@ -219,7 +207,7 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.shared
+        self.monitor
             .stream
             .lock()
             .as_ref()

@@ -14,7 +14,7 @@ use warren_protocols::{
     s3::{self, BUCKET_HEADER, REQUEST_ID, Signature},
 };
 
-use super::{CallerError, HttpConnection, draining_body::DrainingBody};
+use super::{CallerError, HttpConnection, draining_body::DrainingBody, request_authority};
 use crate::client::error_response::describe_in_head;
 
 /// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a
@@ -51,14 +51,7 @@ impl HttpConnection {
         let signature = Signature::parse(uri, headers)?;
         let hash = token_hash_from_access_key_id(&signature.access_key)
             .ok_or(CallerError::InvalidAccessKey)?;
-        let host = headers
-            .get(header::HOST)
-            .and_then(|host| host.to_str().ok());
-        let host = uri
-            .authority()
-            .map(|host| host.as_str())
-            .or(host)
-            .unwrap_or_default();
+        let host = request_authority(request);
         let secret = self
             .services()
             .authenticator
