@@ -14,7 +14,8 @@ use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
-    http::{HeaderMap, HeaderValue, Request, Response, Version, header},
+    http::{HeaderMap, Request, Response, Version, header},
+    response::IntoResponse,
 };
 use hyper::body::Incoming;
 use rustls::ServerConfig;
@@ -408,14 +409,8 @@ impl Callers {
     }
 
     fn endpoints_response(&self, principal: &Principal) -> Response<Body> {
-        let mut response = Response::new(Body::from(
-            self.services.resolver.endpoints_json(principal) + "\n",
-        ));
-        response.headers_mut().insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json"),
-        );
-        response
+        let json = self.services.resolver.endpoints_json(principal) + "\n";
+        ([(header::CONTENT_TYPE, "application/json")], json).into_response()
     }
 }
 

@@ -27,6 +27,7 @@ use axum::{
         Method, Request, Response, StatusCode, Version,
         header::{HOST, ORIGIN},
     },
+    response::IntoResponse,
 };
 use http_body_util::Limited;
 use hyper::{body::Incoming, service::service_fn};
@@ -484,9 +485,7 @@ fn record_rejection(reason: &'static str, client: &MainPortClient) {
 }
 
 fn plain_response(status: StatusCode, text: &'static str) -> Response<Body> {
-    let mut response = Response::new(Body::from(text));
-    *response.status_mut() = status;
-    response
+    (status, Body::from(text)).into_response()
 }
 
 /// Returns whether tonic rejected the request for its size. Warren's own rejections carry a reason

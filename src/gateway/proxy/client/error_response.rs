@@ -5,13 +5,16 @@
 
 use axum::{
     body::Body,
-    http::{HeaderValue, Response, StatusCode, header, response},
+    http::{Response, StatusCode, response},
+    response::IntoResponse,
 };
 use hyper::ext::ReasonPhrase;
 use warren_protocols::{
     http::{ERROR_HEADER, SESSION_HEADER, error_header_value, sandbox_response},
     rejection::{FailureContext, MAX_MESSAGE_LEN},
 };
+
+use super::info::REASON_HEADER;
 
 /// Rejects a caller's request that has no session. `reason` is a stable code.
 pub(crate) fn rejection_response(
@@ -40,17 +43,14 @@ pub(crate) fn text_response(
     reason: &'static str,
     text: &str,
 ) -> Response<Body> {
-    let mut response = Response::new(Body::from(format!("{text}\n")));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-    headers.insert("warren-reason", HeaderValue::from_static(reason));
+    let headers = [
+        ("connection", "close"),
+        (REASON_HEADER, reason),
+        ("content-type", "text/plain; charset=utf-8"),
+    ];
+    let mut response = (status, headers, Body::from(format!("{text}\n"))).into_response();
     // The text can quote a request or an agent.
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
-    sandbox_response(headers, false);
+    sandbox_response(response.headers_mut(), false);
     response
 }
 
