@@ -12,7 +12,7 @@ use warren_core::{
 use warren_gateway_config::config::AccessLogTarget;
 use warren_net::line_appender::{AppenderOptions, LineAppender, LineResult, LogRotation};
 
-use super::{SessionOutcome, live_record::ActiveSession};
+use super::live_record::ActiveSession;
 use crate::metrics::count_access_log_entries;
 
 /// Where access log entries are written. Cheap to clone, and off by default.
@@ -24,23 +24,25 @@ pub enum AccessLog {
     File(LineAppender<AccessLogEntry>),
 }
 
-/// One entry of the access log.
-#[derive(Debug)]
+/// One entry of the access log. Its fields have the same names as in the API's `Session`.
+#[derive(Debug, Serialize)]
 pub struct AccessLogEntry {
+    #[serde(skip)]
     id: u64,
+    #[serde(skip)]
     trace: TraceId,
     group: Arc<str>,
     resource: Name,
-    caller: SocketAddr,
+    caller_address: SocketAddr,
     caller_name: Option<Arc<str>>,
-    member: Option<AgentId>,
-    member_name: String,
-    opened: SystemTime,
-    closed: SystemTime,
-    bytes_up: u64,
-    bytes_down: u64,
-    outcome: SessionOutcome,
-    detail: String,
+    agent_id: Option<AgentId>,
+    agent_name: String,
+    start_time: Timestamp,
+    end_time: Timestamp,
+    bytes_to_target: u64,
+    bytes_to_caller: u64,
+    outcome: &'static str,
+    message: String,
 }
 
 impl AccessLog {
@@ -84,16 +86,16 @@ impl AccessLog {
             trace: TraceId(record.trace),
             group: active.label.clone(),
             resource: record.resource.clone(),
-            caller: record.caller,
+            caller_address: record.caller,
             caller_name: record.caller_name.clone(),
-            member: record.member,
-            member_name: record.member_name.clone(),
-            opened: record.opened,
-            closed: record.closed.unwrap_or(record.opened),
-            bytes_up: record.bytes_up,
-            bytes_down: record.bytes_down,
-            outcome: record.outcome,
-            detail: record.detail.clone(),
+            agent_id: record.member,
+            agent_name: record.member_name.clone(),
+            start_time: to_timestamp(record.opened),
+            end_time: to_timestamp(record.closed.unwrap_or(record.opened)),
+            bytes_to_target: record.bytes_up,
+            bytes_to_caller: record.bytes_down,
+            outcome: record.outcome.as_str(),
+            message: record.detail.clone(),
         }))
     }
 
@@ -105,13 +107,13 @@ impl AccessLog {
                 trace_id = %line.trace,
                 group = &*line.group,
                 resource = %line.resource,
-                caller_address = %line.caller,
+                caller_address = %line.caller_address,
                 caller_name = line.caller_name.as_deref(),
-                agent_id = line.member.map(tracing::field::display),
-                opened = %to_timestamp(line.opened),
-                bytes_to_target = line.bytes_up,
-                bytes_to_caller = line.bytes_down,
-                outcome = line.outcome.as_str(),
+                agent_id = line.agent_id.map(tracing::field::display),
+                opened = %line.start_time,
+                bytes_to_target = line.bytes_to_target,
+                bytes_to_caller = line.bytes_to_caller,
+                outcome = line.outcome,
                 "session ended"
             ),
             Self::File(file) => file.append(line),
@@ -128,40 +130,18 @@ impl AccessLog {
 
 impl AccessLogEntry {
     fn write_json(&self, gateway: GatewayId, text: &mut Vec<u8>) {
-        /// An access log entry in JSON form. Its fields have the same names as in the API's
-        /// `Session`.
+        /// Adds the IDs, which the writer formats so that the session need not.
         #[derive(Serialize)]
         struct JsonEntry<'a> {
             id: String,
-            group: &'a str,
-            resource: &'a Name,
-            caller_address: SocketAddr,
-            caller_name: Option<&'a str>,
-            agent_id: Option<AgentId>,
-            agent_name: &'a str,
-            start_time: Timestamp,
-            end_time: Timestamp,
-            bytes_to_target: u64,
-            bytes_to_caller: u64,
-            outcome: &'a str,
-            message: &'a str,
+            #[serde(flatten)]
+            entry: &'a AccessLogEntry,
             trace_id: String,
             gateway: GatewayId,
         }
         let fields = JsonEntry {
             id: format!("{}@{gateway}", self.id),
-            group: &self.group,
-            resource: &self.resource,
-            caller_address: self.caller,
-            caller_name: self.caller_name.as_deref(),
-            agent_id: self.member,
-            agent_name: &self.member_name,
-            start_time: to_timestamp(self.opened),
-            end_time: to_timestamp(self.closed),
-            bytes_to_target: self.bytes_up,
-            bytes_to_caller: self.bytes_down,
-            outcome: self.outcome.as_str(),
-            message: &self.detail,
+            entry: self,
             trace_id: self.trace.to_string(),
             gateway,
         };
@@ -184,7 +164,7 @@ mod tests {
     use warren_core::id::GroupId;
 
     use super::*;
-    use crate::sessions::{ResourceKey, SessionLog, SessionMeters};
+    use crate::sessions::{ResourceKey, SessionLog, SessionMeters, SessionOutcome};
 
     fn record_session(log: &SessionLog, resource: &str) {
         let resource_key = ResourceKey {
