@@ -30,7 +30,9 @@ use history::SessionHistory;
 use live_record::ActiveSession;
 use rejected::RejectionLimits;
 use search::BATCH_SIZE;
-use traffic::{EdgeKey, EdgeSample, FailureSource, RecentFailure, TrafficHistory, TrafficSample};
+use traffic::{
+    CurrentCounts, EdgeKey, FailureSource, RecentFailure, TrafficHistory, TrafficSample,
+};
 
 mod access_log;
 mod failed_sessions_file;
@@ -445,7 +447,10 @@ impl ActiveSession {
 
     /// Counts what the session has done since the last call. Returns its edge, or `None` if the
     /// session belongs in a peer gateway's history.
-    fn count_progress<'a>(&mut self, sample: &'a mut TrafficSample) -> Option<&'a mut EdgeSample> {
+    fn count_progress<'a>(
+        &mut self,
+        sample: &'a mut TrafficSample,
+    ) -> Option<&'a mut CurrentCounts> {
         let (bytes_to_target, bytes_to_caller) = self.update_byte_metrics();
         if self.is_counted_by_peer() {
             return None;

@@ -93,21 +93,13 @@ pub struct TrafficSample {
 
 #[derive(Debug, Default)]
 struct GroupSample {
-    edges: BTreeMap<EdgeKey, EdgeSample>,
+    edges: BTreeMap<EdgeKey, CurrentCounts>,
     failures: FailureTable,
-}
-
-/// One edge's part of a [`TrafficSample`].
-#[derive(Debug, Default)]
-pub struct EdgeSample {
-    /// The number of sessions that are open at the time of the sample.
-    pub sessions: u32,
-    pub counts: EdgeCounts,
 }
 
 impl TrafficSample {
     /// Returns an edge's counters, which start at zero.
-    pub fn edge(&mut self, group: GroupId, key: EdgeKey) -> &mut EdgeSample {
+    pub fn edge(&mut self, group: GroupId, key: EdgeKey) -> &mut CurrentCounts {
         self.groups
             .entry(group)
             .or_default()
@@ -119,7 +111,7 @@ impl TrafficSample {
     /// Adds the groups that had traffic to the usage of the day that contains `now_s`.
     pub(super) fn add_to_usage(&self, unsaved: &mut UnsavedUsage, now_s: u64) {
         for (id, group) in &self.groups {
-            for EdgeSample { counts, .. } in group.edges.values() {
+            for CurrentCounts { counts, .. } in group.edges.values() {
                 let usage = Usage {
                     sessions: counts.traffic.opened.into(),
                     failed_sessions: counts.traffic.failed.into(),
@@ -293,7 +285,8 @@ impl TrafficHistory {
     }
 }
 
-/// The open sessions, and the counts of the last [`TrafficHistory::current_window_s`] seconds.
+/// The open sessions, and the counts of one sample or of the last
+/// [`TrafficHistory::current_window_s`] seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CurrentCounts {
     pub sessions: u32,
@@ -336,13 +329,13 @@ impl GroupHistory {
 
     /// Returns the distinct recent failures, in no particular order.
     pub fn failures(&self) -> &[RecentFailure] {
-        self.failures.entries()
+        &self.failures.entries
     }
 
     /// Returns the time of the last failure in milliseconds since the Unix epoch, or 0 if there has
     /// been none.
     pub const fn last_failure_ms(&self) -> u64 {
-        self.failures.last_ms()
+        self.failures.last_ms
     }
 
     /// Keeps only the last observed state, which is not observed again until it changes.
@@ -446,12 +439,9 @@ impl CurrentWindow {
         self.ring.expire(CURRENT, time_s)
     }
 
-    fn add(&mut self, time_s: u64, edge: &EdgeSample) {
+    fn add(&mut self, time_s: u64, edge: &CurrentCounts) {
         self.ring.add(CURRENT, time_s, edge.counts);
-        self.sum += CurrentCounts {
-            sessions: edge.sessions,
-            counts: edge.counts,
-        };
+        self.sum += *edge;
     }
 }
 

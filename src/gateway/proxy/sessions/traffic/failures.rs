@@ -42,20 +42,12 @@ pub struct RecentFailure {
 
 #[derive(Debug, Default)]
 pub(super) struct FailureTable {
-    entries: Vec<RecentFailure>,
+    pub(super) entries: Vec<RecentFailure>,
     /// The time of the newest entry, or 0 if there has been none.
-    last_ms: u64,
+    pub(super) last_ms: u64,
 }
 
 impl FailureTable {
-    pub(super) fn entries(&self) -> &[RecentFailure] {
-        &self.entries
-    }
-
-    pub(super) const fn last_ms(&self) -> u64 {
-        self.last_ms
-    }
-
     pub(super) fn add(&mut self, mut failure: RecentFailure) {
         if failure.message.len() > MAX_MESSAGE_BYTES {
             failure.message = truncate(&failure.message, MAX_MESSAGE_BYTES).into_owned();
