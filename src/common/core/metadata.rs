@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Maximum length of a display name, in characters.
@@ -20,8 +21,9 @@ const MAX_LABEL_KEY_BYTES: usize = 63;
 /// Maximum size of the keys and values of one object's labels together.
 const MAX_LABELS_BYTES: usize = 2_048;
 
-/// An object's metadata. An empty string means that the value is not set.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// An object's metadata. An empty string means that the value is not set. Lifecycle events
+/// contain its serialized form.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     pub display_name: String,
     /// The object's ID in the system that manages it.

@@ -14,5 +14,5 @@ pub(crate) mod recorder;
 mod sender;
 mod tracker;
 
-pub use event::{EVENT_TYPES, EventData, EventObject, ObjectMetadata, SPEC_VERSION};
+pub use event::{EVENT_TYPES, EventData, SPEC_VERSION};
 pub use sender::{SigningSecret, WebhookSender, WebhookUrlError};

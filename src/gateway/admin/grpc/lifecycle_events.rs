@@ -1,7 +1,7 @@
 //! The `LifecycleEvents` service: lists the recorded changes of agents, groups and resources.
 
 use tonic::{Request, Response};
-use warren_alerting::lifecycle::{EVENT_TYPES, EventData, EventObject, SPEC_VERSION};
+use warren_alerting::lifecycle::{EVENT_TYPES, EventData, SPEC_VERSION};
 use warren_api::{
     time,
     v1::{
@@ -9,7 +9,7 @@ use warren_api::{
         ListLifecycleEventsResponse, lifecycle_events_server::LifecycleEvents,
     },
 };
-use warren_store::{EventFilter, EventId, EventRecord};
+use warren_store::{EventFilter, EventId, EventRecord, EventSubject};
 
 use super::{AdminServices, RpcResult};
 use crate::{api::pagination::PageRequest, error::Problem, validate};
@@ -172,7 +172,7 @@ pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {
     }
 }
 
-fn object_to_proto(EventObject { id, name, metadata }: EventObject) -> v1::EventObject {
+fn object_to_proto(EventSubject { id, name, metadata }: EventSubject) -> v1::EventObject {
     v1::EventObject {
         id,
         name,

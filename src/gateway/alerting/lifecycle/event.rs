@@ -1,11 +1,8 @@
 //! The types and the JSON format of lifecycle events. `LifecycleEvent` in `proto/admin.proto` has
 //! the same fields.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use warren_core::metadata::Metadata;
 use warren_store::{EventRecord, EventSubject};
 
 use crate::payload::format_rfc3339;
@@ -38,60 +35,17 @@ pub const EVENT_TYPES: [&str; 7] = [
 #[serde(default)]
 pub struct EventData {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub customer: Option<EventObject>,
+    pub customer: Option<EventSubject>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub group: Option<EventObject>,
+    pub group: Option<EventSubject>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub agent: Option<EventObject>,
+    pub agent: Option<EventSubject>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource: Option<EventObject>,
+    pub resource: Option<EventSubject>,
     pub state: String,
     pub previous_state: String,
     pub reason: String,
     pub message: String,
-}
-
-/// A customer, group, agent or resource.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventObject {
-    pub id: String,
-    pub name: String,
-    #[serde(flatten)]
-    pub metadata: ObjectMetadata,
-}
-
-/// The serialized form of [`Metadata`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectMetadata {
-    pub display_name: String,
-    pub external_id: String,
-    pub labels: BTreeMap<String, String>,
-}
-
-impl From<Metadata> for ObjectMetadata {
-    fn from(
-        Metadata {
-            display_name,
-            external_id,
-            labels,
-        }: Metadata,
-    ) -> Self {
-        Self {
-            display_name,
-            external_id,
-            labels,
-        }
-    }
-}
-
-impl From<EventSubject> for EventObject {
-    fn from(EventSubject { id, name, metadata }: EventSubject) -> Self {
-        Self {
-            id,
-            name,
-            metadata: metadata.into(),
-        }
-    }
 }
 
 /// Returns the body of a webhook request. It is the same for every attempt.

@@ -10,11 +10,12 @@ use warren_core::{
 };
 use warren_proxy::registry::ChangedGroups;
 use warren_store::{
-    GroupSubjects, Keys, LifecycleChange, NewEvent, Result, Subscription, Table, clock::now_ms,
+    EventSubject, GroupSubjects, Keys, LifecycleChange, NewEvent, Result, Subscription, Table,
+    clock::now_ms,
 };
 
 use super::{
-    event::{EventData, EventObject, ObjectMetadata, RESOURCE_DELETED},
+    event::{EventData, RESOURCE_DELETED},
     tracker::{GroupTracker, ReportedState, Subject, TrackerClock, Transition},
 };
 use crate::{
@@ -269,11 +270,10 @@ fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Meta
         .iter()
         .filter(|(name, _)| reported.resources.contains_key(*name))
     {
-        let metadata = ObjectMetadata::from(metadata.clone());
         has_changed |= reported
             .resource_metadata
             .insert(name.clone(), metadata.clone())
-            != Some(metadata);
+            != Some(metadata.clone());
     }
     has_changed
 }
@@ -285,8 +285,8 @@ fn build_event(
     reported: &ReportedState,
 ) -> NewEvent {
     let mut data = EventData {
-        customer: subjects.customer.clone().map(EventObject::from),
-        group: Some(subjects.group.clone().into()),
+        customer: subjects.customer.clone(),
+        group: Some(subjects.group.clone()),
         state: change.state.clone(),
         previous_state: change.previous_state.clone(),
         reason: change.cause.reason.clone(),
@@ -303,9 +303,9 @@ fn build_event(
                 .find(|agent| agent.id == id)
                 .cloned()
                 .unwrap_or_default();
-            data.agent = Some(EventObject {
+            data.agent = Some(EventSubject {
                 id: id.clone(),
-                ..agent.into()
+                ..agent
             });
             id
         }
@@ -318,12 +318,8 @@ fn build_event(
                     .filter(|_| change.kind == RESOURCE_DELETED)
                     .cloned()
             };
-            let metadata = resources
-                .get(name)
-                .cloned()
-                .map(ObjectMetadata::from)
-                .or_else(remembered);
-            data.resource = Some(EventObject {
+            let metadata = resources.get(name).cloned().or_else(remembered);
+            data.resource = Some(EventSubject {
                 id: id.clone(),
                 name: name.to_string(),
                 metadata: metadata.unwrap_or_default(),

@@ -10,13 +10,14 @@ use serde::{Deserialize, Serialize};
 use warren_core::{
     group::timing::{Timing, millis},
     id::{AgentId, Name},
+    metadata::Metadata,
     status::GroupHealth,
 };
 
 use super::{
     event::{
-        AGENT_CONNECTED, AGENT_DISCONNECTED, GROUP_DELETED, GROUP_STATE_CHANGED, ObjectMetadata,
-        RESOURCE_DELETED, RESOURCE_DOWN, RESOURCE_UP,
+        AGENT_CONNECTED, AGENT_DISCONNECTED, GROUP_DELETED, GROUP_STATE_CHANGED, RESOURCE_DELETED,
+        RESOURCE_DOWN, RESOURCE_UP,
     },
     observation::{Cause, ObservedGroup, ResourceHealth},
 };
@@ -40,7 +41,7 @@ pub(super) struct ReportedState {
     pub resources: BTreeMap<Name, bool>,
     /// The last known metadata of resources, which is gone from the store when their deletion is
     /// reported.
-    pub resource_metadata: BTreeMap<Name, ObjectMetadata>,
+    pub resource_metadata: BTreeMap<Name, Metadata>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

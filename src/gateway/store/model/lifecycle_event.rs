@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
     id::{CustomerId, GroupId},
@@ -64,11 +65,12 @@ pub struct LifecycleChange {
     pub events: Vec<NewEvent>,
 }
 
-/// A customer, group or agent that an event refers to.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// A customer, group, agent or resource, as it appears in an event's JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventSubject {
     pub id: String,
     pub name: String,
+    #[serde(flatten)]
     pub metadata: Metadata,
 }
 
