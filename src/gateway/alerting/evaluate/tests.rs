@@ -83,7 +83,7 @@ impl EvaluatorFixture {
             now_s: now_ms / 1_000,
             ..Default::default()
         };
-        let evaluation = evaluate_group(Some(&group), &facts);
+        let evaluation = evaluate_group(&group, &facts);
         let standing = GroupHealthReport {
             evaluation,
             since_ms: 0,

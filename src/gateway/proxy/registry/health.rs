@@ -53,6 +53,7 @@ pub struct EnrolledAgent {
     pub ephemeral: bool,
 }
 
+#[cfg(any(test, feature = "testing"))]
 impl EnrolledAgent {
     /// Creates an agent of which only the name is known.
     pub const fn named(name: Name) -> Self {
@@ -159,11 +160,7 @@ impl GroupFacts {
 
     /// Returns the conditions that the gateway's tasks have raised for the group. Offline log
     /// holders need no repair if the gateway is about to remove them in favor of a connected agent.
-    fn raised_for_group(
-        &self,
-        view: Option<&RoutingTable>,
-        seen: Option<&ObservedAgents>,
-    ) -> ConditionSet {
+    fn raised_for_group(&self, view: Option<&RoutingTable>, seen: &ObservedAgents) -> ConditionSet {
         let mut raised = self.raised_for(&ConditionSubject::Group);
         raised.set(
             ConditionKind::GroupLocked,
@@ -172,10 +169,7 @@ impl GroupFacts {
                 .as_deref(),
         );
         let mut holders = view.into_iter().flat_map(|view| view.members.keys());
-        let mut connected = seen
-            .into_iter()
-            .flatten()
-            .filter(|(_, agent)| !agent.tunnels.is_empty());
+        let mut connected = seen.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
         if raised.contains(ConditionKind::LogHoldersOffline)
             && holders.all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
             && connected.any(|(id, _)| self.is_ephemeral(*id))
@@ -273,15 +267,13 @@ pub struct GroupHealthReport {
 }
 
 /// Evaluates a group's health from what the gateway observes and knows.
-pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -> HealthEvaluation {
-    let view = observed.and_then(|observed| observed.view.as_deref());
-    let seen = observed.map(|observed| &observed.members);
+pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> HealthEvaluation {
+    let view = observed.view.as_deref();
+    let seen = &observed.members;
     let mut ids: BTreeSet<AgentId> = facts.enrolled.keys().copied().collect();
     ids.extend(view.iter().flat_map(|view| view.members.keys()));
-    ids.extend(seen.iter().flat_map(|seen| seen.keys()));
-    let remote_agents = observed
-        .map(|observed| find_remote_agents(observed, facts))
-        .unwrap_or_default();
+    ids.extend(seen.keys());
+    let remote_agents = find_remote_agents(observed, facts);
     let path_failures = view
         .map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents))
         .unwrap_or_default();
@@ -376,22 +368,20 @@ fn find_remote_agents(
         // The members notice an exit sooner than a peer gateway's report arrives.
         (view.members.contains_key(*id) || facts.enrolled.contains_key(*id))
             && !is_connected(*id)
-            && !peer_reachability(view, Some(&observed.members), **id).has_exited()
+            && !peer_reachability(view, &observed.members, **id).has_exited()
     });
     remote.map(|(id, agent)| (*id, agent.clone())).collect()
 }
 
 fn member_observations(
     view: Option<&RoutingTable>,
-    members: Option<&ObservedAgents>,
+    members: &ObservedAgents,
     facts: &GroupFacts,
     id: AgentId,
     remote: Option<&RemoteAgent>,
 ) -> MemberObservations {
     // What a remote agent reported over an earlier tunnel to this gateway is out of date.
-    let seen = members
-        .and_then(|members| members.get(&id))
-        .filter(|_| remote.is_none());
+    let seen = members.get(&id).filter(|_| remote.is_none());
     let member = view.and_then(|view| view.members.get(&id));
     let tunnels = seen.map_or(remote.is_some().into(), |seen| {
         count_u32(seen.tunnels.iter())
@@ -466,10 +456,10 @@ fn member_observations(
 /// Summarizes what the other connected members report about agent `id`.
 fn peer_reachability(
     view: &RoutingTable,
-    members: Option<&ObservedAgents>,
+    members: &ObservedAgents,
     id: AgentId,
 ) -> PeerReachability {
-    let others = members.into_iter().flatten().filter(|(other, seen)| {
+    let others = members.iter().filter(|(other, seen)| {
         **other != id && view.members.contains_key(*other) && seen.serving_tunnels() > 0
     });
     let reports = others.filter_map(|(_, seen)| {
@@ -520,12 +510,11 @@ fn selected_agents(
 /// target that no agent reaches is not counted against any of them.
 fn count_unreachable_resources_by_agent(
     view: &RoutingTable,
-    seen: Option<&ObservedAgents>,
+    seen: &ObservedAgents,
     remote: &BTreeMap<AgentId, RemoteAgent>,
 ) -> BTreeMap<AgentId, u32> {
     let serving = seen
-        .into_iter()
-        .flatten()
+        .iter()
         .filter(|(_, member)| member.serving_tunnels() > 0);
     let serving: BTreeSet<AgentId> = serving
         .map(|(id, _)| id)
@@ -562,7 +551,7 @@ struct ResourceEvaluation {
 
 fn evaluate_resources(
     view: &RoutingTable,
-    seen: Option<&ObservedAgents>,
+    seen: &ObservedAgents,
     facts: &GroupFacts,
     serving: &BTreeSet<AgentId>,
 ) -> ResourceEvaluation {
@@ -617,10 +606,7 @@ fn evaluate_resources(
                     );
                 }
                 for id in selected {
-                    let own = seen.and_then(|seen| seen.get(&id)?.snapshot.as_deref());
-                    let code =
-                        own.and_then(|own| own.self_report.resource_conditions.get(name.as_str()));
-                    let kind = code.and_then(|code| ConditionKind::from_code(code));
+                    let kind = reported_condition(seen, id, name);
                     let health = view.resource_health.get(&(id, name.clone()));
                     let detail = health.map_or("", |health| health.detail.as_str());
                     conditions.raise(kind.unwrap_or(ConditionKind::TargetDown), detail);
@@ -646,19 +632,27 @@ fn evaluate_resources(
     result
 }
 
+/// Returns the condition that agent `id` reports for a resource.
+fn reported_condition(
+    seen: &ObservedAgents,
+    id: AgentId,
+    resource: &Name,
+) -> Option<ConditionKind> {
+    let report = &seen.get(&id)?.snapshot.as_ref()?.self_report;
+    ConditionKind::from_code(report.resource_conditions.get(resource.as_str())?)
+}
+
 /// Names the agents among `selected` that report the wrong directory for a folder, unless none or
 /// all of them do.
 fn describe_wrong_folders(
     view: &RoutingTable,
-    seen: Option<&ObservedAgents>,
+    seen: &ObservedAgents,
     resource: &Name,
     selected: &[AgentId],
 ) -> Option<String> {
     let mut names = Vec::new();
     for id in selected {
-        let own = seen.and_then(|seen| seen.get(id)?.snapshot.as_deref());
-        let code = own.and_then(|own| own.self_report.resource_conditions.get(resource.as_str()));
-        if code.is_some_and(|code| code == ConditionKind::WrongFolder.code()) {
+        if reported_condition(seen, *id, resource) == Some(ConditionKind::WrongFolder) {
             names.extend(view.members.get(id).map(|member| member.name.as_str()));
         }
     }
@@ -791,7 +785,7 @@ mod tests {
             );
         }
         let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
-        let evaluation = evaluate_group(Some(&observed), &Default::default());
+        let evaluation = evaluate_group(&observed, &Default::default());
         [1, 2].map(|number| evaluation.members[&test_agent_id(number)].status)
     }
 
@@ -799,7 +793,7 @@ mod tests {
     fn disconnected_agent_status_cites_peer_reachability() {
         let health_of_third = |members| {
             let evaluation = evaluate_group(
-                Some(&observed_group(&group_at(1, &[1, 2, 3], &[]), members)),
+                &observed_group(&group_at(1, &[1, 2, 3], &[]), members),
                 &Default::default(),
             );
             evaluation.members[&test_agent_id(3)].clone()
@@ -853,7 +847,7 @@ mod tests {
             .into();
             let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
             let evaluation = evaluate_group(
-                Some(&observed),
+                &observed,
                 &GroupFacts {
                     remote_agents,
                     ..Default::default()
@@ -891,7 +885,7 @@ mod tests {
     fn outsider_cannot_call_a_member_unreachable() {
         let reports = [(true, None), (true, None), (true, Some(&[][..]))];
         let observed = observed_group(&group_at(1, &[1, 2], &[]), reports);
-        let evaluation = evaluate_group(Some(&observed), &Default::default());
+        let evaluation = evaluate_group(&observed, &Default::default());
         assert_eq!(
             evaluation.reachability[&test_agent_id(1)].peers_reporting,
             0
@@ -912,7 +906,7 @@ mod tests {
                     .insert((test_agent_id(*number), name("db")), reported);
             }
             evaluate_group(
-                Some(&observed_group(&view, [(true, None); 3])),
+                &observed_group(&view, [(true, None); 3]),
                 &Default::default(),
             )
             .group
@@ -944,7 +938,7 @@ mod tests {
             port_errors: [(name("web"), "in use".into())].into(),
             ..Default::default()
         };
-        let evaluation = evaluate_group(Some(&observed_group(&view, [(true, None); 3])), &facts);
+        let evaluation = evaluate_group(&observed_group(&view, [(true, None); 3]), &facts);
         let worst = |resource| evaluation.resources[&name(resource)].worst().unwrap().kind;
         assert_eq!(
             [worst("db"), worst("web")],
@@ -979,7 +973,7 @@ mod tests {
                     message: String::new(),
                 });
             let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
-            let evaluation = evaluate_group(Some(&observed), &Default::default());
+            let evaluation = evaluate_group(&observed, &Default::default());
             let worst = evaluation
                 .resources
                 .get(&name("db"))
@@ -1051,7 +1045,7 @@ mod tests {
                 &group_at(1, &[1], &[]),
                 [(false, None), (true, None), (false, None)],
             );
-            let evaluation = evaluate_group(Some(&observed), &facts);
+            let evaluation = evaluate_group(&observed, &facts);
             [
                 &evaluation.conditions,
                 &evaluation.members[&test_agent_id(1)].conditions,
@@ -1083,7 +1077,7 @@ mod tests {
             now_s: 9,
             ..Default::default()
         };
-        let member = &evaluate_group(Some(&observed), &facts).members[&test_agent_id(1)];
+        let member = &evaluate_group(&observed, &facts).members[&test_agent_id(1)];
         assert_eq!(member.status, MemberStatus::NoResponse);
         assert!(
             member
@@ -1098,8 +1092,7 @@ mod tests {
         let mut at = |connected: bool, now_ms| {
             let members = [(true, None), (true, None), (connected, None)];
             let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
-            let report =
-                tracker.record(evaluate_group(Some(&observed), &Default::default()), now_ms);
+            let report = tracker.record(evaluate_group(&observed, &Default::default()), now_ms);
             (
                 report.since_ms,
                 report.members_since_ms[&test_agent_id(3)],

@@ -223,7 +223,7 @@ impl<'a> HealthRegistry<'a> {
                 self.registry
                     .mark_group_at(group.id, at_s.saturating_mul(1_000));
             }
-            let evaluation = evaluate_group(Some(&observed), facts);
+            let evaluation = evaluate_group(&observed, facts);
             (observed, tracker.record(evaluation, now_ms))
         })
     }

@@ -355,7 +355,7 @@ async fn draining_agent_gets_no_sessions() {
         assert_eq!(chosen.session.agent, test_agent_id(2));
     }
     let evaluation = evaluate_group(
-        registry.group(test_group_id()).as_deref(),
+        &registry.group(test_group_id()).unwrap(),
         &Default::default(),
     );
     assert_eq!(
@@ -438,7 +438,7 @@ async fn drain_drill_stops_new_sessions() {
         .unwrap();
     assert_eq!(chosen_agents(), [test_agent_id(2)].into());
     let evaluation = evaluate_group(
-        registry.group(test_group_id()).as_deref(),
+        &registry.group(test_group_id()).unwrap(),
         &Default::default(),
     );
     assert_eq!(

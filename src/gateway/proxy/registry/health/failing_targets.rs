@@ -15,7 +15,7 @@ use crate::registry::TargetReport;
 /// them.
 pub(super) fn collect_failing_targets(
     view: &RoutingTable,
-    seen: Option<&ObservedAgents>,
+    seen: &ObservedAgents,
     at_peers: &BTreeMap<AgentId, RemoteAgent>,
     serving: &BTreeSet<AgentId>,
 ) -> BTreeMap<Name, Vec<FailingTarget>> {
@@ -25,9 +25,7 @@ pub(super) fn collect_failing_targets(
             continue;
         };
         // What an agent reported over an earlier tunnel is out of date.
-        let local = seen
-            .and_then(|seen| seen.get(id))
-            .filter(|agent| !agent.tunnels.is_empty());
+        let local = seen.get(id).filter(|agent| !agent.tunnels.is_empty());
         let reports = match local.and_then(|agent| agent.snapshot.as_deref()) {
             Some(own) => own
                 .self_report

@@ -89,10 +89,7 @@ async fn start_gateway(
 
 fn published_agents(registry: &Registry) -> BTreeMap<AgentId, RemoteAgent> {
     let observed = registry.observe_group(test_group_id()).unwrap();
-    describe_local_agents(
-        &observed,
-        &evaluate_group(Some(&observed), &Default::default()),
-    )
+    describe_local_agents(&observed, &evaluate_group(&observed, &Default::default()))
 }
 
 /// Returns the agents that a session may go to. Peers decline those that have no tunnel anywhere.
