@@ -61,12 +61,7 @@ impl AlertEvaluator {
         is_revoked: impl Fn(AgentId) -> bool,
         now_ms: u64,
     ) -> GroupEvaluation {
-        let has_tunnel = |id: &AgentId| {
-            group
-                .members
-                .get(id)
-                .is_some_and(|member| !member.tunnels.is_empty())
-        };
+        let has_tunnel = |id: &AgentId| group.is_connected(id);
         self.seen_agents
             .extend(group.members.keys().filter(|id| has_tunnel(id)));
         self.seen_agents

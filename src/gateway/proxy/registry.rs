@@ -413,7 +413,7 @@ impl Registry {
     /// Returns whether any agent of the group has a tunnel to this gateway.
     pub fn has_tunnels(&self, group: GroupId) -> bool {
         self.get_group(group)
-            .is_some_and(|group| group.has_tunnels())
+            .is_some_and(|group| group.state.lock().has_tunnels())
     }
 
     /// Returns whether any agent of any group has a tunnel to this gateway that is responding.
@@ -435,7 +435,7 @@ impl Registry {
     /// Returns whether this agent has a tunnel to this gateway.
     pub fn is_agent_connected(&self, group: GroupId, agent: AgentId) -> bool {
         self.get_group(group)
-            .is_some_and(|group| group.is_agent_connected(agent))
+            .is_some_and(|group| group.state.lock().is_connected(agent))
     }
 
     /// Returns this gateway's TCP statistics for the tunnels of each connected agent in the group.

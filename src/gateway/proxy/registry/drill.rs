@@ -130,10 +130,7 @@ impl GroupEntryState {
     ) -> Option<AgentId> {
         let other = self.agent_in_drill(now).filter(|other| *other != agent);
         if other.is_none() {
-            let others_at_peers = self
-                .members
-                .values()
-                .all(|member| member.tunnels.is_empty());
+            let others_at_peers = !self.has_tunnels();
             self.drill = Some(Drill {
                 agent,
                 mode,
@@ -180,11 +177,7 @@ impl GroupEntryState {
         let has_other_agent = |resource: &Name| {
             view.members.iter().any(|(id, member)| {
                 // An agent without a tunnel to this gateway may be connected to a peer gateway.
-                let is_up = member.health.status != HealthState::Down
-                    || self
-                        .members
-                        .get(id)
-                        .is_some_and(|entry| !entry.tunnels.is_empty());
+                let is_up = member.health.status != HealthState::Down || self.is_connected(*id);
                 *id != agent
                     && is_up
                     && member.admin_state == MemberAdminState::Enabled

@@ -444,23 +444,6 @@ impl GroupEntry {
         self.state.lock().all_tunnels().cloned().collect()
     }
 
-    /// Returns whether any agent of the group has a tunnel.
-    pub(crate) fn has_tunnels(&self) -> bool {
-        self.state
-            .lock()
-            .members
-            .values()
-            .any(|member| !member.tunnels.is_empty())
-    }
-
-    pub(crate) fn is_agent_connected(&self, agent: AgentId) -> bool {
-        self.state
-            .lock()
-            .members
-            .get(&agent)
-            .is_some_and(|member| !member.tunnels.is_empty())
-    }
-
     /// Returns the agent's tunnels that are responding.
     pub(crate) fn live_tunnels_of(&self, agent: AgentId) -> Vec<Arc<AgentTunnel>> {
         let state = self.state.lock();
@@ -590,6 +573,23 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
+    /// Returns the agents that have a tunnel.
+    pub(super) fn connected_agents(&self) -> impl Iterator<Item = (&AgentId, &AgentEntry)> {
+        self.members
+            .iter()
+            .filter(|(_, member)| !member.tunnels.is_empty())
+    }
+
+    pub(super) fn has_tunnels(&self) -> bool {
+        self.connected_agents().next().is_some()
+    }
+
+    pub(super) fn is_connected(&self, agent: AgentId) -> bool {
+        self.members
+            .get(&agent)
+            .is_some_and(|member| !member.tunnels.is_empty())
+    }
+
     fn all_tunnels(&self) -> impl Iterator<Item = &Arc<AgentTunnel>> {
         self.members
             .values()
@@ -627,11 +627,8 @@ impl GroupEntryState {
 
     /// Call this whenever an agent reports, connects or disconnects.
     pub(super) fn rebuild_table(&mut self) {
-        let connected = self
-            .members
-            .iter()
-            .filter(|(_, member)| !member.tunnels.is_empty());
-        let local: LocalReports<'_> = connected
+        let local: LocalReports<'_> = self
+            .connected_agents()
             .filter_map(|(id, member)| Some((*id, member.latest.as_deref()?)))
             .collect();
         let table = self.table.rebuilt(
@@ -737,19 +734,12 @@ pub(crate) enum AgentLiveness {
 impl GroupEntry {
     pub(crate) fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
         let state = self.state.lock();
-        if state
-            .members
-            .get(&agent)
-            .is_some_and(|member| !member.tunnels.is_empty())
-        {
+        if state.is_connected(agent) {
             return AgentLiveness::Connected;
         }
         let voters = &state.inputs.voters.voters;
-        let connected = state
-            .members
-            .iter()
-            .filter(|(_, member)| !member.tunnels.is_empty());
-        let snapshots = connected
+        let snapshots = state
+            .connected_agents()
             .filter(|(id, _)| voters.contains(id))
             .filter_map(|(_, member)| member.snapshot());
         let reports: Vec<bool> = snapshots

@@ -355,19 +355,13 @@ fn find_remote_agents(
     let Some(view) = observed.view.as_deref() else {
         return BTreeMap::new();
     };
-    let is_connected = |id| {
-        observed
-            .members
-            .get(id)
-            .is_some_and(|seen| !seen.tunnels.is_empty())
-    };
-    if !view.members.keys().any(is_connected) {
+    if !view.members.keys().any(|id| observed.is_connected(id)) {
         return BTreeMap::new();
     }
     let remote = facts.remote_agents.iter().filter(|(id, _)| {
         // The members notice an exit sooner than a peer gateway's report arrives.
         (view.members.contains_key(*id) || facts.enrolled.contains_key(*id))
-            && !is_connected(*id)
+            && !observed.is_connected(id)
             && !peer_reachability(view, &observed.members, **id).has_exited()
     });
     remote.map(|(id, agent)| (*id, agent.clone())).collect()

@@ -262,13 +262,9 @@ impl GroupEntry {
     /// See [`Registry::can_serve_locally`].
     pub(crate) fn can_serve_locally(&self) -> bool {
         let state = self.state.lock();
-        let mut connected = state
-            .members
-            .iter()
-            .filter(|(_, agent)| !agent.tunnels.is_empty())
-            .peekable();
-        connected.peek().is_some()
-            && (connected.any(|(id, _)| state.is_member(*id)) || !state.has_member_at_peer())
+        state.has_tunnels()
+            && (state.connected_agents().any(|(id, _)| state.is_member(*id))
+                || !state.has_member_at_peer())
     }
 }
 

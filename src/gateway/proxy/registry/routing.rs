@@ -194,9 +194,8 @@ impl GroupEntryState {
         }
         // Without quorum, the replicated results of agents that have exited are never updated.
         let connected = || {
-            self.members
-                .iter()
-                .filter(|(id, member)| !member.tunnels.is_empty() && view.members.contains_key(*id))
+            self.connected_agents()
+                .filter(|(id, _)| view.members.contains_key(*id))
         };
         let has_exited = |id: &AgentId| {
             connected().all(|(_, member)| {

@@ -53,6 +53,15 @@ pub struct TunnelObservation {
     pub draining: bool,
 }
 
+impl GroupObservation {
+    /// Returns whether the agent has a tunnel to this gateway.
+    pub fn is_connected(&self, agent: &AgentId) -> bool {
+        self.members
+            .get(agent)
+            .is_some_and(|seen| !seen.tunnels.is_empty())
+    }
+}
+
 impl TunnelObservation {
     /// Returns whether new sessions may be opened on the tunnel.
     pub fn accepts_sessions(&self) -> bool {
