@@ -176,8 +176,9 @@ impl Registry {
             return;
         }
         *self.inner.advertised_urls.write() = urls;
-        let groups: Vec<_> = self.inner.groups.read().values().cloned().collect();
-        groups.iter().for_each(|group| group.notify_changed());
+        self.all_groups()
+            .iter()
+            .for_each(|group| group.notify_changed());
     }
 
     pub(crate) fn advertised_urls(&self) -> Vec<String> {
@@ -200,12 +201,6 @@ impl Registry {
     /// connected.
     pub fn observe_group(&self, group: GroupId) -> Option<Arc<GroupObservation>> {
         Some(Arc::new(self.get_group(group)?.observe()))
-    }
-
-    /// Returns every group with an agent that has, or recently had, a tunnel.
-    pub fn groups(&self) -> Vec<Arc<GroupObservation>> {
-        let ids: Vec<_> = self.inner.groups.read().keys().copied().collect();
-        ids.into_iter().filter_map(|id| self.group(id)).collect()
     }
 
     /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If

@@ -37,7 +37,6 @@ impl EvaluatorFixture {
 
     fn evaluate(&mut self, now_ms: u64) -> GroupEvaluation {
         let tunnel = || TunnelObservation {
-            slot: 0,
             since: Instant::now(),
             liveness: warren_tunnel::Liveness::Alive,
             rtt: None,

@@ -88,9 +88,7 @@ impl CallerPermissions {
             Self::Explicit(grants) => grants
                 .iter()
                 .any(|grant| grant.covers(key.group, &key.resource)),
-            Self::Scoped(Scope::All) => true,
-            Self::Scoped(Scope::Customer(own)) => customer == Some(own.id),
-            Self::Scoped(Scope::Group(own)) => own.id == key.group,
+            Self::Scoped(scope) => scope.covers_group(key.group, customer),
         }
     }
 }

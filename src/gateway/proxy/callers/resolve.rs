@@ -421,7 +421,7 @@ impl ResourceResolver {
             CallerPermissions::Scoped(scope) => {
                 let groups = directory.stored_group_ids().into_iter();
                 groups
-                    .filter(|group| directory.is_in_scope(*group, &scope))
+                    .filter(|group| scope.covers_group(*group, directory.customer(*group)))
                     .collect()
             }
         }

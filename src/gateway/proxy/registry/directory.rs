@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use warren_core::id::{CustomerId, GroupId, Tenant};
-use warren_store::{GroupRecord, Scope};
+use warren_store::GroupRecord;
 
 use super::Registry;
 
@@ -64,15 +64,6 @@ impl GroupDirectory<'_> {
 
     pub(crate) fn group_label(self, group: GroupId) -> Arc<str> {
         self.registry.get_or_create_group(group).label()
-    }
-
-    /// Returns whether `scope` covers the group.
-    pub(crate) fn is_in_scope(self, group: GroupId, scope: &Scope) -> bool {
-        match scope {
-            Scope::All => true,
-            Scope::Customer(customer) => self.customer(group) == Some(customer.id),
-            Scope::Group(own) => own.id == group,
-        }
     }
 
     pub fn tenant(self, group: GroupId) -> Tenant {

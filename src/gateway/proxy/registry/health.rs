@@ -729,7 +729,6 @@ mod tests {
 
     fn live_tunnel() -> TunnelObservation {
         TunnelObservation {
-            slot: 0,
             since: Instant::now(),
             liveness: Liveness::Alive,
             rtt: None,

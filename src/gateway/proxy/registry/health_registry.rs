@@ -83,14 +83,7 @@ impl<'a> HealthRegistry<'a> {
     pub fn set_rollout(self, rollout: Arc<Rollout>) {
         let before = std::mem::replace(&mut *self.facts().rollout.write(), rollout.clone());
         if before.default != rollout.default || before.groups != rollout.groups {
-            let groups: Vec<_> = self
-                .registry
-                .inner
-                .groups
-                .read()
-                .values()
-                .cloned()
-                .collect();
+            let groups = self.registry.all_groups();
             groups.iter().for_each(|group| group.mark_changed());
         }
         for group in before.attempts.keys().chain(rollout.attempts.keys()) {

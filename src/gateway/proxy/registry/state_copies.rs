@@ -44,8 +44,6 @@ pub struct AgentObservation {
 /// One verified tunnel.
 #[derive(Debug, Clone)]
 pub struct TunnelObservation {
-    /// The tunnel's index among the agent's parallel tunnels.
-    pub slot: u16,
     pub since: Instant,
     pub liveness: Liveness,
     pub rtt: Option<Duration>,

@@ -94,7 +94,6 @@ impl AgentTunnel {
         let (liveness, draining) = self.liveness_and_draining();
         let rtt = self.handle.stats().rtt;
         TunnelObservation {
-            slot: self.hello.slot,
             since: self.since,
             liveness,
             rtt,

@@ -1,7 +1,7 @@
 //! Scopes, which limit users and callers to a customer or a group.
 
 use serde::{Deserialize, Serialize};
-use warren_core::id::{GroupId, Name, Tenant};
+use warren_core::id::{CustomerId, GroupId, Name, Tenant};
 
 use super::{CustomerRef, GroupRecord};
 
@@ -35,6 +35,15 @@ pub enum ScopeLevel {
 impl Scope {
     pub fn contains_group(&self, group: &GroupRecord) -> bool {
         self.contains(&Self::from(group))
+    }
+
+    /// Like [`Self::contains_group`], for a group of which only the IDs are known.
+    pub fn covers_group(&self, group: GroupId, customer: Option<CustomerId>) -> bool {
+        match self {
+            Self::All => true,
+            Self::Customer(own) => customer == Some(own.id),
+            Self::Group(own) => own.id == group,
+        }
     }
 
     /// Whether `other` lies entirely within this scope.
