@@ -241,9 +241,15 @@ impl fmt::Display for Alert {
 
 /// Formats milliseconds since the Unix epoch as a UTC date and time.
 pub(crate) fn format_time(ms: u64) -> String {
-    let time = i64::try_from(ms)
+    to_timestamp(ms)
+        .strftime("%Y-%m-%d %H:%M:%S UTC")
+        .to_string()
+}
+
+/// Converts milliseconds since the Unix epoch. The result is displayed in RFC 3339 format.
+pub(crate) fn to_timestamp(ms: u64) -> Timestamp {
+    i64::try_from(ms)
         .ok()
         .and_then(|ms| Timestamp::from_millisecond(ms).ok())
-        .unwrap_or_default();
-    time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+        .unwrap_or_default()
 }

@@ -1,9 +1,9 @@
 //! Webhook payloads: CloudEvents 1.0 in structured JSON mode, and Slack-compatible text messages.
 
-use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::{
+    alert::to_timestamp,
     alert_tracker::FiredAlert,
     outbox::{GroupChanges, Notification},
     render,
@@ -30,7 +30,7 @@ pub(crate) fn build_cloud_event(notification: &Notification, source: &str) -> Va
         "id": notification.id,
         "source": source,
         "type": kind,
-        "time": format_rfc3339(notification.created_ms),
+        "time": to_timestamp(notification.created_ms),
         "datacontenttype": "application/json",
         "data": {
             "summary": render::subject(notification),
@@ -79,22 +79,15 @@ fn alert_to_json(fired: &FiredAlert, group: &str) -> Value {
         "id": alert.id,
         "name": alert.name,
         "message": alert.reason,
-        "start_time": format_rfc3339(fired.since_ms),
+        "start_time": to_timestamp(fired.since_ms),
     });
     if let Some(advice) = alert.advice(group) {
         value["condition"] = json!(alert.condition);
         value["advice"] = json!(advice);
     }
     if let Some(resolved_ms) = fired.resolved_ms {
-        value["end_time"] = json!(format_rfc3339(resolved_ms));
+        value["end_time"] = json!(to_timestamp(resolved_ms));
         value["resolution"] = json!(fired.resolution);
     }
     value
-}
-
-pub(crate) fn format_rfc3339(ms: u64) -> String {
-    let timestamp = i64::try_from(ms)
-        .ok()
-        .and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    timestamp.unwrap_or_default().to_string()
 }

@@ -105,10 +105,7 @@ impl Receivers {
     ///
     /// Fails if no receiver is called `name`, or if the delivery fails or times out.
     pub async fn send_test(&self, name: &str) -> Result<String, TestNotificationError> {
-        let receiver = self
-            .all
-            .iter()
-            .find(|receiver| receiver.name.as_str() == name);
+        let receiver = self.names().find(|known| known.as_str() == name);
         let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
             name: name.to_owned(),
             known: match self
@@ -125,10 +122,10 @@ impl Receivers {
             is_test: true,
             ..Notification::new(now_ms())
         };
-        match with_timeout(TEST_TIMEOUT, self.send(&receiver.name, &notification, &[])).await {
+        match with_timeout(TEST_TIMEOUT, self.send(receiver, &notification, &[])).await {
             Ok(accepted) => Ok(accepted.warning),
             Err(error) => Err(TestNotificationError::DeliveryFailed {
-                name: receiver.name.clone(),
+                name: receiver.clone(),
                 reason: error.to_string(),
             }),
         }

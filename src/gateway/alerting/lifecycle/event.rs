@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use warren_store::{EventRecord, EventSubject};
 
-use crate::payload::format_rfc3339;
+use crate::alert::to_timestamp;
 
 /// The CloudEvents version.
 pub const SPEC_VERSION: &str = "1.0";
@@ -55,7 +55,7 @@ pub(super) fn render_body(event: &EventRecord) -> String {
         "id": event.id.to_string(),
         "source": event.source,
         "type": event.kind,
-        "time": format_rfc3339(event.created_ms),
+        "time": to_timestamp(event.created_ms),
         "subject": event.subject,
         "data": serde_json::from_str::<Value>(&event.data).unwrap_or_default(),
     });
