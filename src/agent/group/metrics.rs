@@ -1,6 +1,10 @@
 //! Names and descriptions of the Raft and group metrics.
 
-use warren_core::metric_description::{MetricInfo, MetricKind};
+use warren_core::metric_description::{
+    MetricInfo,
+    MetricKind::{Counter, Gauge, Histogram},
+    metric,
+};
 
 pub const RAFT_TERM: &str = "warren_raft_term";
 pub const RAFT_IS_LEADER: &str = "warren_raft_is_leader";
@@ -23,108 +27,103 @@ pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
 /// The type, labels and description of each metric.
 pub const CATALOG: &[MetricInfo] = &[
-    MetricInfo {
-        name: RAFT_TERM,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Current Raft term of this member.",
-    },
-    MetricInfo {
-        name: RAFT_IS_LEADER,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Whether this member is the Raft leader (1) or not (0).",
-    },
-    MetricInfo {
-        name: RAFT_LAST_LOG_INDEX,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Index of the last entry in this member's Raft log.",
-    },
-    MetricInfo {
-        name: RAFT_COMMITTED_INDEX,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Highest Raft log index that this member knows to be committed.",
-    },
-    MetricInfo {
-        name: RAFT_APPLIED_INDEX,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Highest Raft log index that this member has applied.",
-    },
-    MetricInfo {
-        name: RAFT_LEADER_CHANGES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of leader changes that this member has seen.",
-    },
-    MetricInfo {
-        name: RAFT_ELECTIONS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of elections that this member has started.",
-    },
-    MetricInfo {
-        name: RAFT_APPEND_DURATION,
-        kind: MetricKind::Histogram,
-        labels: &[],
-        help: "Time to write Raft log entries to disk, including fsync, in seconds.",
-    },
-    MetricInfo {
-        name: GROUP_REVISION,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Latest revision of the group's config that this agent has applied.",
-    },
-    MetricInfo {
-        name: GROUP_VOTERS,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of voters in the Raft group.",
-    },
-    MetricInfo {
-        name: GROUP_MEMBERS,
-        kind: MetricKind::Gauge,
-        labels: &["health"],
-        help: "Number of Raft members in each health state (up, suspect or down), as reported by their peers.",
-    },
-    MetricInfo {
-        name: GROUP_QUORUM,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Whether the group has quorum (1) or not (0), as seen by this member.",
-    },
-    MetricInfo {
-        name: RAFT_STOPPED,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Whether Raft has stopped on this member (1) or not (0). Raft stops while the disk is full, read-only or faulty.",
-    },
-    MetricInfo {
-        name: RAFT_REPAIRS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Number of automatic repairs of Raft on this member, by reason: restart, corrupt_log, diverged_log, follower_rollback, superseded, epoch_started, grant_declined, unreadable_config or unsaved_config.",
-    },
-    MetricInfo {
-        name: GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of bandwidth reports that did not reach another agent. If that agent is serving sessions, the group can exceed its bandwidth limits.",
-    },
-    MetricInfo {
-        name: GROUP_PROPOSALS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Number of Raft proposals submitted through this member, by result: applied, refused or an error code.",
-    },
-    MetricInfo {
-        name: GROUP_PEER_REQUESTS_REJECTED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Number of requests from peers that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost, log_behind, duplicate_process or misaddressed.",
-    },
+    metric(RAFT_TERM, Gauge, &[], "Current Raft term of this member."),
+    metric(
+        RAFT_IS_LEADER,
+        Gauge,
+        &[],
+        "Whether this member is the Raft leader (1) or not (0).",
+    ),
+    metric(
+        RAFT_LAST_LOG_INDEX,
+        Gauge,
+        &[],
+        "Index of the last entry in this member's Raft log.",
+    ),
+    metric(
+        RAFT_COMMITTED_INDEX,
+        Gauge,
+        &[],
+        "Highest Raft log index that this member knows to be committed.",
+    ),
+    metric(
+        RAFT_APPLIED_INDEX,
+        Gauge,
+        &[],
+        "Highest Raft log index that this member has applied.",
+    ),
+    metric(
+        RAFT_LEADER_CHANGES_TOTAL,
+        Counter,
+        &[],
+        "Number of leader changes that this member has seen.",
+    ),
+    metric(
+        RAFT_ELECTIONS_TOTAL,
+        Counter,
+        &[],
+        "Number of elections that this member has started.",
+    ),
+    metric(
+        RAFT_APPEND_DURATION,
+        Histogram,
+        &[],
+        "Time to write Raft log entries to disk, including fsync, in seconds.",
+    ),
+    metric(
+        GROUP_REVISION,
+        Gauge,
+        &[],
+        "Latest revision of the group's config that this agent has applied.",
+    ),
+    metric(
+        GROUP_VOTERS,
+        Gauge,
+        &[],
+        "Number of voters in the Raft group.",
+    ),
+    metric(
+        GROUP_MEMBERS,
+        Gauge,
+        &["health"],
+        "Number of Raft members in each health state (up, suspect or down), as reported by their peers.",
+    ),
+    metric(
+        GROUP_QUORUM,
+        Gauge,
+        &[],
+        "Whether the group has quorum (1) or not (0), as seen by this member.",
+    ),
+    metric(
+        RAFT_STOPPED,
+        Gauge,
+        &[],
+        "Whether Raft has stopped on this member (1) or not (0). Raft stops while the disk is full, read-only or faulty.",
+    ),
+    metric(
+        RAFT_REPAIRS_TOTAL,
+        Counter,
+        &["reason"],
+        "Number of automatic repairs of Raft on this member, by reason: restart, corrupt_log, diverged_log, follower_rollback, superseded, epoch_started, grant_declined, unreadable_config or unsaved_config.",
+    ),
+    metric(
+        GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL,
+        Counter,
+        &[],
+        "Number of bandwidth reports that did not reach another agent. If that agent is serving sessions, the group can exceed its bandwidth limits.",
+    ),
+    metric(
+        GROUP_PROPOSALS_TOTAL,
+        Counter,
+        &["result"],
+        "Number of Raft proposals submitted through this member, by result: applied, refused or an error code.",
+    ),
+    metric(
+        GROUP_PEER_REQUESTS_REJECTED_TOTAL,
+        Counter,
+        &["reason"],
+        "Number of requests from peers that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost, log_behind, duplicate_process or misaddressed.",
+    ),
 ];
 
 pub(crate) fn count_repair(reason: &'static str) {

@@ -2,7 +2,11 @@
 
 use warren_core::{
     id::Name,
-    metric_description::{MetricInfo, MetricKind},
+    metric_description::{
+        MetricInfo,
+        MetricKind::{Counter, Gauge, Histogram},
+        metric,
+    },
 };
 pub use warren_exec::{COMMAND_QUEUE_CALLS_TOTAL, COMMAND_QUEUE_LENGTH};
 pub use warren_secrets::SECRET_REFUSALS_TOTAL;
@@ -30,144 +34,144 @@ pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections
 
 /// All agent metrics, including those that `warren-exec` and `warren-secrets` record.
 pub const CATALOG: &[MetricInfo] = &[
-    MetricInfo {
-        name: INFO,
-        kind: MetricKind::Gauge,
-        labels: &["group", "agent", "id"],
-        help: "The agent's group, name and ID. Use this metric to add those labels to other agent metrics. The value is always 1.",
-    },
-    MetricInfo {
-        name: TUNNELS,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of verified tunnels to gateways.",
-    },
-    MetricInfo {
-        name: SESSIONS,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of active sessions on this agent.",
-    },
-    MetricInfo {
-        name: SESSIONS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Number of session requests that this agent has received, by result.",
-    },
-    MetricInfo {
-        name: REQUESTS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["resource", "status"],
-        help: "Number of requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
-    },
-    MetricInfo {
-        name: COMMAND_QUEUE_LENGTH,
-        kind: MetricKind::Gauge,
-        labels: &["command"],
-        help: "Number of calls that are waiting because their command is at its concurrency limit.",
-    },
-    MetricInfo {
-        name: COMMAND_QUEUE_CALLS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["command", "result"],
-        help: "Number of calls that arrived while their command was at its concurrency limit, by result: started, full (the queue was full), timeout or canceled (the caller disconnected).",
-    },
-    MetricInfo {
-        name: DIAL_DURATION,
-        kind: MetricKind::Histogram,
-        labels: &[],
-        help: "Time taken to resolve a target's address and connect to it, in seconds.",
-    },
-    MetricInfo {
-        name: RESOURCE_HEALTH,
-        kind: MetricKind::Gauge,
-        labels: &["resource"],
-        help: "Resource health as seen by this agent: 1 (up), 0.5 (suspect) or 0 (down).",
-    },
-    MetricInfo {
-        name: RESOURCE_CONDITION,
-        kind: MetricKind::Gauge,
-        labels: &["resource", "condition"],
-        help: "Why a resource is failing health checks on this agent. The value is 1, and the series exists only while the condition applies.",
-    },
-    MetricInfo {
-        name: TARGET_FAILOVERS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["resource"],
-        help: "Number of times that a session or health check moved on to a resource's next target because one failed.",
-    },
-    MetricInfo {
-        name: AUDIT_LOG_LINES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Number of entries for the site's audit log, by result: written, dropped (the disk is too slow) or failed.",
-    },
-    MetricInfo {
-        name: RECONNECTS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Lost tunnels and failed connection attempts, by reason.",
-    },
-    MetricInfo {
-        name: CERTIFICATE_EXPIRY,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Expiration time of the agent certificate, in seconds since the Unix epoch.",
-    },
-    MetricInfo {
-        name: EGRESS_DENIED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["policy"],
-        help: "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules), `site` (the agent's egress policy) or `listener` (the target is an agent's own port).",
-    },
-    MetricInfo {
-        name: SECRET_REFUSALS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["rule"],
-        help: "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required` or `tls_unverified`.",
-    },
-    MetricInfo {
-        name: PREVIOUS_SECRET_USES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["secret"],
-        help: "Number of logins and requests that used a secret's previous value, because the target rejects the current one. It increases until a rotation is complete.",
-    },
-    MetricInfo {
-        name: BANDWIDTH_SHARE,
-        kind: MetricKind::Gauge,
-        labels: &["resource", "direction"],
-        help: "The part of a bandwidth limit that this agent may use now. The `resource` label is empty for the limit on all sessions. The `direction` label is `outbound` (from the site) or `inbound`.",
-    },
-    MetricInfo {
-        name: BANDWIDTH_BYTES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["resource", "direction"],
-        help: "Bytes counted against a bandwidth limit, including estimated headers.",
-    },
-    MetricInfo {
-        name: BANDWIDTH_WAITING_SESSIONS,
-        kind: MetricKind::Gauge,
-        labels: &["resource", "direction"],
-        help: "Average number of sessions that a bandwidth limit delayed in the last 100 ms.",
-    },
-    MetricInfo {
-        name: PEERS,
-        kind: MetricKind::Gauge,
-        labels: &["path"],
-        help: "Number of other agents in the group that this agent reaches, by path: direct or relay.",
-    },
-    MetricInfo {
-        name: RELAY_FAILURES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of failed attempts to reach another agent through the gateway's relay. It also increases while that agent is down.",
-    },
-    MetricInfo {
-        name: PEER_CONNECTIONS_REJECTED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Number of connections rejected on the peer port, by reason.",
-    },
+    metric(
+        INFO,
+        Gauge,
+        &["group", "agent", "id"],
+        "The agent's group, name and ID. Use this metric to add those labels to other agent metrics. The value is always 1.",
+    ),
+    metric(
+        TUNNELS,
+        Gauge,
+        &[],
+        "Number of verified tunnels to gateways.",
+    ),
+    metric(
+        SESSIONS,
+        Gauge,
+        &[],
+        "Number of active sessions on this agent.",
+    ),
+    metric(
+        SESSIONS_TOTAL,
+        Counter,
+        &["result"],
+        "Number of session requests that this agent has received, by result.",
+    ),
+    metric(
+        REQUESTS_TOTAL,
+        Counter,
+        &["resource", "status"],
+        "Number of requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
+    ),
+    metric(
+        COMMAND_QUEUE_LENGTH,
+        Gauge,
+        &["command"],
+        "Number of calls that are waiting because their command is at its concurrency limit.",
+    ),
+    metric(
+        COMMAND_QUEUE_CALLS_TOTAL,
+        Counter,
+        &["command", "result"],
+        "Number of calls that arrived while their command was at its concurrency limit, by result: started, full (the queue was full), timeout or canceled (the caller disconnected).",
+    ),
+    metric(
+        DIAL_DURATION,
+        Histogram,
+        &[],
+        "Time taken to resolve a target's address and connect to it, in seconds.",
+    ),
+    metric(
+        RESOURCE_HEALTH,
+        Gauge,
+        &["resource"],
+        "Resource health as seen by this agent: 1 (up), 0.5 (suspect) or 0 (down).",
+    ),
+    metric(
+        RESOURCE_CONDITION,
+        Gauge,
+        &["resource", "condition"],
+        "Why a resource is failing health checks on this agent. The value is 1, and the series exists only while the condition applies.",
+    ),
+    metric(
+        TARGET_FAILOVERS_TOTAL,
+        Counter,
+        &["resource"],
+        "Number of times that a session or health check moved on to a resource's next target because one failed.",
+    ),
+    metric(
+        AUDIT_LOG_LINES_TOTAL,
+        Counter,
+        &["result"],
+        "Number of entries for the site's audit log, by result: written, dropped (the disk is too slow) or failed.",
+    ),
+    metric(
+        RECONNECTS_TOTAL,
+        Counter,
+        &["reason"],
+        "Lost tunnels and failed connection attempts, by reason.",
+    ),
+    metric(
+        CERTIFICATE_EXPIRY,
+        Gauge,
+        &[],
+        "Expiration time of the agent certificate, in seconds since the Unix epoch.",
+    ),
+    metric(
+        EGRESS_DENIED_TOTAL,
+        Counter,
+        &["policy"],
+        "Number of outbound connections denied by a policy, including health checks and peer connections. The `policy` label is `group` (the group's destination rules), `site` (the agent's egress policy) or `listener` (the target is an agent's own port).",
+    ),
+    metric(
+        SECRET_REFUSALS_TOTAL,
+        Counter,
+        &["rule"],
+        "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required` or `tls_unverified`.",
+    ),
+    metric(
+        PREVIOUS_SECRET_USES_TOTAL,
+        Counter,
+        &["secret"],
+        "Number of logins and requests that used a secret's previous value, because the target rejects the current one. It increases until a rotation is complete.",
+    ),
+    metric(
+        BANDWIDTH_SHARE,
+        Gauge,
+        &["resource", "direction"],
+        "The part of a bandwidth limit that this agent may use now. The `resource` label is empty for the limit on all sessions. The `direction` label is `outbound` (from the site) or `inbound`.",
+    ),
+    metric(
+        BANDWIDTH_BYTES_TOTAL,
+        Counter,
+        &["resource", "direction"],
+        "Bytes counted against a bandwidth limit, including estimated headers.",
+    ),
+    metric(
+        BANDWIDTH_WAITING_SESSIONS,
+        Gauge,
+        &["resource", "direction"],
+        "Average number of sessions that a bandwidth limit delayed in the last 100 ms.",
+    ),
+    metric(
+        PEERS,
+        Gauge,
+        &["path"],
+        "Number of other agents in the group that this agent reaches, by path: direct or relay.",
+    ),
+    metric(
+        RELAY_FAILURES_TOTAL,
+        Counter,
+        &[],
+        "Number of failed attempts to reach another agent through the gateway's relay. It also increases while that agent is down.",
+    ),
+    metric(
+        PEER_CONNECTIONS_REJECTED_TOTAL,
+        Counter,
+        &["reason"],
+        "Number of connections rejected on the peer port, by reason.",
+    ),
 ];
 
 pub(crate) fn count_previous_secret_use(secret: &Name) {

@@ -20,3 +20,18 @@ pub struct MetricInfo {
     /// The metric's help text, in one sentence.
     pub help: &'static str,
 }
+
+/// Creates one entry of a crate's list of metrics.
+pub const fn metric(
+    name: &'static str,
+    kind: MetricKind,
+    labels: &'static [&'static str],
+    help: &'static str,
+) -> MetricInfo {
+    MetricInfo {
+        name,
+        kind,
+        labels,
+        help,
+    }
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metrics::{Counter, counter, gauge, histogram};
-use warren_core::metric_description::{MetricInfo, MetricKind};
+use warren_core::metric_description::{MetricInfo, MetricKind, metric};
 
 use crate::frame::{CloseReason, OpenResult, ResetReason};
 
@@ -39,96 +39,96 @@ pub const BULK_FAILURES_TOTAL: &str = "warren_tunnel_bulk_connection_failures_to
 
 /// All metrics of this crate.
 pub const CATALOG: &[MetricInfo] = &[
-    MetricInfo {
-        name: BYTES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["direction"],
-        help: "Number of bytes received (in) and sent (out) over tunnels. Includes frame headers but excludes TLS overhead.",
-    },
-    MetricInfo {
-        name: UNCOMPRESSED_BYTES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["direction"],
-        help: "Number of bytes received (in) and sent (out) by the sessions of resources with compression, at their original size.",
-    },
-    MetricInfo {
-        name: COMPRESSED_BYTES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["direction"],
-        help: "Number of bytes that the sessions of resources with compression took in tunnels. Includes the data that was left uncompressed.",
-    },
-    MetricInfo {
-        name: FRAMES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["direction"],
-        help: "Number of frames received (in) and sent (out) over tunnels.",
-    },
-    MetricInfo {
-        name: OPENS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Number of requests to open a session over a tunnel, by result.",
-    },
-    MetricInfo {
-        name: RESETS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Number of sessions reset, by reason. Includes resets caused by a lost tunnel.",
-    },
-    MetricInfo {
-        name: RESUMED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of sessions that moved to another tunnel after their own tunnel failed. Reported by gateways only.",
-    },
-    MetricInfo {
-        name: CLOSED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Number of tunnels that have closed, by reason.",
-    },
-    MetricInfo {
-        name: RTT_SECONDS,
-        kind: MetricKind::Histogram,
-        labels: &[],
-        help: "Round-trip time of tunnel pings in seconds.",
-    },
-    MetricInfo {
-        name: TCP_RTT_SECONDS,
-        kind: MetricKind::Gauge,
-        labels: &["tunnel", "congestion_control"],
-        help: "The kernel's smoothed round-trip time of each tunnel, in seconds. Reported by agents on Linux only.",
-    },
-    MetricInfo {
-        name: TCP_SEGMENTS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["tunnel", "congestion_control"],
-        help: "Number of TCP data segments sent on agents' tunnels, including retransmissions. Linux only. The `tunnel` label is the tunnel's number or `bulk` on an agent, and `all` on a gateway.",
-    },
-    MetricInfo {
-        name: TCP_RETRANSMITS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["tunnel", "congestion_control"],
-        help: "Number of TCP segments retransmitted on agents' tunnels. Linux only.",
-    },
-    MetricInfo {
-        name: PROTOCOL_ERRORS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of tunnels that were closed because the peer violated the protocol.",
-    },
-    MetricInfo {
-        name: BULK_CONNECTIONS,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of open bulk connections, which carry large transfers beside the tunnels.",
-    },
-    MetricInfo {
-        name: BULK_FAILURES_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of failed attempts to open a bulk connection. Reported by agents only.",
-    },
+    metric(
+        BYTES_TOTAL,
+        MetricKind::Counter,
+        &["direction"],
+        "Number of bytes received (in) and sent (out) over tunnels. Includes frame headers but excludes TLS overhead.",
+    ),
+    metric(
+        UNCOMPRESSED_BYTES_TOTAL,
+        MetricKind::Counter,
+        &["direction"],
+        "Number of bytes received (in) and sent (out) by the sessions of resources with compression, at their original size.",
+    ),
+    metric(
+        COMPRESSED_BYTES_TOTAL,
+        MetricKind::Counter,
+        &["direction"],
+        "Number of bytes that the sessions of resources with compression took in tunnels. Includes the data that was left uncompressed.",
+    ),
+    metric(
+        FRAMES_TOTAL,
+        MetricKind::Counter,
+        &["direction"],
+        "Number of frames received (in) and sent (out) over tunnels.",
+    ),
+    metric(
+        OPENS_TOTAL,
+        MetricKind::Counter,
+        &["result"],
+        "Number of requests to open a session over a tunnel, by result.",
+    ),
+    metric(
+        RESETS_TOTAL,
+        MetricKind::Counter,
+        &["reason"],
+        "Number of sessions reset, by reason. Includes resets caused by a lost tunnel.",
+    ),
+    metric(
+        RESUMED_TOTAL,
+        MetricKind::Counter,
+        &[],
+        "Number of sessions that moved to another tunnel after their own tunnel failed. Reported by gateways only.",
+    ),
+    metric(
+        CLOSED_TOTAL,
+        MetricKind::Counter,
+        &["reason"],
+        "Number of tunnels that have closed, by reason.",
+    ),
+    metric(
+        RTT_SECONDS,
+        MetricKind::Histogram,
+        &[],
+        "Round-trip time of tunnel pings in seconds.",
+    ),
+    metric(
+        TCP_RTT_SECONDS,
+        MetricKind::Gauge,
+        &["tunnel", "congestion_control"],
+        "The kernel's smoothed round-trip time of each tunnel, in seconds. Reported by agents on Linux only.",
+    ),
+    metric(
+        TCP_SEGMENTS_TOTAL,
+        MetricKind::Counter,
+        &["tunnel", "congestion_control"],
+        "Number of TCP data segments sent on agents' tunnels, including retransmissions. Linux only. The `tunnel` label is the tunnel's number or `bulk` on an agent, and `all` on a gateway.",
+    ),
+    metric(
+        TCP_RETRANSMITS_TOTAL,
+        MetricKind::Counter,
+        &["tunnel", "congestion_control"],
+        "Number of TCP segments retransmitted on agents' tunnels. Linux only.",
+    ),
+    metric(
+        PROTOCOL_ERRORS_TOTAL,
+        MetricKind::Counter,
+        &[],
+        "Number of tunnels that were closed because the peer violated the protocol.",
+    ),
+    metric(
+        BULK_CONNECTIONS,
+        MetricKind::Gauge,
+        &[],
+        "Number of open bulk connections, which carry large transfers beside the tunnels.",
+    ),
+    metric(
+        BULK_FAILURES_TOTAL,
+        MetricKind::Counter,
+        &[],
+        "Number of failed attempts to open a bulk connection. Reported by agents only.",
+    ),
 ];
 
 /// Cached handles to the counters of one direction.

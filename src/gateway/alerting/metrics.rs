@@ -3,7 +3,11 @@
 use metrics::{counter, gauge};
 use warren_core::{
     id::Name,
-    metric_description::{MetricInfo, MetricKind},
+    metric_description::{
+        MetricInfo,
+        MetricKind::{Counter, Gauge},
+        metric,
+    },
 };
 
 /// Counter of delivery attempts, by receiver and result.
@@ -21,42 +25,42 @@ pub const WEBHOOK_PENDING: &str = "warren_gateway_webhook_deliveries_pending";
 
 /// All metrics of this crate.
 pub const CATALOG: &[MetricInfo] = &[
-    MetricInfo {
-        name: NOTIFICATIONS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["receiver", "result"],
-        help: "Number of attempts to deliver a notification, by result: sent, failed (will be retried) or dropped.",
-    },
-    MetricInfo {
-        name: NOTIFICATIONS_PENDING,
-        kind: MetricKind::Gauge,
-        labels: &["receiver"],
-        help: "Number of groups that have undelivered alerts for this receiver. Only the gateway that sends notifications reports this metric.",
-    },
-    MetricInfo {
-        name: LIFECYCLE_EVENTS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["type"],
-        help: "Number of lifecycle events that this gateway has recorded, by event type.",
-    },
-    MetricInfo {
-        name: WEBHOOK_ATTEMPTS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Number of attempts to deliver a lifecycle event to a webhook, by result: delivered, status (not 2xx), timeout, connection, dns, forbidden (address), overloaded or internal.",
-    },
-    MetricInfo {
-        name: WEBHOOK_ABANDONED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["reason"],
-        help: "Number of webhook deliveries that were given up, by reason: failed (retried for 24 hours) or evicted (the event is no longer retained).",
-    },
-    MetricInfo {
-        name: WEBHOOK_PENDING,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of lifecycle events that wait for delivery, summed over all webhooks. Only the gateway that delivers them reports a value above 0.",
-    },
+    metric(
+        NOTIFICATIONS_TOTAL,
+        Counter,
+        &["receiver", "result"],
+        "Number of attempts to deliver a notification, by result: sent, failed (will be retried) or dropped.",
+    ),
+    metric(
+        NOTIFICATIONS_PENDING,
+        Gauge,
+        &["receiver"],
+        "Number of groups that have undelivered alerts for this receiver. Only the gateway that sends notifications reports this metric.",
+    ),
+    metric(
+        LIFECYCLE_EVENTS_TOTAL,
+        Counter,
+        &["type"],
+        "Number of lifecycle events that this gateway has recorded, by event type.",
+    ),
+    metric(
+        WEBHOOK_ATTEMPTS_TOTAL,
+        Counter,
+        &["result"],
+        "Number of attempts to deliver a lifecycle event to a webhook, by result: delivered, status (not 2xx), timeout, connection, dns, forbidden (address), overloaded or internal.",
+    ),
+    metric(
+        WEBHOOK_ABANDONED_TOTAL,
+        Counter,
+        &["reason"],
+        "Number of webhook deliveries that were given up, by reason: failed (retried for 24 hours) or evicted (the event is no longer retained).",
+    ),
+    metric(
+        WEBHOOK_PENDING,
+        Gauge,
+        &[],
+        "Number of lifecycle events that wait for delivery, summed over all webhooks. Only the gateway that delivers them reports a value above 0.",
+    ),
 ];
 
 pub(crate) fn count_lifecycle_event(kind: &'static str, count: u64) {

@@ -5,7 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use metrics::{counter, gauge};
 use warren_core::metric_description::{
     MetricInfo,
-    MetricKind::{self, Counter, Gauge, Histogram},
+    MetricKind::{Counter, Gauge, Histogram},
+    metric,
 };
 use warren_identity::bearer_secret::hash_secret;
 use warren_net::line_appender::LineResult;
@@ -429,20 +430,6 @@ pub fn set_setup_file_applied(document: &str, is_applied: Option<bool>) {
         .concat();
     let value = is_applied.map_or(f64::NAN, |is_applied| f64::from(u8::from(is_applied)));
     gauge!(SETUP_FILE_APPLIED, "sha256" => sha256).set(value);
-}
-
-const fn metric(
-    name: &'static str,
-    kind: MetricKind,
-    labels: &'static [&'static str],
-    help: &'static str,
-) -> MetricInfo {
-    MetricInfo {
-        name,
-        kind,
-        labels,
-        help,
-    }
 }
 
 /// Counts a config that was restored to `target`: `group` or `store`.

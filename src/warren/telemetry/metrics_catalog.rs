@@ -5,7 +5,7 @@ use std::path::Path;
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 use warren_agent::system_usage::{DiskSpace, ProcessUsage};
 use warren_core::{
-    metric_description::{MetricInfo, MetricKind},
+    metric_description::{MetricInfo, MetricKind, metric},
     status::{ConditionKind, ConditionSet},
 };
 
@@ -24,78 +24,78 @@ pub(crate) const LINGERING_PROCESSES: &str = "warren_lingering_processes";
 pub(crate) const LOG_LINES_DROPPED_TOTAL: &str = "warren_log_lines_dropped_total";
 
 pub(crate) const CATALOG: &[MetricInfo] = &[
-    MetricInfo {
-        name: RESIDENT_BYTES,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Resident memory size in bytes.",
-    },
-    MetricInfo {
-        name: OPEN_FDS,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of open file descriptors.",
-    },
-    MetricInfo {
-        name: CPU_SECONDS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Total user and system CPU time in seconds.",
-    },
-    MetricInfo {
-        name: START_TIME_SECONDS,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Start time of the process in seconds since the Unix epoch.",
-    },
-    MetricInfo {
-        name: BUILD_INFO,
-        kind: MetricKind::Gauge,
-        labels: &["version"],
-        help: "Build information. The value is always 1.",
-    },
-    MetricInfo {
-        name: HOT_RESTARTS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Hot restarts by result: `ok` for the one that started this process, and `failed` for each attempt to replace it that failed.",
-    },
-    MetricInfo {
-        name: LINGERING_PROCESSES,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Number of old processes that are finishing their sessions after hot restarts. Their session metrics have the additional label `generation`.",
-    },
-    MetricInfo {
-        name: CONDITION,
-        kind: MetricKind::Gauge,
-        labels: &["scope", "condition", "severity"],
-        help: "A condition that this agent or gateway reports at `/readyz`. The value is 1, and the series exists only while the condition applies.",
-    },
-    MetricInfo {
-        name: DATA_AVAILABLE_BYTES,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Available space on the file system that holds the data directory, in bytes.",
-    },
-    MetricInfo {
-        name: DATA_SIZE_BYTES,
-        kind: MetricKind::Gauge,
-        labels: &[],
-        help: "Total size of the file system that holds the data directory, in bytes.",
-    },
-    MetricInfo {
-        name: LOG_LINES_DROPPED_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &[],
-        help: "Number of log lines dropped because the log output was blocked.",
-    },
-    MetricInfo {
-        name: OTLP_SPANS_TOTAL,
-        kind: MetricKind::Counter,
-        labels: &["result"],
-        help: "Number of trace spans, by OTLP export result. The result is exported, dropped (the queue was full), failed (the request failed) or rejected (the collector refused the span).",
-    },
+    metric(
+        RESIDENT_BYTES,
+        MetricKind::Gauge,
+        &[],
+        "Resident memory size in bytes.",
+    ),
+    metric(
+        OPEN_FDS,
+        MetricKind::Gauge,
+        &[],
+        "Number of open file descriptors.",
+    ),
+    metric(
+        CPU_SECONDS_TOTAL,
+        MetricKind::Counter,
+        &[],
+        "Total user and system CPU time in seconds.",
+    ),
+    metric(
+        START_TIME_SECONDS,
+        MetricKind::Gauge,
+        &[],
+        "Start time of the process in seconds since the Unix epoch.",
+    ),
+    metric(
+        BUILD_INFO,
+        MetricKind::Gauge,
+        &["version"],
+        "Build information. The value is always 1.",
+    ),
+    metric(
+        HOT_RESTARTS_TOTAL,
+        MetricKind::Counter,
+        &["result"],
+        "Hot restarts by result: `ok` for the one that started this process, and `failed` for each attempt to replace it that failed.",
+    ),
+    metric(
+        LINGERING_PROCESSES,
+        MetricKind::Gauge,
+        &[],
+        "Number of old processes that are finishing their sessions after hot restarts. Their session metrics have the additional label `generation`.",
+    ),
+    metric(
+        CONDITION,
+        MetricKind::Gauge,
+        &["scope", "condition", "severity"],
+        "A condition that this agent or gateway reports at `/readyz`. The value is 1, and the series exists only while the condition applies.",
+    ),
+    metric(
+        DATA_AVAILABLE_BYTES,
+        MetricKind::Gauge,
+        &[],
+        "Available space on the file system that holds the data directory, in bytes.",
+    ),
+    metric(
+        DATA_SIZE_BYTES,
+        MetricKind::Gauge,
+        &[],
+        "Total size of the file system that holds the data directory, in bytes.",
+    ),
+    metric(
+        LOG_LINES_DROPPED_TOTAL,
+        MetricKind::Counter,
+        &[],
+        "Number of log lines dropped because the log output was blocked.",
+    ),
+    metric(
+        OTLP_SPANS_TOTAL,
+        MetricKind::Counter,
+        &["result"],
+        "Number of trace spans, by OTLP export result. The result is exported, dropped (the queue was full), failed (the request failed) or rejected (the collector refused the span).",
+    ),
 ];
 
 /// Returns the metrics of every crate.
