@@ -6,7 +6,12 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use tokio::{net::TcpListener, sync::watch, time::timeout};
+use serde_json::json;
+use tokio::{
+    net::TcpListener,
+    sync::{Semaphore, watch},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::Resource,
@@ -18,13 +23,21 @@ use warren_core::{
 };
 use warren_group::{Group, Options, ProposeError, RaftProfile};
 use warren_identity::{AgentCsr, CertificateAuthority, TokenKey};
-use warren_secrets::SealedSecrets;
+use warren_secrets::{SealedSecrets, SecretStore};
+use warren_tunnel::{Bundles, TunnelRole};
 
 use crate::{
-    config::ReloadableConfig,
+    audit_log::AuditLog,
+    config::{AgentConfig, ConfigOverrides, ReloadableConfig},
     identity::{AgentIdentity, AgentIds, DataDir, IssuedCertificate},
     peers::{PeerListener, TlsPeerDialer},
-    targets::EgressPolicy,
+    sessions::{folders::Folders, local_services::LocalServices},
+    targets::{
+        EgressPolicy, TargetDialer, applications::ApplicationClient, logins::LoginClient,
+        probes::HealthChecker,
+    },
+    update::UpdateProgress,
+    uplink::{control_service::ControlContext, gateway_list::GatewayList},
 };
 
 pub(crate) mod gateway;
@@ -177,6 +190,50 @@ impl TestMember {
         SealedSecrets {
             group: self.identity.ids.group,
             view: self.group.watch_view(),
+        }
+    }
+
+    /// Returns the context of an agent that reports `sessions`, and runs no other task.
+    pub(crate) fn control_context(&self, sessions: watch::Receiver<usize>) -> ControlContext {
+        // The directory is gone once the audit log is open.
+        let data_dir = tempfile::tempdir().unwrap();
+        let flags = json!({"gateways": ["https://gateway.invalid"], "data_dir": data_dir.path(), "name": "a"});
+        let agent_config = AgentConfig::load(None, ConfigOverrides::default().with(flags)).unwrap();
+        let (_, config) = watch::channel(Arc::new(permissive_config()));
+        let targets = TargetDialer::new(self.group.watch_view(), EgressPolicy::new(config.clone()));
+        let secrets = SecretStore::new(
+            ReloadableConfig::secrets_reader(config.clone()),
+            self.sealed_secrets(),
+        );
+        let logins = LoginClient::new(targets.clone(), secrets.clone());
+        let folders = Folders::new(data_dir.path(), self.group.clone());
+        let services = LocalServices::new(config.clone(), folders);
+        let applications = ApplicationClient::new(targets.clone(), secrets, services);
+        let (checker, channels) = HealthChecker::new(
+            self.group.clone(),
+            targets,
+            logins,
+            applications,
+            config.clone(),
+        );
+        ControlContext {
+            group: self.group.clone(),
+            identity: self.identity.clone(),
+            sessions,
+            usage: watch::channel(Default::default()).1,
+            health: channels.report,
+            expected_agents: watch::Sender::default(),
+            started_at: Instant::now(),
+            prober: checker.prober(),
+            tunnels: Bundles::new(TunnelRole::Agent, Default::default(), Default::default()),
+            probe_permits: Arc::new(Semaphore::new(1)),
+            log_buffer: Default::default(),
+            audit_log: AuditLog::open(data_dir.path()).unwrap(),
+            conditions: watch::channel(Default::default()).1,
+            peer_paths: Default::default(),
+            gateways: GatewayList::load(&agent_config),
+            updates: UpdateProgress::load(data_dir.path(), None, false).1,
+            config,
         }
     }
 

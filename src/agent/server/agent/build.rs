@@ -5,11 +5,11 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicBool},
-    time::SystemTime,
+    time::{Instant, SystemTime},
 };
 
 use thiserror::Error;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use warren_core::{status::ConditionKind, trace::Tracer};
 use warren_group::{Group, OpenLogError, Options};
@@ -59,7 +59,7 @@ use crate::{
     update::{UpdateProgress, UpdateTask},
     uplink::{
         self, TunnelContext, Uplink,
-        control_service::ControlContext,
+        control_service::{ControlContext, MAX_ON_DEMAND_PROBES},
         gateway_list::{GatewayConnector, GatewayList},
         gateway_tls::GatewayTls,
     },
@@ -297,26 +297,31 @@ pub(super) async fn build(
         conditions: conditions.clone(),
         audit_log: audit_log.clone(),
     };
+    let control = ControlContext {
+        group: group.clone(),
+        identity: identity.clone(),
+        sessions: sessions.watch_open_count(),
+        usage,
+        health: probe_channels.report,
+        expected_agents: expected_agents_tx,
+        started_at: Instant::now(),
+        prober: health_checker.prober(),
+        tunnels: bundles.clone(),
+        probe_permits: Arc::new(Semaphore::new(MAX_ON_DEMAND_PROBES)),
+        log_buffer,
+        audit_log: audit_log.clone(),
+        conditions: conditions.subscribe(),
+        peer_paths: peer_paths.clone(),
+        gateways: gateways.clone(),
+        updates,
+        config: live.subscribe(),
+    };
     let tunnel_context = TunnelContext {
         gateways: gateways.clone(),
         connector,
         tls: tls(client_cert(), uplink::ALPN)?,
         sessions: sessions.clone(),
-        control: ControlContext::new(
-            group.clone(),
-            identity.clone(),
-            sessions.watch_open_count(),
-            usage,
-            probe_channels.report,
-        )
-        .with_conditions(conditions.subscribe())
-        .with_peer_paths(peer_paths.clone())
-        .with_gateways(gateways.clone())
-        .with_expected_agents(expected_agents_tx)
-        .with_audit_log(audit_log.clone())
-        .with_updates(updates)
-        .with_tcp_stats(bundles.clone())
-        .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
+        control,
         relay,
         bundles,
         instance,

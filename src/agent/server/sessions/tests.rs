@@ -81,13 +81,7 @@ fn serve_sessions(
     let recorders = SessionRecorders { tracer, audit_log };
     let sessions =
         SessionHandler::new(targets, logins, applications, view, live, limits, recorders);
-    let control = ControlContext::new(
-        member.group.clone(),
-        member.identity.clone(),
-        sessions.watch_open_count(),
-        watch::channel(Default::default()).1,
-        watch::channel(Default::default()).1,
-    );
+    let control = member.control_context(sessions.watch_open_count());
     let (gateway_io, agent_io) = tokio::io::duplex(256 * 1024);
     let budget = Budget::default();
     let config = Config::default();

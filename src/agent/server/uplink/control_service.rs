@@ -63,130 +63,39 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of log lines in one response.
 const MAX_LOG_LINES: u32 = 1_000;
 /// Maximum number of concurrent on-demand health checks.
-const MAX_CONCURRENT_PROBES: usize = 16;
+pub(crate) const MAX_ON_DEMAND_PROBES: usize = 16;
 
 /// The agent state that the Control services of all tunnels share. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlContext {
     pub(crate) group: Group,
-    identity: Arc<AgentIdentity>,
-    sessions: watch::Receiver<usize>,
-    usage: watch::Receiver<HostUsage>,
-    health: watch::Receiver<HealthReport>,
+    pub(crate) identity: Arc<AgentIdentity>,
+    pub(crate) sessions: watch::Receiver<usize>,
+    pub(crate) usage: watch::Receiver<HostUsage>,
+    pub(crate) health: watch::Receiver<HealthReport>,
     /// The number of agents that the group should have, as a gateway last reported it.
-    expected_agents: watch::Sender<u32>,
-    started_at: Instant,
+    pub(crate) expected_agents: watch::Sender<u32>,
+    pub(crate) started_at: Instant,
+    pub(crate) prober: Prober,
+    /// Each report samples their TCP statistics, which also keeps their metrics current.
+    pub(crate) tunnels: Bundles,
+    /// Has [`MAX_ON_DEMAND_PROBES`] permits.
+    pub(crate) probe_permits: Arc<Semaphore>,
+    pub(crate) log_buffer: LogBuffer,
+    pub(crate) audit_log: AuditLog,
+    pub(crate) conditions: watch::Receiver<ConditionSet>,
+    pub(crate) peer_paths: PeerPaths,
+    pub(crate) gateways: GatewayList,
+    pub(crate) updates: Updates,
     /// The agent's current config, which provides the site key to report to gateways and the
     /// `remote_logs` setting.
-    config: watch::Receiver<Arc<ReloadableConfig>>,
-    prober: Option<Prober>,
-    tunnels: Option<Bundles>,
-    probe_permits: Arc<Semaphore>,
-    log_buffer: Option<LogBuffer>,
-    audit_log: Option<AuditLog>,
-    conditions: watch::Receiver<ConditionSet>,
-    peer_paths: PeerPaths,
-    gateways: Option<GatewayList>,
-    updates: Option<Updates>,
+    pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
 }
 
 impl ControlContext {
-    pub(crate) fn new(
-        group: Group,
-        identity: Arc<AgentIdentity>,
-        sessions: watch::Receiver<usize>,
-        usage: watch::Receiver<HostUsage>,
-        health: watch::Receiver<HealthReport>,
-    ) -> Self {
-        Self {
-            group,
-            identity,
-            sessions,
-            usage,
-            health,
-            expected_agents: watch::Sender::default(),
-            started_at: Instant::now(),
-            config: watch::channel(Arc::default()).1,
-            prober: None,
-            tunnels: None,
-            probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
-            log_buffer: None,
-            audit_log: None,
-            conditions: watch::channel(ConditionSet::default()).1,
-            peer_paths: PeerPaths::default(),
-            gateways: None,
-            updates: None,
-        }
-    }
-
-    /// Reports the agent's conditions to gateways.
-    pub(crate) fn with_conditions(self, conditions: watch::Receiver<ConditionSet>) -> Self {
-        Self { conditions, ..self }
-    }
-
-    /// Reports which peers the agent reaches through the relay.
-    pub(crate) fn with_peer_paths(self, peer_paths: PeerPaths) -> Self {
-        Self { peer_paths, ..self }
-    }
-
-    /// Passes on the URLs that gateways advertise, and reports those in use.
-    pub(crate) fn with_gateways(self, gateways: GatewayList) -> Self {
-        Self {
-            gateways: Some(gateways),
-            ..self
-        }
-    }
-
-    /// Publishes the number of agents that gateways expect the group to have.
-    pub(crate) fn with_expected_agents(self, expected_agents: watch::Sender<u32>) -> Self {
-        Self {
-            expected_agents,
-            ..self
-        }
-    }
-
-    /// Enables site key reporting, on-demand health checks and remote log access.
-    pub(crate) fn with_diagnostics(
-        self,
-        config: watch::Receiver<Arc<ReloadableConfig>>,
-        prober: Prober,
-        log_buffer: LogBuffer,
-    ) -> Self {
-        Self {
-            config,
-            prober: Some(prober),
-            log_buffer: Some(log_buffer),
-            ..self
-        }
-    }
-
-    pub(crate) fn with_audit_log(self, audit_log: AuditLog) -> Self {
-        Self {
-            audit_log: Some(audit_log),
-            ..self
-        }
-    }
-
-    /// Takes releases, and reports on them.
-    pub(crate) fn with_updates(self, updates: Updates) -> Self {
-        Self {
-            updates: Some(updates),
-            ..self
-        }
-    }
-
     fn record_request(&self, request: &'static str, resource: Option<Name>) {
-        if let Some(log) = &self.audit_log {
-            log.record(AuditEntry::GatewayRequest { request, resource });
-        }
-    }
-
-    /// Samples the tunnels' TCP statistics for each report, which also keeps their metrics current.
-    pub(crate) fn with_tcp_stats(self, tunnels: Bundles) -> Self {
-        Self {
-            tunnels: Some(tunnels),
-            ..self
-        }
+        self.audit_log
+            .record(AuditEntry::GatewayRequest { request, resource });
     }
 
     /// Starts serving one gateway's control session. The tunnel is marked as verified when the
@@ -195,10 +104,7 @@ impl ControlContext {
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let other_agents = self
-            .prober
-            .as_ref()
-            .map(|prober| prober.targets.connections.remote_reports());
+        let other_agents = self.prober.targets.connections.remote_reports();
         let service = ControlServer::new(ControlService {
             context: self,
             verification,
@@ -234,17 +140,9 @@ impl ControlContext {
             uptime_s: self.started_at.elapsed().as_secs(),
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
             site_key: site_key.unwrap_or_default(),
-            tcp_stats: convert::tcp_stats_to_proto(
-                self.tunnels
-                    .iter()
-                    .flat_map(Bundles::sample_tcp_stats)
-                    .collect(),
-            ),
+            tcp_stats: convert::tcp_stats_to_proto(self.tunnels.sample_tcp_stats()),
             platform: warren_core::release::own_platform(),
-            update: self
-                .updates
-                .as_ref()
-                .map(|updates| updates.report(&self.config.borrow())),
+            update: Some(self.updates.report(&self.config.borrow())),
             relayed_peers: self
                 .peer_paths
                 .relayed_peers()
@@ -253,9 +151,9 @@ impl ControlContext {
                 .collect(),
             gateway_urls: self
                 .gateways
+                .urls_in_use()
                 .iter()
-                .flat_map(GatewayList::urls_in_use)
-                .map(|url| url.to_string())
+                .map(ToString::to_string)
                 .collect(),
             time_ms: now_ms(),
             bandwidth: self.config.borrow().bandwidth.to_optional_string(),
@@ -272,14 +170,8 @@ impl ControlContext {
         snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
     ) {
         let mut views = self.group.watch_view();
-        let mut urls = self.gateways.as_ref().map_or_else(
-            || watch::channel(Vec::new()).1,
-            GatewayList::watch_urls_in_use,
-        );
-        let mut attempt = self
-            .updates
-            .as_ref()
-            .map_or_else(|| watch::channel(None).1, |updates| updates.attempt.clone());
+        let mut urls = self.gateways.watch_urls_in_use();
+        let mut attempt = self.updates.attempt.clone();
         let mut poll = interval_at(tokio::time::Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
         let mut filter = SnapshotFilter::default();
         loop {
@@ -365,7 +257,7 @@ struct ControlService {
     context: ControlContext,
     verification: TunnelVerification,
     /// What this gateway says about the other agents' sessions, until the control session ends.
-    other_agents: Option<RemoteReports>,
+    other_agents: RemoteReports,
 }
 
 #[tonic::async_trait]
@@ -459,9 +351,9 @@ impl Control for ControlService {
         self.context
             .expected_agents
             .send_replace(request.get_ref().expected_agents);
-        if let Some(gateways) = &self.context.gateways {
-            gateways.receive_advertisement(&request.get_ref().gateway_urls);
-        }
+        self.context
+            .gateways
+            .receive_advertisement(&request.get_ref().gateway_urls);
         let updated = self
             .context
             .group
@@ -482,9 +374,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateBusyTargetsRequest>,
     ) -> Result<Response<v1::UpdateBusyTargetsResponse>, Status> {
-        if let Some(other_agents) = &self.other_agents {
-            other_agents.replace(busy_targets_from_proto(&request.get_ref().targets));
-        }
+        self.other_agents
+            .replace(busy_targets_from_proto(&request.get_ref().targets));
         Ok(Response::new(v1::UpdateBusyTargetsResponse {}))
     }
 
@@ -492,22 +383,18 @@ impl Control for ControlService {
         &self,
         request: Request<v1::LogRequest>,
     ) -> Result<Response<v1::LogResponse>, Status> {
-        let allowed = self
-            .context
-            .log_buffer
-            .as_ref()
-            .filter(|_| self.context.config.borrow().remote_logs);
-        let Some(log_buffer) = allowed else {
+        if !self.context.config.borrow().remote_logs {
             return Err(Status::permission_denied(
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
-        };
+        }
         self.context.record_request("read_log", None);
         let v1::LogRequest {
             after,
             limit,
             verbose,
         } = *request.get_ref();
+        let log_buffer = &self.context.log_buffer;
         if verbose {
             log_buffer.enable_verbose();
         }
@@ -519,10 +406,7 @@ impl Control for ControlService {
         &self,
         request: Request<Streaming<v1::InstallReleaseRequest>>,
     ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
-        let updates = self.context.updates.as_ref();
-        let updates =
-            updates.ok_or_else(|| Status::unimplemented("this agent takes no updates"))?;
-        updates.offer(request.into_inner()).await?;
+        self.context.updates.offer(request.into_inner()).await?;
         Ok(Response::new(v1::InstallReleaseResponse {}))
     }
 
@@ -530,11 +414,6 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ProbeRequest>,
     ) -> Result<Response<v1::ProbeResponse>, Status> {
-        let Some(prober) = &self.context.prober else {
-            return Err(Status::unimplemented(
-                "this agent does not support on-demand health checks",
-            ));
-        };
         let Ok(_permit) = self.context.probe_permits.try_acquire() else {
             return Err(Status::resource_exhausted(
                 "too many health checks are in progress on this agent",
@@ -545,7 +424,7 @@ impl Control for ControlService {
         self.context
             .record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
-        let (result, detail) = match prober.probe_by_name(&name).await {
+        let (result, detail) = match self.context.prober.probe_by_name(&name).await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {
                 let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();

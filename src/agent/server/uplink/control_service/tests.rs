@@ -27,13 +27,7 @@ async fn connect_client(
     verification: &TunnelVerification,
 ) -> ControlClient<Channel> {
     let (_, sessions) = watch::channel(7);
-    let context = ControlContext::new(
-        member.group.clone(),
-        member.identity.clone(),
-        sessions,
-        watch::channel(Default::default()).1,
-        watch::channel(Default::default()).1,
-    );
+    let context = member.control_context(sessions);
     let (client_io, server_io) = tokio::io::duplex(64 * 1024);
     tokio::spawn(context.serve(server_io, verification.clone()));
     let mut client_io: Option<DuplexStream> = Some(client_io);
