@@ -6,51 +6,26 @@
 //!
 //! The StatefulSet also tells a draining agent whether any other pod is left to take new sessions.
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use hyper::{
-    Request, StatusCode,
-    header::{ACCEPT, AUTHORIZATION},
-};
 use serde::Deserialize;
 use thiserror::Error;
-use tokio::{
-    fs,
-    time::{sleep, timeout},
-};
-use warren_core::{group::view::GroupView, message_formatting};
-use warren_identity::{TlsError, TrustStore, tls};
-use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
+use tokio::time::sleep;
+use warren_core::group::view::GroupView;
+use warren_net::kubernetes::KubernetesError;
 
 use crate::config::{KubernetesConfig, PodName};
 
-/// Timeout for the API request. It is short because a terminating pod has little time.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a draining agent checks whether another pod is ready.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum response size, in bytes. A typical StatefulSet is about 20 KiB.
-const MAX_RESPONSE_SIZE: usize = 1 << 20;
 
 /// The StatefulSet could not be read.
 #[derive(Debug, Error)]
 pub(crate) enum KubernetesApiError {
-    #[error("failed to read service account file `{}`", path.display())]
-    ServiceAccount { path: PathBuf, source: io::Error },
-    #[error("invalid CA certificate for the Kubernetes API")]
-    InvalidCa(#[from] TlsError),
-    #[error("Kubernetes API request failed")]
-    Http(#[from] HttpError),
-    #[error(
-        "the Kubernetes API returned {0}; check that the pod's service account has `get` permission on its StatefulSet"
-    )]
-    Status(StatusCode),
+    #[error(transparent)]
+    Request(#[from] KubernetesError),
     #[error("the Kubernetes API response is not a valid StatefulSet")]
     InvalidResponse(#[from] serde_json::Error),
-    #[error(
-        "Kubernetes API request timed out after {}",
-        message_formatting::display_duration(REQUEST_TIMEOUT)
-    )]
-    Timeout,
 }
 
 /// The pods that a StatefulSet should have.
@@ -83,9 +58,7 @@ const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
 pub(crate) async fn is_pod_scaled_down(
     config: &KubernetesConfig,
 ) -> Result<bool, KubernetesApiError> {
-    let desired = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config))
-        .await
-        .map_err(|_| KubernetesApiError::Timeout)??;
+    let desired = fetch_desired_pods(config).await?;
     tracing::info!(pod = %config.pod, replicas = desired.replicas, start_ordinal = desired.start_ordinal, deleting = desired.is_deleting, "checked whether the StatefulSet is scaling down");
     Ok(is_ordinal_removed(config.pod.ordinal, desired))
 }
@@ -101,7 +74,7 @@ pub(crate) async fn wait_until_drain_blocks_service(
         sleep(POLL_INTERVAL).await;
         // The scale-down check has reported any error. Without an answer, the drain takes its full
         // time.
-        let Ok(Ok(desired)) = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config)).await else {
+        let Ok(desired) = fetch_desired_pods(config).await else {
             continue;
         };
         let view = view();
@@ -132,40 +105,12 @@ fn is_drain_blocking<'a>(
 }
 
 async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
-    // Read the files on every call, because Kubernetes rotates the token.
-    let token = read_service_account_file(config, "token").await?;
-    let roots = read_service_account_file(config, "ca.crt").await?;
-    let api = &config.api_server;
     let pod = &config.pod;
-    let tls = tls::agent_client_config(TrustStore::from_pem(&roots)?, None, &["http/1.1"])?;
-    let url = format!(
-        "https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}",
+    let path = format!(
+        "/apis/apps/v1/namespaces/{}/statefulsets/{}",
         pod.namespace, pod.stateful_set
     );
-    let request = Request::get(url)
-        .header(ACCEPT, "application/json")
-        .header(AUTHORIZATION, format!("Bearer {}", token.trim()));
-    let response = http_client::send(
-        request,
-        Vec::new(),
-        ServerTrust::Custom(tls),
-        ProxySelection::Direct,
-    )
-    .await?;
-    if response.status() != StatusCode::OK {
-        return Err(KubernetesApiError::Status(response.status()));
-    }
-    parse_stateful_set(&response.read_body(MAX_RESPONSE_SIZE).await?)
-}
-
-async fn read_service_account_file(
-    config: &KubernetesConfig,
-    name: &str,
-) -> Result<String, KubernetesApiError> {
-    let path = config.service_account_dir.join(name);
-    fs::read_to_string(&path)
-        .await
-        .map_err(|source| KubernetesApiError::ServiceAccount { path, source })
+    parse_stateful_set(&config.api().get(&path).await?)
 }
 
 fn parse_stateful_set(body: &[u8]) -> Result<DesiredPods, KubernetesApiError> {

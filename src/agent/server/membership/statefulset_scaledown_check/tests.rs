@@ -8,7 +8,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 use warren_core::id::GatewayId;
-use warren_identity::SwappableKey;
+use warren_identity::{SwappableKey, TrustStore, tls};
 
 use super::*;
 use crate::testing::TestSite;
@@ -206,16 +206,17 @@ async fn forbidden_response_names_missing_permission() {
     let response = "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n";
     let kubernetes = start_fake_api(&site, Some(response)).await;
     let error = is_pod_scaled_down(&kubernetes).await.unwrap_err();
+    let message = error.to_string();
     assert!(
-        error
-            .to_string()
-            .contains("`get` permission on its StatefulSet"),
-        "{error}"
+        message.contains("statefulsets/agent") && message.contains("`get` permission"),
+        "{message}"
     );
     std::fs::remove_file(kubernetes.service_account_dir.join("token")).unwrap();
     assert!(matches!(
         is_pod_scaled_down(&kubernetes).await,
-        Err(KubernetesApiError::ServiceAccount { .. })
+        Err(KubernetesApiError::Request(
+            KubernetesError::ServiceAccount { .. }
+        ))
     ));
 }
 
@@ -225,6 +226,6 @@ async fn unresponsive_api_server_times_out() {
     let kubernetes = start_fake_api(&site, None).await;
     assert!(matches!(
         is_pod_scaled_down(&kubernetes).await,
-        Err(KubernetesApiError::Timeout)
+        Err(KubernetesApiError::Request(KubernetesError::Timeout))
     ));
 }
