@@ -253,29 +253,32 @@ impl Agent {
                 .boxed()
         };
         for task in [
-            sessions.clone().enforce_rules(serving.clone()).boxed(),
-            background.bandwidth.run(serving.clone()).boxed(),
+            run_until(&serving, sessions.clone().enforce_rules()),
+            run_until(&serving, background.bandwidth.run()),
             background.vault_client.run(serving.clone()).boxed(),
-            record_config_changes(
-                audit_log.clone(),
-                background.initial_config,
-                group.watch_view(),
-                owning.clone(),
-            )
-            .boxed(),
-            as_owner(&owning, background.pause.run(owning.clone()).boxed()),
+            run_until(
+                &owning,
+                record_config_changes(
+                    audit_log.clone(),
+                    background.initial_config,
+                    group.watch_view(),
+                ),
+            ),
+            as_owner(&owning, run_until(&owning, background.pause.run())),
             handover
                 .clone()
                 .serve_peers(background.listener, owning.clone())
                 .boxed(),
-            background
-                .peer_paths
-                .report(group.watch_view(), conditions.clone(), owning.clone())
-                .boxed(),
-            background.usage_monitor.run(owning.clone()).boxed(),
-            background.disk_monitor.run(owning.clone()).boxed(),
-            background.condition_task.run(owning.clone()).boxed(),
-            as_owner(&owning, background.renewal.run(owning.clone()).boxed()),
+            run_until(
+                &owning,
+                background
+                    .peer_paths
+                    .report(group.watch_view(), conditions.clone()),
+            ),
+            run_until(&owning, background.usage_monitor.run()),
+            run_until(&owning, background.disk_monitor.run()),
+            run_until(&owning, background.condition_task.run()),
+            as_owner(&owning, run_until(&owning, background.renewal.run())),
             background
                 .uplink
                 .run(background.renewed, dialing.clone())
@@ -288,11 +291,8 @@ impl Agent {
                     .boxed(),
             ),
             as_owner(&dialing, background.update.run(dialing.clone()).boxed()),
-            as_owner(&dialing, background.membership.run(dialing.clone()).boxed()),
-            as_owner(
-                &dialing,
-                background.declaration.run(dialing.clone()).boxed(),
-            ),
+            as_owner(&dialing, run_until(&dialing, background.membership.run())),
+            as_owner(&dialing, run_until(&dialing, background.declaration.run())),
         ] {
             tasks.spawn(task);
         }
@@ -410,6 +410,17 @@ impl Agent {
         }
         tracing::info!(agent = %info.id, "agent stopped");
     }
+}
+
+/// Runs a task that needs no cleanup, and drops it when `stop` is canceled.
+fn run_until(
+    stop: &CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    stop.clone()
+        .run_until_cancelled_owned(task)
+        .map(drop)
+        .boxed()
 }
 
 /// Waits until the sessions of a process that has handed over have ended, or it has lingered for

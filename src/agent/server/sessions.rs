@@ -18,7 +18,6 @@ use tokio::{
     sync::{Semaphore, watch},
     time::timeout,
 };
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
     group::{state::Revision, view::GroupView},
@@ -206,8 +205,8 @@ impl SessionHandler {
             .await;
     }
 
-    /// Ends each open session as soon as the rules no longer allow it, until `stop` is canceled.
-    pub(crate) async fn enforce_rules(self, stop: CancellationToken) {
+    /// Ends each open session as soon as the rules no longer allow it.
+    pub(crate) async fn enforce_rules(self) {
         let mut view = self.0.view.clone();
         let mut config = self.0.config.clone();
         let mut denied_names = self.0.targets.watch_denied_names();
@@ -224,11 +223,11 @@ impl SessionHandler {
                 }
             });
             tokio::select! {
-                () = stop.cancelled() => return,
                 Ok(_) = view.wait_for(|view| view.state.signed_config.version() != version) => {}
                 Ok(()) = config.changed() => {}
                 Ok(()) = is_paused.changed() => {}
                 Ok(()) = denied_names.changed() => {}
+                else => return,
             }
         }
     }

@@ -6,7 +6,6 @@ use std::{
 };
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::{
         state::MemberAdminState,
@@ -77,8 +76,8 @@ impl ConditionTask {
         }
     }
 
-    /// Updates the conditions until `stop` is canceled.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    /// Updates the conditions. Never returns.
+    pub(super) async fn run(mut self) {
         loop {
             let due = self
                 .no_quorum_at
@@ -86,7 +85,6 @@ impl ConditionTask {
             tokio::select! {
                 () = sleep_until_deadline(due) => {}
                 () = sleep_until_deadline(self.catch_up_deadline) => {}
-                () = stop.cancelled() => return,
                 Ok(()) = self.views.changed() => {}
                 // Once the uplink has ended, its last status remains valid.
                 Ok(()) = self.uplink.changed() => {}

@@ -3,17 +3,15 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use warren_core::group::{signed_config::SignedConfig, state::GroupState, view::GroupView};
 
 use super::{AuditEntry, AuditLog, entry::AuthorClaims};
 
-/// Records the changes since `logged` until `stop` is canceled.
+/// Records the changes since `logged`, until the group stops.
 pub(crate) async fn record_config_changes(
     log: AuditLog,
     mut logged: Arc<SignedConfig>,
     mut views: watch::Receiver<Arc<GroupView>>,
-    stop: CancellationToken,
 ) {
     let mut logged_members = (0, BTreeMap::new());
     loop {
@@ -39,9 +37,8 @@ pub(crate) async fn record_config_changes(
             logged_members = (view.epoch, members);
         }
         drop(view);
-        tokio::select! {
-            () = stop.cancelled() => return,
-            Ok(()) = views.changed() => {}
+        if views.changed().await.is_err() {
+            return;
         }
     }
 }

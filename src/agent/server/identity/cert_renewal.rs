@@ -90,9 +90,8 @@ impl RenewalTask {
         self.swept.clone()
     }
 
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub(crate) async fn run(self) {
         tokio::select! {
-            () = stop.cancelled() => {}
             () = self.swept.cancelled() => {}
             () = Box::pin(self.renew_loop()) => {}
         }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::{sync::watch, time::sleep};
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::{AgentAttributes, QuickStartDeclaration},
     group::{
@@ -38,12 +37,7 @@ struct DeclarationTracker {
 }
 
 impl DeclarationTask {
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.declare_whenever_needed())
-            .await;
-    }
-
-    async fn declare_whenever_needed(&self) {
+    pub(crate) async fn run(self) {
         let mut views = self.group.watch_view();
         let mut backoff = Backoff::STANDARD;
         let mut tracker = DeclarationTracker::default();

@@ -14,7 +14,6 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
 use warren_api::v1;
 use warren_core::{
     group::view::GroupView, id::AgentId, limits::backoff::Backoff, message_formatting,
@@ -95,10 +94,9 @@ enum MembershipError {
 }
 
 impl MembershipTask {
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self) {
         loop {
             let new_address = tokio::select! {
-                () = stop.cancelled() => return,
                 new_address = wait_for_address_change(self.address_detector.as_ref(), &self.address) => new_address,
                 // This never completes. It is restarted whenever the address changes.
                 () = self.join_and_advertise() => return,

@@ -17,7 +17,6 @@ use tokio::{
     task::spawn_blocking,
     time::sleep,
 };
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::{
         pause::{PauseLedger, PauseNotice},
@@ -128,8 +127,8 @@ impl PauseState {
 }
 
 impl PauseTask {
-    /// Follows requests and the group until `stop` is canceled.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    /// Follows requests and the group.
+    pub(crate) async fn run(mut self) {
         let (notice_tx, notice) = watch::channel(self.state.ledger.notice().clone());
         let publishing = publish_whenever_needed(self.group.clone(), notice);
         let mut views = self.group.watch_view();
@@ -155,7 +154,6 @@ impl PauseTask {
             }
         };
         tokio::select! {
-            () = stop.cancelled() => {}
             () = following => {}
             () = publishing => {}
         }

@@ -9,7 +9,6 @@ use std::{
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::{sync::watch, time::sleep};
-use tokio_util::sync::CancellationToken;
 use warren_core::{group::view::GroupView, id::AgentId, status::ConditionKind};
 use warren_group::PeerChannel;
 use warren_net::conditions::ProcessConditions;
@@ -94,24 +93,17 @@ impl PeerPaths {
             .collect()
     }
 
-    /// Keeps the conditions and gauges current until `stop` is canceled.
+    /// Keeps the conditions and gauges current. Never returns.
     pub(crate) async fn report(
         self,
         view: watch::Receiver<Arc<GroupView>>,
         conditions: ProcessConditions,
-        stop: CancellationToken,
     ) {
         ::metrics::counter!(metrics::RELAY_FAILURES_TOTAL).increment(0);
         loop {
             let current = view.borrow().clone();
             self.publish(&current, &conditions);
-            if stop
-                .run_until_cancelled(sleep(REPORT_INTERVAL))
-                .await
-                .is_none()
-            {
-                return;
-            }
+            sleep(REPORT_INTERVAL).await;
         }
     }
 

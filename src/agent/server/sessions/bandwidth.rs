@@ -11,7 +11,6 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     bandwidth::{BandwidthLimit, Demand, DemandReport, LimitKey, TrafficDirection, fair_share},
     group::view::GroupView,
@@ -112,8 +111,8 @@ struct ActiveLimit {
 }
 
 impl BandwidthTask {
-    /// Runs until `stop` is canceled. It has no timer while there is no limit.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    /// The task has no timer while there is no limit.
+    pub(crate) async fn run(mut self) {
         let mut limits = ActiveLimits::new();
         let mut peers = self.group.watch_bandwidth_demands();
         let mut measured_at = Instant::now();
@@ -123,7 +122,6 @@ impl BandwidthTask {
             apply_shares(&limits, &peers.borrow_and_update());
             let is_idle = limits.is_empty();
             tokio::select! {
-                () = stop.cancelled() => return,
                 Ok(()) = self.view.changed() => self.apply_config(&mut limits),
                 Ok(()) = self.config.changed() => self.apply_config(&mut limits),
                 Ok(()) = peers.changed() => {}
@@ -135,6 +133,7 @@ impl BandwidthTask {
                         reported_at = measured_at;
                     }
                 }
+                else => return,
             }
             if is_idle {
                 measured_at = Instant::now();

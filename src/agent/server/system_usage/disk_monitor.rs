@@ -9,7 +9,6 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::instance::AgentInstance, message_formatting::error_chain, status::ConditionKind,
 };
@@ -38,30 +37,24 @@ pub(crate) struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let probes = async {
-            let mut written_at = None;
-            loop {
-                let monitor = self.clone();
-                // The task fails only while the runtime shuts down.
-                let probed = spawn_blocking(move || monitor.probe(written_at)).await;
-                written_at = probed.unwrap_or_default();
-                // This writes the marker for a gap, if the disk allows it again.
-                let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush())
-                    .await
-                    .is_err();
-                let gap = self
-                    .audit_log
-                    .describe_gap()
-                    .or_else(|| is_stalled.then(|| "the disk does not respond".to_owned()));
-                self.conditions
-                    .set(ConditionKind::AuditLogIncomplete, gap.as_deref());
-                sleep(PROBE_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = probes => {}
+    pub(crate) async fn run(self) {
+        let mut written_at = None;
+        loop {
+            let monitor = self.clone();
+            // The task fails only while the runtime shuts down.
+            let probed = spawn_blocking(move || monitor.probe(written_at)).await;
+            written_at = probed.unwrap_or_default();
+            // This writes the marker for a gap, if the disk allows it again.
+            let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush())
+                .await
+                .is_err();
+            let gap = self
+                .audit_log
+                .describe_gap()
+                .or_else(|| is_stalled.then(|| "the disk does not respond".to_owned()));
+            self.conditions
+                .set(ConditionKind::AuditLogIncomplete, gap.as_deref());
+            sleep(PROBE_INTERVAL).await;
         }
     }
 

@@ -8,7 +8,6 @@ use tokio::{
     task::spawn_blocking,
     time::{MissedTickBehavior, interval},
 };
-use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::state::HealthState,
     status::host_usage::{HostUsage, UsageMetric},
@@ -45,16 +44,17 @@ impl UsageMonitor {
         )
     }
 
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+        loop {
+            ticks.tick().await;
             // Use a blocking thread, so that a hung network file system delays nothing else.
             let sampled = spawn_blocking(move || {
                 self.sample();
                 self
             });
-            let Some(Ok(sampled)) = stop.run_until_cancelled(sampled).await else {
+            let Ok(sampled) = sampled.await else {
                 return;
             };
             self = sampled;
