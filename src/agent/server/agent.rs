@@ -178,7 +178,7 @@ impl Agent {
     /// Resolves when a gateway reports that this ephemeral agent was removed while it was offline.
     /// Stop the agent then: its next start enrolls it as a new one.
     pub fn wait_until_swept(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.background.renewal.swept_token().cancelled_owned()
+        self.background.renewal.swept.clone().cancelled_owned()
     }
 
     /// Subscribes to the state of the agent's tunnels.

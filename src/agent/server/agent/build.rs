@@ -33,7 +33,7 @@ use crate::{
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
     identity::{
         AgentIdentity, DataDir, StoredIdentityError,
-        cert_renewal::{LateRenewal, RenewalTask},
+        cert_renewal::RenewalTask,
         enroll::{self, EnrollError},
         enrollment_client::{self, FailoverClient},
         warn_if_not_saved,
@@ -270,12 +270,16 @@ pub(super) async fn build(
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
     let (renewed_tx, renewed) = mpsc::channel(1);
     let (certificate_rejected, rejections) = watch::channel(());
-    let late_renewal = LateRenewal {
-        client: failover(tls(None, enrollment_client::ALPN)?),
+    let renewal = RenewalTask {
+        identity: identity.clone(),
+        client: client.clone(),
+        late_client: failover(tls(None, enrollment_client::ALPN)?),
         token: config.token.clone(),
         name: config.name.clone(),
         rejections,
         conditions: conditions.clone(),
+        renewed: renewed_tx,
+        swept: CancellationToken::new(),
     };
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
     let tunnel_config = TunnelConfig {
@@ -352,7 +356,7 @@ pub(super) async fn build(
     };
     let decommission = Decommission {
         group: group.clone(),
-        enrollment_client: client.clone(),
+        enrollment_client: client,
         data_dir,
         agent_id: info.id,
     };
@@ -401,7 +405,7 @@ pub(super) async fn build(
         disk_monitor,
         membership,
         declaration,
-        renewal: RenewalTask::new(identity, client, renewed_tx, late_renewal),
+        renewal,
         vault_client,
         pause,
         update,

@@ -41,24 +41,15 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_ATTEMPTS: u32 = 3;
 const CONFIRM_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The task that keeps the agent's certificate valid.
+/// The task that keeps the agent's certificate valid. Even after a late renewal, the agent keeps
+/// its key and its ID, and so its Raft log and its membership.
 #[derive(Debug)]
 pub(crate) struct RenewalTask {
-    identity: Arc<AgentIdentity>,
-    client: FailoverClient,
-    /// Notified after each renewal.
-    renewed: mpsc::Sender<()>,
-    late: LateRenewal,
-    /// Canceled when the agent must stop and enroll again.
-    swept: CancellationToken,
-}
-
-/// What an agent needs to replace a certificate that gateways no longer accept. It keeps its key
-/// and its ID, and so its Raft log and its membership.
-#[derive(Debug)]
-pub(crate) struct LateRenewal {
-    /// A client that presents no certificate, which would fail the handshake.
+    pub(crate) identity: Arc<AgentIdentity>,
+    /// Must present the identity's certificate.
     pub(crate) client: FailoverClient,
+    /// Presents no certificate, because one that gateways no longer accept fails the handshake.
+    pub(crate) late_client: FailoverClient,
     /// The registration token, which replaces an admin's approval after the grace period. A token
     /// file is read again on each attempt, because it may have been replaced.
     pub(crate) token: Option<RegistrationToken>,
@@ -66,30 +57,13 @@ pub(crate) struct LateRenewal {
     /// Changes whenever a gateway rejects the certificate.
     pub(crate) rejections: watch::Receiver<()>,
     pub(crate) conditions: ProcessConditions,
+    /// Notified after each renewal.
+    pub(crate) renewed: mpsc::Sender<()>,
+    /// Canceled when the agent must stop and enroll again.
+    pub(crate) swept: CancellationToken,
 }
 
 impl RenewalTask {
-    /// Creates the task. `client` must present the identity's certificate.
-    pub(crate) fn new(
-        identity: Arc<AgentIdentity>,
-        client: FailoverClient,
-        renewed: mpsc::Sender<()>,
-        late: LateRenewal,
-    ) -> Self {
-        Self {
-            identity,
-            client,
-            renewed,
-            late,
-            swept: CancellationToken::new(),
-        }
-    }
-
-    /// Returns the token that is canceled when the agent must stop and enroll again.
-    pub(crate) fn swept_token(&self) -> CancellationToken {
-        self.swept.clone()
-    }
-
     pub(crate) async fn run(self) {
         tokio::select! {
             () = self.swept.cancelled() => {}
@@ -98,7 +72,7 @@ impl RenewalTask {
     }
 
     async fn renew_loop(&self) {
-        let mut rejections = self.late.rejections.clone();
+        let mut rejections = self.rejections.clone();
         // If new certificates are rejected too, renewing faster will not help.
         let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
         while let Some(schedule) = self.compute_renewal_schedule() {
@@ -114,9 +88,7 @@ impl RenewalTask {
                 .renew_with_retry(&schedule, is_rejected, &mut rejections)
                 .await
             {
-                self.late
-                    .conditions
-                    .clear(ConditionKind::CertificateExpired);
+                self.conditions.clear(ConditionKind::CertificateExpired);
                 rejections.mark_unchanged();
                 self.confirm_renewal().await;
                 if is_rejected {
@@ -158,8 +130,7 @@ impl RenewalTask {
         let mut backoff = schedule.retry_backoff();
         let mut urgent_backoff = Backoff::SLOW;
         if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
-            self.late
-                .conditions
+            self.conditions
                 .raise(ConditionKind::CertificateExpired, "renewing it");
         }
         loop {
@@ -192,8 +163,7 @@ impl RenewalTask {
             let expires_in = message_formatting::display_duration(remaining);
             match urgency {
                 RenewalUrgency::Expired => {
-                    self.late
-                        .conditions
+                    self.conditions
                         .raise(ConditionKind::CertificateExpired, &error);
                     tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
                 }
@@ -217,7 +187,7 @@ impl RenewalTask {
     /// Gives up the identity of an ephemeral agent that a gateway has removed, if it has a token to
     /// enroll with.
     fn prepare_to_enroll_again(&self) {
-        if self.late.token.is_none() {
+        if self.token.is_none() {
             return tracing::error!(
                 "this ephemeral agent was removed; restart it with a registration token"
             );
@@ -266,17 +236,17 @@ impl RenewalTask {
     /// the token.
     async fn renew_late(&self) -> Result<(), RenewalError> {
         let certificate = self.identity.certificate.leaf().to_vec().into();
-        let name = self.late.name.clone();
+        let name = self.name.clone();
         let request = v1::RenewRequest {
             certificate,
             name,
             ..Default::default()
         };
-        let result = self.request_renewal(&self.late.client, request).await;
+        let result = self.request_renewal(&self.late_client, request).await;
         if let (
             Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })),
             Some(token),
-        ) = (&result, &self.late.token)
+        ) = (&result, &self.token)
         {
             match self.reenroll(token).await {
                 Ok(()) => return Ok(()),
@@ -324,9 +294,8 @@ impl RenewalTask {
     /// assigns another ID, the certificate is rejected because it does not match the stored
     /// identity.
     async fn reenroll(&self, token: &RegistrationToken) -> Result<(), RenewalError> {
-        let request =
-            enroll::build_enroll_request(token, self.identity.create_csr()?, &self.late.name)?;
-        let response = enroll::send_enroll_request(&self.late.client, &request).await?;
+        let request = enroll::build_enroll_request(token, self.identity.create_csr()?, &self.name)?;
+        let response = enroll::send_enroll_request(&self.late_client, &request).await?;
         let (ids, issued) = enroll::parse_enroll_response(response)?;
         self.install_certificate(&issued)?;
         tracing::warn!(agent = %ids.agent, "agent re-enrolled with the same ID after its certificate expired");
@@ -505,23 +474,19 @@ mod tests {
                 GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
             FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls)
         };
-        let late = LateRenewal {
-            client: client(None),
+        let (renewed_tx, renewed) = mpsc::channel(1);
+        let task = RenewalTask {
+            identity: identity.clone(),
+            client: client(Some(identity.certificate.clone())),
+            late_client: client(None),
             token: Some(RegistrationToken::from(token.to_owned())),
             name: "a".into(),
             rejections: watch::channel(()).1,
             conditions: ProcessConditions::default(),
+            renewed: renewed_tx,
+            swept: CancellationToken::new(),
         };
-        let (renewed_tx, renewed) = mpsc::channel(1);
-        (
-            RenewalTask::new(
-                identity.clone(),
-                client(Some(identity.certificate.clone())),
-                renewed_tx,
-                late,
-            ),
-            renewed,
-        )
+        (task, renewed)
     }
 
     #[tokio::test]
