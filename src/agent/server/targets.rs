@@ -68,11 +68,11 @@ pub(crate) struct DialOutcome {
     pub(crate) failure: Option<String>,
 }
 
-/// What this process's own configuration says about it.
+/// What this process's own configuration says about it, which a resource's selector must match.
 #[derive(Debug)]
-struct OwnDeclaration {
-    name: String,
-    attributes: AgentAttributes,
+pub(crate) struct OwnDeclaration {
+    pub(crate) name: String,
+    pub(crate) attributes: AgentAttributes,
 }
 
 /// The group's config and the agent's own at one moment. Pooled connections are keyed by it,
@@ -96,16 +96,16 @@ pub(crate) struct TargetDialer {
     egress: EgressPolicy,
     resolver: CanonicalResolver,
     /// The addresses on which this agent listens. They are never dialed.
-    listeners: Arc<[SocketAddr]>,
+    pub(crate) listeners: Arc<[SocketAddr]>,
     /// Takes the place of the group's record of this agent, which may be stale or lost.
-    own: Option<Arc<OwnDeclaration>>,
+    pub(crate) own: Option<Arc<OwnDeclaration>>,
     /// While the site is paused, nothing is dialed or served.
     pub(crate) is_paused: watch::Receiver<bool>,
     pub(crate) states: TargetStates,
     pub(crate) connections: OpenConnections,
     pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
-    outcomes: Option<mpsc::Sender<DialOutcome>>,
+    pub(crate) outcomes: Option<mpsc::Sender<DialOutcome>>,
 }
 
 impl TargetDialer {
@@ -124,32 +124,11 @@ impl TargetDialer {
         }
     }
 
-    /// Sets the addresses on which this agent listens, so that connections to them are refused.
-    pub(crate) fn with_listeners(self, listeners: impl IntoIterator<Item = SocketAddr>) -> Self {
-        Self {
-            listeners: listeners.into_iter().collect(),
-            ..self
-        }
-    }
-
-    pub(crate) fn with_pause(self, is_paused: watch::Receiver<bool>) -> Self {
-        Self { is_paused, ..self }
-    }
-
     fn check_not_paused(&self) -> Result<(), DialFailure> {
         if *self.is_paused.borrow() {
             Err(DialFailure::Paused)
         } else {
             Ok(())
-        }
-    }
-
-    /// Sets the agent's own name, labels and quick-start declaration, which a resource's selector
-    /// must match.
-    pub(crate) fn with_declaration(self, name: String, attributes: AgentAttributes) -> Self {
-        Self {
-            own: Some(Arc::new(OwnDeclaration { name, attributes })),
-            ..self
         }
     }
 
@@ -183,14 +162,6 @@ impl TargetDialer {
     /// Subscribes to the addresses of the hostnames that the egress policy denies.
     pub(crate) fn watch_denied_names(&self) -> watch::Receiver<Arc<ResolvedNames>> {
         self.egress.watch_denied_names()
-    }
-
-    /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
-    pub(crate) fn with_outcome_sender(self, outcomes: mpsc::Sender<DialOutcome>) -> Self {
-        Self {
-            outcomes: Some(outcomes),
-            ..self
-        }
     }
 
     pub(crate) fn dial_rules(&self) -> DialRules {

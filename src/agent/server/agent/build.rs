@@ -53,8 +53,8 @@ use crate::{
     },
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
     targets::{
-        EgressPolicy, TargetDialer, applications::ApplicationClient, logins::LoginClient,
-        probes::HealthChecker,
+        EgressPolicy, OwnDeclaration, TargetDialer, applications::ApplicationClient,
+        logins::LoginClient, probes::HealthChecker,
     },
     update::{UpdateProgress, UpdateTask},
     uplink::{
@@ -176,11 +176,13 @@ pub(super) async fn build(
     };
     // Before anything is dialed or served.
     pause.update(PauseRequest::pending(&config.data_dir));
-    let listeners = config.metrics_bound.into_iter().chain(peer_bound);
-    let targets = TargetDialer::new(group.watch_view(), egress.clone())
-        .with_listeners(listeners)
-        .with_pause(pause.is_paused.subscribe())
-        .with_declaration(config.name.clone(), config.attributes());
+    let mut targets = TargetDialer::new(group.watch_view(), egress.clone());
+    targets.listeners = config.metrics_bound.into_iter().chain(peer_bound).collect();
+    targets.is_paused = pause.is_paused.subscribe();
+    targets.own = Some(Arc::new(OwnDeclaration {
+        name: config.name.clone(),
+        attributes: config.attributes(),
+    }));
     let limits = SessionLimits {
         sessions: config.max_sessions,
         pending_dials: MAX_PENDING_DIALS,
@@ -209,7 +211,7 @@ pub(super) async fn build(
         applications.clone(),
         live.subscribe(),
     );
-    let targets = targets.with_outcome_sender(probe_channels.dial_outcomes);
+    targets.outcomes = Some(probe_channels.dial_outcomes);
     let sessions = SessionHandler::new(
         targets,
         logins,
@@ -393,8 +395,8 @@ pub(super) async fn build(
             group.watch_view(),
             uplink_status.clone(),
             uplink.watch_gateway_outage(),
-        )
-        .with_expected_agents(expected_agents),
+            expected_agents,
+        ),
         listener: PeerListener::new(socket, relayed_streams, &identity)?,
         peer_paths,
         uplink,

@@ -51,10 +51,10 @@ impl ConditionTask {
         views: watch::Receiver<Arc<GroupView>>,
         uplink: watch::Receiver<UplinkStatus>,
         outage: watch::Receiver<Option<GatewayOutage>>,
+        expected_agents: watch::Receiver<u32>,
     ) -> Self {
         let raised = ConditionSet::default();
         let catch_up_deadline = Some(Instant::now() + CATCH_UP_TIMEOUT);
-        let expected_agents = watch::channel(0).1;
         let mut task = Self {
             conditions,
             views,
@@ -67,13 +67,6 @@ impl ConditionTask {
         };
         task.update();
         task
-    }
-
-    pub(super) fn with_expected_agents(self, expected_agents: watch::Receiver<u32>) -> Self {
-        Self {
-            expected_agents,
-            ..self
-        }
     }
 
     /// Updates the conditions. Never returns.
@@ -256,6 +249,7 @@ mod tests {
             views.subscribe(),
             uplink.subscribe(),
             outage.subscribe(),
+            watch::channel(0).1,
         );
         let steps = [
             (1, false, 9, false),

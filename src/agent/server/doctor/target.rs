@@ -22,7 +22,8 @@ pub(super) async fn check_quick_start_target(config: &AgentConfig, runner: &mut 
     let (_view, view) = watch::channel(Arc::new(empty_view));
     let (_live, live) = watch::channel(Arc::new(config.reloadable.clone()));
     let listeners = config.metrics.into_iter().chain(config.peer_listen.0);
-    let targets = TargetDialer::new(view, EgressPolicy::new(live)).with_listeners(listeners);
+    let mut targets = TargetDialer::new(view, EgressPolicy::new(live));
+    targets.listeners = listeners.collect();
     let time_limit = config.reloadable.dial_timeout;
     let probe = targets.probe(&app.target, time_limit);
     let check = match runner.run_step(time_limit + TIMEOUT_MARGIN, probe).await {

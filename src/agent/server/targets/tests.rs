@@ -123,7 +123,7 @@ async fn own_listeners_are_denied_even_if_the_egress_policy_allows_them() {
             EgressRules::default(),
             allowed,
         );
-        fixture.targets = fixture.targets.with_listeners([wildcard]);
+        fixture.targets.listeners = [wildcard].into();
         let failure = connect(&fixture).await.unwrap_err();
         assert!(
             matches!(failure, DialFailure::AgentListener { .. }),
