@@ -54,7 +54,7 @@ use crate::{
     uplink::{control_service::ControlContext, tunnel_verified_flag::TunnelVerification},
 };
 use bandwidth::SessionShapers;
-use spans::{DialAttempt, SessionSummary, SessionTrace};
+use spans::{SessionSummary, SessionTrace};
 
 pub(crate) mod bandwidth;
 pub(crate) mod folders;
@@ -566,7 +566,8 @@ impl SessionHandler {
             .await;
         let elapsed = started.elapsed();
         if let Some(traced) = request.traced {
-            traced.export_dial_span(&dial_attempt_for_trace(&one, &dial_result, start, elapsed));
+            let peer = dial_result.as_ref().map(|socket| socket.peer_addr().ok());
+            traced.export_dial_span(one.target(), peer, start..start + elapsed);
         }
         let socket = dial_result?;
         grant.address = socket.peer_addr().ok().map(|peer| peer.ip());
@@ -816,27 +817,6 @@ async fn read_preface(
         }
     };
     preface.ok_or_else(config_mismatch_rejection)
-}
-
-/// Describes a dial for its trace span.
-fn dial_attempt_for_trace(
-    resource: &Resource,
-    dial_result: &Result<TcpStream, DialFailure>,
-    start: SystemTime,
-    elapsed: Duration,
-) -> DialAttempt {
-    let (peer, result, detail) = match dial_result {
-        Ok(socket) => (socket.peer_addr().ok(), OpenResult::Ok, String::new()),
-        Err(failure) => (None, failure.open_result(), failure.to_string()),
-    };
-    DialAttempt {
-        target: resource.target().cloned(),
-        peer,
-        result,
-        detail,
-        start,
-        duration: elapsed,
-    }
 }
 
 /// Closes a session gracefully after its final response.

@@ -1,9 +1,6 @@
 //! Builds the agent's trace spans for a session and its dial.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, SystemTime},
-};
+use std::{net::SocketAddr, ops::Range, time::SystemTime};
 
 use warren_core::{
     net::destination::Target,
@@ -13,6 +10,8 @@ use warren_tunnel::{
     OpenRequest, OpenResult, ResetReason,
     splice::{SpliceOutcome, SpliceReport},
 };
+
+use crate::targets::DialFailure;
 
 /// The outcome of a session that the gateway abandoned before the target was reached.
 const CANCELED: &str = "cancelled";
@@ -28,18 +27,8 @@ pub(crate) struct SessionTrace {
     start: SystemTime,
 }
 
-/// The result and timing of a connection attempt.
-#[derive(Debug)]
-pub(crate) struct DialAttempt {
-    /// The target that was dialed, or `None` if the group has no resource with the requested name.
-    pub(crate) target: Option<Target>,
-    /// The address that was reached.
-    pub(crate) peer: Option<SocketAddr>,
-    pub(crate) result: OpenResult,
-    pub(crate) detail: String,
-    pub(crate) start: SystemTime,
-    pub(crate) duration: Duration,
-}
+/// The address that a dial has reached, if it is known, or why the dial has failed.
+type DialResult<'a> = Result<Option<SocketAddr>, &'a DialFailure>;
 
 /// A session's outcome and byte counts.
 #[derive(Debug, Clone, Default, serde::Serialize)]
@@ -72,8 +61,13 @@ impl SessionTrace {
     }
 
     /// Exports the dial span immediately, since the session may stay open for days.
-    pub(crate) fn export_dial_span(&self, dial: &DialAttempt) {
-        self.tracer.emit(self.dial_span(dial));
+    pub(crate) fn export_dial_span(
+        &self,
+        target: Option<&Target>,
+        outcome: DialResult<'_>,
+        time: Range<SystemTime>,
+    ) {
+        self.tracer.emit(self.dial_span(target, outcome, time));
     }
 
     pub(crate) fn export_session_span(&self, summary: &SessionSummary) {
@@ -119,26 +113,30 @@ impl SessionTrace {
         }
     }
 
-    fn dial_span(&self, dial: &DialAttempt) -> Span {
+    fn dial_span(
+        &self,
+        target: Option<&Target>,
+        outcome: DialResult<'_>,
+        time: Range<SystemTime>,
+    ) -> Span {
+        let (result, detail) = match outcome {
+            Ok(_) => (OpenResult::Ok, String::new()),
+            Err(failure) => (failure.open_result(), failure.to_string()),
+        };
         let mut attributes: Vec<(&'static str, AttributeValue)> = vec![
             ("warren.resource.name", self.request.name.as_str().into()),
-            ("warren.result", dial.result.as_str().into()),
+            ("warren.result", result.as_str().into()),
         ];
-        if let Some(target) = &dial.target {
+        if let Some(target) = target {
             attributes.push(("server.address", target.host().into()));
             attributes.push(("server.port", u64::from(target.port()).into()));
         }
-        if let Some(peer) = dial.peer {
+        if let Ok(Some(peer)) = outcome {
             attributes.push(("network.peer.address", peer.ip().to_string().into()));
             attributes.push(("network.peer.port", u64::from(peer.port()).into()));
         }
-        let is_success = dial.result == OpenResult::Ok;
-        let failure = add_error_attributes(
-            is_success,
-            dial.result.as_str(),
-            &dial.detail,
-            &mut attributes,
-        );
+        let failure =
+            add_error_attributes(outcome.is_ok(), result.as_str(), &detail, &mut attributes);
         let session = self.gateway_span.server_span(self.trace_id());
         Span {
             trace: self.trace_id(),
@@ -146,8 +144,8 @@ impl SessionTrace {
             parent: Some(session),
             name: "dial",
             kind: SpanSide::Client,
-            start: dial.start,
-            end: dial.start + dial.duration,
+            start: time.start,
+            end: time.end,
             attributes,
             failure,
         }
@@ -233,6 +231,8 @@ fn add_error_attributes(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const TRACE: TraceId = TraceId([7; 16]);
@@ -260,15 +260,10 @@ mod tests {
     #[test]
     fn dial_span_is_child_of_session_span() {
         let session_trace = session_trace();
-        let dial = DialAttempt {
-            target: Some("db.corp:5432".parse().unwrap()),
-            peer: Some("10.9.9.9:5432".parse().unwrap()),
-            result: OpenResult::Ok,
-            detail: String::new(),
-            start: session_trace.start,
-            duration: Duration::from_millis(3),
-        };
-        let dial = session_trace.dial_span(&dial);
+        let target = "db.corp:5432".parse().unwrap();
+        let peer = "10.9.9.9:5432".parse().unwrap();
+        let time = session_trace.start..session_trace.start + Duration::from_millis(3);
+        let dial = session_trace.dial_span(Some(&target), Ok(Some(peer)), time);
         let summary = SessionSummary {
             outcome: CLOSED,
             bytes_to_target: 5,
