@@ -5,7 +5,6 @@
 
 use std::{fmt, net::IpAddr, time::Duration};
 
-use http_body_util::{BodyExt, Empty};
 use hyper::{Request, header, http::request};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::timeout};
@@ -25,7 +24,7 @@ use warren_secrets::{Secret, SecretStore};
 
 use super::{CheckFailure, DialFailure, TargetDialer, logins::LoginFailure};
 use crate::sessions::local_services::{LocalServiceError, LocalServices};
-use connection::{TcpPeer, TlsInfo, UpstreamConnection};
+use connection::{TcpPeer, TlsInfo, UpstreamConnection, full_body};
 use credentials::ResourceSecrets;
 use oauth::AccessTokenCache;
 use passive_close::TimeWaitBudget;
@@ -482,8 +481,9 @@ async fn send_request(
 ) -> Result<(), LoginFailure> {
     let exchange = async {
         let mut connection = UpstreamConnection::handshake(stream, false, None).await?;
-        let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
-        let response = connection.send(Request::from_parts(head, body)).await?;
+        let response = connection
+            .send(Request::from_parts(head, full_body("")))
+            .await?;
         Ok::<_, hyper::Error>(response.status().as_u16())
     };
     let source = match timeout(time_limit, exchange).await {

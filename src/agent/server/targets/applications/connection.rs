@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
+use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{
     Request, Response, StatusCode,
     body::Incoming,
@@ -86,6 +86,13 @@ pub(super) struct TcpPeer {
     address: IpAddr,
     /// When the target was last known to resolve to `address`.
     resolved_at: Instant,
+}
+
+/// Returns a body that consists of `bytes`.
+pub(super) fn full_body(bytes: impl Into<Bytes>) -> Body {
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 impl TcpPeer {
@@ -399,7 +406,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for UpstreamStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::Full;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,
@@ -467,9 +473,7 @@ mod tests {
             )
             .await
             .unwrap();
-            let body = Full::new(Bytes::from(vec![7; 8 << 20]))
-                .map_err(|never| match never {})
-                .boxed_unsync();
+            let body = full_body(vec![7; 8 << 20]);
             let request = Request::post("/upload")
                 .header("host", "x")
                 .body(body)

@@ -6,8 +6,6 @@
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
 use hyper::{
     HeaderMap, Request, StatusCode,
     header::{self, HeaderValue},
@@ -17,7 +15,7 @@ use thiserror::Error;
 use warren_protocols::ntlm::{self, NtlmError, NtlmLogin};
 use zeroize::Zeroizing;
 
-use super::UpstreamConnection;
+use super::{UpstreamConnection, full_body};
 
 /// The authentication schemes to try. IIS may offer only `Negotiate`, which also accepts NTLM
 /// messages.
@@ -73,10 +71,7 @@ pub(super) async fn log_in(
         if let Some(host) = head.headers.get(header::HOST) {
             request = request.header(header::HOST, host);
         }
-        let empty = Empty::<Bytes>::new()
-            .map_err(|never| match never {})
-            .boxed_unsync();
-        let request = request.body(empty)?;
+        let request = request.body(full_body(""))?;
         let response = connection.send(request).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(None);

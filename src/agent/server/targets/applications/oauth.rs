@@ -12,8 +12,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::{Request, Response, StatusCode, body::Incoming, header};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -24,7 +23,7 @@ use warren_core::{config::OAuthConfig, id::Name};
 use warren_secrets::Secret;
 use zeroize::Zeroizing;
 
-use super::UpstreamConnection;
+use super::{UpstreamConnection, full_body};
 
 /// Maximum size of a token endpoint's response, in bytes.
 const MAX_RESPONSE_LEN: usize = 64 << 10;
@@ -197,11 +196,7 @@ pub(super) async fn fetch_token(
         .header(header::AUTHORIZATION, login.as_str())
         .header(header::ACCEPT, "application/json")
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
-        .body(
-            Full::new(Bytes::from(form))
-                .map_err(|never| match never {})
-                .boxed_unsync(),
-        )
+        .body(full_body(form))
         .map_err(OAuthTokenError::transport)?;
     let response = connection
         .send(request)

@@ -1,10 +1,10 @@
 //! Proxies the HTTP requests of one session to an application, folder or command set.
 
-use std::{convert::Infallible, fmt, future::poll_fn, sync::Arc, time::Duration};
+use std::{fmt, future::poll_fn, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use http_body_util::{BodyExt, Empty, Full};
+use http_body_util::BodyExt;
 use hyper::{
     Request, Response, StatusCode,
     body::{Body as _, Incoming},
@@ -36,7 +36,8 @@ use warren_tunnel::{
 
 use super::{
     Application, ApplicationClient, ResourceSecrets, Upstream, UpstreamConnection,
-    connection::Body, credentials::RequestCredential, ntlm, response_counters::ResponseCounters,
+    connection::Body, credentials::RequestCredential, full_body, ntlm,
+    response_counters::ResponseCounters,
 };
 use crate::audit_log::AuditedSession;
 use crate::targets::logins::LoginFailure;
@@ -410,9 +411,7 @@ impl HttpSessionProxy {
             None => (result?, connection),
             Some(head) => {
                 let mut connection = self.reconnect(secrets).await?;
-                let empty = Empty::new()
-                    .map_err(|never: Infallible| match never {})
-                    .boxed_unsync();
+                let empty = full_body("");
                 (
                     self.send_with_site_credentials(
                         &mut connection,
@@ -603,10 +602,7 @@ impl RequestError {
         };
         let text = format!("upstream request to {upstream} failed: {self}\n");
         let message = error_header_value(text.trim());
-        let body = Full::new(Bytes::from(text))
-            .map_err(|never: Infallible| match never {})
-            .boxed_unsync();
-        let mut response = Response::new(body);
+        let mut response = Response::new(full_body(text));
         *response.status_mut() = status;
         response
             .headers_mut()
