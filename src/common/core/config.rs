@@ -48,7 +48,7 @@ pub use login::{LoginConfig, SecretRef, TargetTls};
 pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo, resource_in_user};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource::{Compression, MAX_RESUME_TIMEOUT, Resource, ResourceSpec};
-pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
+pub use resource_kind::{LoginTarget, ResourceKind, ResourceType};
 pub use source_acl::{SourceAcl, SourceAclError, parse_network};
 pub(crate) use source_acl::{canonical_network, network_contains};
 use spec::{Spec, SpecError};

@@ -13,7 +13,7 @@ use tokio::{
     io::{DuplexStream, duplex},
     sync::watch,
 };
-use warren_core::{config::LocalService, id::Name};
+use warren_core::id::Name;
 use warren_exec::{CommandSet, Executor, NotRunnableError};
 use warren_files::FolderConfig;
 
@@ -33,13 +33,20 @@ pub(crate) struct LocalServices {
     folders: Folders,
 }
 
+/// A folder or command set, by its name in the agent's config file.
+#[derive(Debug, Clone)]
+pub(crate) enum LocalService {
+    Commands(Name),
+    Folder { name: Name, resource: Name },
+}
+
 /// This agent cannot serve a folder or command set.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocalServiceError {
     #[error("command set `{0}` is not defined in this agent's config file")]
-    UnknownCommandSet(String),
+    UnknownCommandSet(Name),
     #[error("folder `{0}` is not defined in this agent's config file")]
-    UnknownFolder(String),
+    UnknownFolder(Name),
     #[error(transparent)]
     Command(#[from] NotRunnableError),
     #[error(transparent)]
@@ -58,7 +65,7 @@ impl LocalServices {
     /// Checks that this agent can serve `service`, without running a command.
     pub(crate) async fn probe(
         &self,
-        service: LocalService<'_>,
+        service: &LocalService,
         timeout: Duration,
     ) -> Result<(), LocalServiceError> {
         match service {
@@ -81,17 +88,19 @@ impl LocalServices {
     /// Opens an HTTP/1.1 connection to `service`.
     pub(crate) async fn connect(
         &self,
-        service: LocalService<'_>,
+        service: &LocalService,
         timeout: Duration,
     ) -> Result<DuplexStream, LocalServiceError> {
         match service {
             LocalService::Commands(name) => {
                 let executor = self.executor.clone();
-                let set = Arc::new(self.find_runnable_command_set(name)?);
+                let name = name.clone();
+                let set = Arc::new(self.find_runnable_command_set(&name)?);
                 Ok(serve_in_memory(move |request| {
                     let executor = executor.clone();
+                    let name = name.clone();
                     let set = set.clone();
-                    async move { executor.handle(&set.0, &set.1, request).await }
+                    async move { executor.handle(&name, &set, request).await }
                 }))
             }
             LocalService::Folder { name, resource } => {
@@ -105,26 +114,22 @@ impl LocalServices {
                         limit: timeout,
                     })
                     .await?;
-                let name: Arc<str> = name.as_str().into();
+                let name = name.clone();
                 Ok(serve_in_memory(move |request| {
                     let handler = handler.clone();
                     let name = name.clone();
-                    async move { handler.handle(&name, request).await }
+                    async move { handler.handle(name.as_str(), request).await }
                 }))
             }
         }
     }
 
-    fn find_runnable_command_set(
-        &self,
-        name: &str,
-    ) -> Result<(Name, CommandSet), LocalServiceError> {
-        let config = self.config.borrow().clone();
-        let entry = config.commands.iter().find(|(key, _)| key.as_str() == name);
-        let (key, commands) =
-            entry.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.to_owned()))?;
-        warren_exec::check_runnable(commands)?;
-        Ok((key.clone(), commands.clone()))
+    fn find_runnable_command_set(&self, name: &Name) -> Result<CommandSet, LocalServiceError> {
+        let commands = self.config.borrow().commands.get(name).cloned();
+        let commands =
+            commands.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.clone()))?;
+        warren_exec::check_runnable(&commands)?;
+        Ok(commands)
     }
 
     async fn find_folder_config(&self, name: &Name) -> Result<FolderConfig, LocalServiceError> {
@@ -132,7 +137,7 @@ impl LocalServices {
         if folder.is_none() {
             self.folders.withdraw(name).await;
         }
-        folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.to_string()))
+        folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.clone()))
     }
 }
 

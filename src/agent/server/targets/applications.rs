@@ -9,7 +9,7 @@ use hyper::{Request, header, http::request};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
-    config::{HostHeader, HttpCheck, HttpConfig, HttpTls, LocalService, ResourceKind},
+    config::{HostHeader, HttpCheck, HttpConfig, HttpTls, ResourceKind},
     id::Name,
     net::destination::Target,
     secret_policy::{PolicyRefusal, Recipient},
@@ -23,7 +23,7 @@ use warren_protocols::{
 use warren_secrets::{Secret, SecretStore};
 
 use super::{CheckFailure, DialFailure, TargetDialer, logins::LoginFailure};
-use crate::sessions::local_services::{LocalServiceError, LocalServices};
+use crate::sessions::local_services::{LocalService, LocalServiceError, LocalServices};
 use connection::{TcpPeer, TlsInfo, UpstreamConnection, full_body};
 use credentials::ResourceSecrets;
 use oauth::AccessTokenCache;
@@ -68,8 +68,7 @@ pub(crate) struct Application {
 #[derive(Debug, Clone)]
 pub(crate) enum Upstream {
     Application(Box<Application>),
-    Folder { name: Name, resource: Name },
-    Commands(Name),
+    Local(LocalService),
 }
 
 impl Upstream {
@@ -78,7 +77,7 @@ impl Upstream {
     fn application(&self) -> Option<&Application> {
         match self {
             Self::Application(application) => Some(application),
-            Self::Folder { .. } | Self::Commands(_) => None,
+            Self::Local(_) => None,
         }
     }
 }
@@ -87,8 +86,8 @@ impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Application(application) => application.key.target.fmt(f),
-            Self::Folder { name, .. } => write!(f, "folder {name}"),
-            Self::Commands(name) => write!(f, "command set {name}"),
+            Self::Local(LocalService::Folder { name, .. }) => write!(f, "folder {name}"),
+            Self::Local(LocalService::Commands(name)) => write!(f, "command set {name}"),
         }
     }
 }
@@ -236,11 +235,13 @@ impl ApplicationClient {
             ResourceKind::Http(target, http) => Some(Upstream::Application(Box::new(
                 self.build_application(resource.as_str(), target, http, is_http2),
             ))),
-            ResourceKind::Folder(name) => Some(Upstream::Folder {
+            ResourceKind::Folder(name) => Some(Upstream::Local(LocalService::Folder {
                 name: name.clone(),
                 resource: resource.clone(),
-            }),
-            ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
+            })),
+            ResourceKind::Commands(name) => {
+                Some(Upstream::Local(LocalService::Commands(name.clone())))
+            }
             ResourceKind::Tcp(_) | ResourceKind::Login(_) => None,
         }
     }
@@ -294,8 +295,7 @@ impl ApplicationClient {
                     .map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
                 return Ok(connection.with_peer(peer, tls));
             }
-            Upstream::Folder { name, resource } => LocalService::Folder { name, resource },
-            Upstream::Commands(name) => LocalService::Commands(name.as_str()),
+            Upstream::Local(service) => service,
         };
         let stream = self.services.connect(service, time_limit).await?;
         let connection = UpstreamConnection::handshake(stream, false, None).await;

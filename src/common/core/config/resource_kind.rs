@@ -61,13 +61,6 @@ impl LoginTarget {
     }
 }
 
-/// A folder or command set that agents serve themselves, by its name in their config files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LocalService<'a> {
-    Commands(&'a str),
-    Folder { name: &'a Name, resource: &'a Name },
-}
-
 impl ResourceKind {
     pub fn resource_type(&self) -> ResourceType {
         match self {

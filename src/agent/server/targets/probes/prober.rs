@@ -8,7 +8,7 @@ use std::{
 
 use tokio::{sync::watch, time::sleep};
 use warren_core::{
-    config::{LocalService, Resource, ResourceKind},
+    config::{Resource, ResourceKind},
     group::state::HealthState,
     id::Name,
     net::destination::Target,
@@ -18,6 +18,7 @@ use warren_core::{
 use super::scheduler::HealthResults;
 use crate::{
     config::ReloadableConfig,
+    sessions::local_services::LocalService,
     targets::{
         DialFailure, ProxySource, TargetDialer,
         application_check::ApplicationChecker,
@@ -120,12 +121,12 @@ impl Prober {
                 return applications.probe(target, http, time_limit).await;
             }
             ResourceKind::Folder(folder) => LocalService::Folder {
-                name: folder,
-                resource: name,
+                name: folder.clone(),
+                resource: name.clone(),
             },
-            ResourceKind::Commands(name) => LocalService::Commands(name.as_str()),
+            ResourceKind::Commands(name) => LocalService::Commands(name.clone()),
         };
-        Ok(applications.services.probe(service, time_limit).await?)
+        Ok(applications.services.probe(&service, time_limit).await?)
     }
 
     /// Runs `check`, and counts it as passed if it found no free slot because of the group's own
