@@ -1,6 +1,6 @@
 //! Serves local directories to callers over HTTP, WebDAV (RFC 4918) and the S3 API.
 //!
-//! The agent's config file defines each [`FolderConfig`]. [`FolderRegistry::open`] returns a
+//! The agent's config file defines each [`FolderConfig`]. [`FolderAccess::open`] returns a
 //! [`FolderHandler`] that serves one connection's requests. The gateway has already authenticated
 //! the caller.
 //!
@@ -102,14 +102,22 @@ pub struct FolderConfig {
 
 /// Opens folders, and holds the state that all connections to the same folder share. Cheap to
 /// clone.
-///
-/// In each method, `name` is the folder's key in the agent's config file, and `limit` is the
-/// timeout.
 #[derive(Debug, Clone)]
 pub struct FolderRegistry {
     shared: Arc<Mutex<BTreeMap<Name, Arc<FolderShared>>>>,
     data_dir: Arc<Path>,
     may_repair: bool,
+}
+
+/// One folder of a [`FolderRegistry`], with its current settings.
+#[derive(Debug, Clone, Copy)]
+pub struct FolderAccess<'a> {
+    pub registry: &'a FolderRegistry,
+    /// The folder's key in the agent's config file.
+    pub name: &'a Name,
+    pub config: &'a FolderConfig,
+    /// The timeout of each step.
+    pub limit: Duration,
 }
 
 /// A folder that is open for one connection.
@@ -162,21 +170,18 @@ impl FolderRegistry {
             ..Self::new(data_dir)
         }
     }
+}
 
-    /// Opens `folder` for one connection.
+impl FolderAccess<'_> {
+    /// Opens the folder for one connection.
     ///
     /// # Errors
     ///
     /// Fails if the directory overlaps a protected path, is not the recorded one, or cannot be
     /// opened in time.
-    pub async fn open(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        limit: Duration,
-    ) -> Result<OpenFolder, OpenFolderError> {
-        let records = self.record_file(name);
-        let shared = self.shared(name);
+    pub async fn open(&self) -> Result<OpenFolder, OpenFolderError> {
+        let records = self.record_file();
+        let shared = self.shared();
         let open = move |folder: &FolderConfig| {
             let handler = folder
                 .create_handler(shared)
@@ -184,21 +189,16 @@ impl FolderRegistry {
             let identity = records.verify(&handler.fs.dir, folder)?;
             Ok(OpenFolder { handler, identity })
         };
-        self.run_blocking(name, folder, limit, open).await
+        self.run_blocking(open).await
     }
 
-    /// Checks that `folder` can be opened and listed.
+    /// Checks that the folder can be opened and listed.
     ///
     /// # Errors
     ///
     /// Fails like [`Self::open`], or if the directory cannot be read.
-    pub async fn probe(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        limit: Duration,
-    ) -> Result<(), OpenFolderError> {
-        self.is_blank(name, folder, limit).await.map(drop)
+    pub async fn probe(&self) -> Result<(), OpenFolderError> {
+        self.is_blank().await.map(drop)
     }
 
     /// Returns whether the directory has neither a marker nor any file, like a bare mount point.
@@ -206,17 +206,12 @@ impl FolderRegistry {
     /// # Errors
     ///
     /// Fails like [`Self::probe`].
-    pub async fn is_blank(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        limit: Duration,
-    ) -> Result<bool, OpenFolderError> {
-        let dir = self.open(name, folder, limit).await?.handler.fs.dir;
+    pub async fn is_blank(&self) -> Result<bool, OpenFolderError> {
+        let dir = self.open().await?.handler.fs.dir;
         let list = move |folder: &FolderConfig| {
             identity::is_blank(&dir).map_err(|error| folder.open_error(error))
         };
-        self.run_blocking(name, folder, limit, list).await
+        self.run_blocking(list).await
     }
 
     /// Describes the directory that is at the folder's path. If `should_mark` is set, first tries
@@ -225,21 +220,15 @@ impl FolderRegistry {
     /// # Errors
     ///
     /// Fails like [`Self::open`].
-    pub async fn identify(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        should_mark: bool,
-        limit: Duration,
-    ) -> Result<FolderRecord, OpenFolderError> {
-        let dir = self.open(name, folder, limit).await?.handler.fs.dir;
+    pub async fn identify(&self, should_mark: bool) -> Result<FolderRecord, OpenFolderError> {
+        let dir = self.open().await?.handler.fs.dir;
         let identify = move |folder: &FolderConfig| {
             if should_mark {
                 identity::create_new_marker(&dir, folder);
             }
             FolderRecord::observe(&dir, &folder.path).map_err(|error| folder.open_error(error))
         };
-        self.run_blocking(name, folder, limit, identify).await
+        self.run_blocking(identify).await
     }
 
     /// Waits until no other task is deciding on the folder's record.
@@ -247,64 +236,48 @@ impl FolderRegistry {
     /// # Errors
     ///
     /// Fails on a timeout.
-    pub async fn lock_record(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        limit: Duration,
-    ) -> Result<OwnedMutexGuard<()>, OpenFolderError> {
-        let guard = self.shared(name).record_guard.clone();
-        timeout(limit, guard.lock_owned())
+    pub async fn lock_record(&self) -> Result<OwnedMutexGuard<()>, OpenFolderError> {
+        let guard = self.shared().record_guard.clone();
+        timeout(self.limit, guard.lock_owned())
             .await
-            .map_err(|_| OpenFolderError::Timeout(folder.path.clone()))
+            .map_err(|_| OpenFolderError::Timeout(self.config.path.clone()))
     }
 
     /// Reads the folder's record, if it has one.
-    pub async fn load_record(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        limit: Duration,
-    ) -> Result<Option<FolderRecord>, OpenFolderError> {
-        let records = self.record_file(name);
-        self.run_blocking(name, folder, limit, move |folder| records.load(folder))
-            .await
+    pub async fn load_record(&self) -> Result<Option<FolderRecord>, OpenFolderError> {
+        let records = self.record_file();
+        self.run_blocking(move |folder| records.load(folder)).await
     }
 
     /// Makes `record` the one that the directory must match from now on.
-    pub async fn store_record(
-        &self,
-        name: &Name,
-        folder: &FolderConfig,
-        record: FolderRecord,
-        limit: Duration,
-    ) -> Result<(), OpenFolderError> {
-        let records = self.record_file(name);
-        self.run_blocking(name, folder, limit, move |_| records.store(&record))
-            .await
+    pub async fn store_record(&self, record: FolderRecord) -> Result<(), OpenFolderError> {
+        let records = self.record_file();
+        self.run_blocking(move |_| records.store(&record)).await
     }
 
-    fn shared(&self, name: &Name) -> Arc<FolderShared> {
-        self.shared.lock().entry(name.clone()).or_default().clone()
+    fn shared(&self) -> Arc<FolderShared> {
+        self.registry
+            .shared
+            .lock()
+            .entry(self.name.clone())
+            .or_default()
+            .clone()
     }
 
-    fn record_file(&self, name: &Name) -> RecordFile {
+    fn record_file(&self) -> RecordFile {
         RecordFile {
-            data_dir: self.data_dir.to_path_buf(),
-            folder: name.clone(),
-            may_repair: self.may_repair,
+            data_dir: self.registry.data_dir.to_path_buf(),
+            folder: self.name.clone(),
+            may_repair: self.registry.may_repair,
         }
     }
 
     async fn run_blocking<T: Send + 'static>(
         &self,
-        name: &Name,
-        folder: &FolderConfig,
-        limit: Duration,
         operation: impl FnOnce(&FolderConfig) -> Result<T, OpenFolderError> + Send + 'static,
     ) -> Result<T, OpenFolderError> {
-        let permits = self.shared(name).open_permits.clone();
-        let config = folder.clone();
+        let permits = self.shared().open_permits.clone();
+        let config = self.config.clone();
         let task = async {
             let permit = permits.acquire_owned().await.map_err(io::Error::other)?;
             let blocking = spawn_blocking(move || {
@@ -314,9 +287,9 @@ impl FolderRegistry {
             });
             blocking.await.map_err(io::Error::other)
         };
-        match timeout(limit, task).await {
-            Ok(result) => result.map_err(|error| folder.open_error(error))?,
-            Err(_) => Err(OpenFolderError::Timeout(folder.path.clone())),
+        match timeout(self.limit, task).await {
+            Ok(result) => result.map_err(|error| self.config.open_error(error))?,
+            Err(_) => Err(OpenFolderError::Timeout(self.config.path.clone())),
         }
     }
 }
@@ -332,7 +305,7 @@ struct FolderShared {
     rename_lock: Mutex<()>,
     /// Serializes this agent's updates to the lock table.
     lock_table_guard: tokio::sync::Mutex<()>,
-    /// See [`FolderRegistry::lock_record`].
+    /// See [`FolderAccess::lock_record`].
     record_guard: Arc<tokio::sync::Mutex<()>>,
     name_cache: s3::NameCache,
 }

@@ -31,7 +31,7 @@ use crate::{
     config::{AgentConfig, ConfigOverrides, ReloadableConfig},
     identity::{AgentIdentity, AgentIds, DataDir, IssuedCertificate},
     peers::{PeerListener, TlsPeerDialer},
-    sessions::{folders::Folders, local_services::LocalServices},
+    sessions::local_services::LocalServices,
     targets::{
         EgressPolicy, TargetDialer, applications::ApplicationClient, logins::LoginClient,
         probes::HealthChecker,
@@ -206,8 +206,7 @@ impl TestMember {
             self.sealed_secrets(),
         );
         let logins = LoginClient::new(targets.clone(), secrets.clone());
-        let folders = Folders::new(data_dir.path(), self.group.clone());
-        let services = LocalServices::new(config.clone(), folders);
+        let services = LocalServices::new(config.clone(), data_dir.path(), self.group.clone());
         let applications = ApplicationClient::new(targets.clone(), secrets, services);
         let (checker, channels) = HealthChecker::new(
             self.group.clone(),

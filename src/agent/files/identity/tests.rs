@@ -7,7 +7,7 @@ use warren_protocols::s3::PATH_PREFIX;
 
 use super::*;
 use crate::{
-    FolderRegistry,
+    FolderAccess, FolderRegistry,
     tests::{folder_config, send_request, send_request_to},
 };
 
@@ -34,15 +34,19 @@ impl Host {
         };
         host.mount("share");
         let registry = FolderRegistry::new(host.root.path());
-        let record = registry
-            .identify(&host.name, &host.config, writable, LIMIT)
-            .await
-            .unwrap();
-        registry
-            .store_record(&host.name, &host.config, record, LIMIT)
-            .await
-            .unwrap();
+        let folder = host.access(&registry);
+        let record = folder.identify(writable).await.unwrap();
+        folder.store_record(record).await.unwrap();
         host
+    }
+
+    fn access<'a>(&'a self, registry: &'a FolderRegistry) -> FolderAccess<'a> {
+        FolderAccess {
+            registry,
+            name: &self.name,
+            config: &self.config,
+            limit: LIMIT,
+        }
     }
 
     fn mount(&self, directory: &str) {
@@ -57,10 +61,7 @@ impl Host {
     /// Opens the folder as a newly started agent does.
     async fn open(&self) -> Result<Option<FolderIdentity>, OpenFolderError> {
         let registry = FolderRegistry::new(self.root.path());
-        Ok(registry
-            .open(&self.name, &self.config, LIMIT)
-            .await?
-            .identity)
+        Ok(self.access(&registry).open().await?.identity)
     }
 }
 

@@ -49,7 +49,7 @@ use crate::{
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     sessions::{
         MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders,
-        bandwidth::BandwidthTask, folders::Folders, local_services::LocalServices,
+        bandwidth::BandwidthTask, local_services::LocalServices,
     },
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
     targets::{
@@ -199,10 +199,7 @@ pub(super) async fn build(
     let secrets = secrets.with_observer(move |event| secret_log.record(event.into()));
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let services = LocalServices::new(
-        live.subscribe(),
-        Folders::new(&config.data_dir, group.clone()),
-    );
+    let services = LocalServices::new(live.subscribe(), &config.data_dir, group.clone());
     let applications = ApplicationClient::new(targets.clone(), secrets, services);
     let (health_checker, probe_channels) = HealthChecker::new(
         group.clone(),

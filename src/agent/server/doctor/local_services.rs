@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use warren_exec::CommandSet;
-use warren_files::{FolderRegistry, OpenFolderError};
+use warren_files::{FolderAccess, FolderRegistry, OpenFolderError};
 
 use super::{
     CheckRunner, DISK_TIMEOUT,
@@ -19,13 +19,16 @@ const MOUNT_HINT: &str = "the agent serves the folder again as soon as its share
 
 pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mut CheckRunner<'_>) {
     let registry = FolderRegistry::for_diagnosis(&config.data_dir);
-    for (name, folder) in &config.reloadable.folders {
+    for (name, config) in &config.reloadable.folders {
+        let folder = FolderAccess {
+            registry: &registry,
+            name,
+            config,
+            limit: DISK_TIMEOUT,
+        };
         let kind = CheckKind::Folder;
         // The inner timeout fires first, and its error names the path that hangs.
-        let check = match runner
-            .run_step(2 * DISK_TIMEOUT, registry.probe(name, folder, DISK_TIMEOUT))
-            .await
-        {
+        let check = match runner.run_step(2 * DISK_TIMEOUT, folder.probe()).await {
             Ok(timed) => match timed.result {
                 Ok(()) => kind.passed("readable").with_duration(timed.elapsed),
                 Err(

@@ -7,16 +7,14 @@
 //! agreed, so an agent that first starts without its share remembers nothing wrong, and serves as
 //! soon as the share is mounted.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use tokio::time::timeout;
 use warren_core::{
     group::state::{FeatureLevel, FolderIdentity, GroupCommand, GroupState, RequestId},
     id::Name,
 };
-use warren_files::{
-    FolderConfig, FolderHandler, FolderRecord, FolderRegistry, MARKER_FILE, OpenFolderError,
-};
+use warren_files::{FolderAccess, FolderHandler, FolderRecord, MARKER_FILE, OpenFolderError};
 use warren_group::Group;
 
 use crate::membership::membership_task::current_view;
@@ -26,22 +24,12 @@ const BLANK_FOLDER_DELAY: Duration = Duration::from_secs(2);
 /// How long publishing an identity may take.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The agent's folders. Cheap to clone.
-#[derive(Debug, Clone)]
-pub(crate) struct Folders {
-    registry: FolderRegistry,
-    group: Group,
-}
-
 /// A request to open the folder of one resource.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FolderRequest<'a> {
+    pub(crate) group: &'a Group,
     pub(crate) resource: &'a Name,
-    /// The folder's key in the agent's config file.
-    pub(crate) name: &'a Name,
-    pub(crate) config: &'a FolderConfig,
-    /// The timeout of each step.
-    pub(crate) limit: Duration,
+    pub(crate) folder: FolderAccess<'a>,
 }
 
 /// This agent must not or cannot serve a folder.
@@ -72,182 +60,144 @@ impl FolderError {
     }
 }
 
-impl Folders {
-    pub(crate) fn new(data_dir: &Path, group: Group) -> Self {
-        Self {
-            registry: FolderRegistry::new(data_dir),
-            group,
-        }
-    }
-
+impl FolderRequest<'_> {
     /// Checks that the folder can be opened and listed.
-    pub(crate) async fn probe(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
-        self.open(request).await?;
-        Ok(self
-            .registry
-            .probe(request.name, request.config, request.limit)
-            .await?)
+    pub(crate) async fn probe(&self) -> Result<(), FolderError> {
+        self.open().await?;
+        Ok(self.folder.probe().await?)
     }
 
     /// Opens the folder for one request.
-    pub(crate) async fn open(
-        &self,
-        request: FolderRequest<'_>,
-    ) -> Result<FolderHandler, FolderError> {
-        let FolderRequest {
-            name,
-            config,
-            limit,
-            ..
-        } = request;
-        let folder = match self.registry.open(name, config, limit).await {
-            Ok(folder) if folder.identity.is_some() && folder.identity == self.own_claim(name) => {
+    pub(crate) async fn open(&self) -> Result<FolderHandler, FolderError> {
+        let name = self.folder.name;
+        let folder = match self.folder.open().await {
+            Ok(folder)
+                if folder.identity.is_some() && folder.identity == own_claim(self.group, name) =>
+            {
                 folder
             }
             Err(error @ OpenFolderError::Timeout(_)) => return Err(error.into()),
             // The group must also know the record of a folder that is not mounted.
             _ => {
-                Box::pin(self.synchronize(request)).await?;
-                self.registry.open(name, config, limit).await?
+                Box::pin(self.synchronize()).await?;
+                self.folder.open().await?
             }
         };
         let identity = folder
             .identity
             .ok_or_else(|| FolderError::NotCompared(name.clone()))?;
-        self.compare_with_group(request, identity)?;
+        self.compare_with_group(identity)?;
         Ok(folder.handler)
     }
 
-    /// Tells the group that this agent no longer has the folder `name`.
-    pub(crate) async fn withdraw(&self, name: &Name) {
-        // The next health check tries again.
-        let _ = self.publish(name, None).await;
-    }
-
     /// Publishes the folder's record, or creates one if there is none.
-    async fn synchronize(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
-        let FolderRequest {
-            name,
-            config,
-            limit,
-            ..
-        } = request;
-        let _guard = self.registry.lock_record(name, config, limit).await?;
-        let record = self.registry.load_record(name, config, limit).await?;
-        let published = self
-            .publish(name, record.as_ref().map(FolderRecord::identity))
-            .await;
+    async fn synchronize(&self) -> Result<(), FolderError> {
+        let _guard = self.folder.lock_record().await?;
+        let record = self.folder.load_record().await?;
+        let published = publish_claim(
+            self.group,
+            self.folder.name,
+            record.as_ref().map(FolderRecord::identity),
+        )
+        .await;
         // A recorded folder is served without quorum too.
         if record.is_some() {
             return Ok(());
         }
         published?;
-        self.adopt(request).await
+        self.adopt().await
     }
 
     /// Records the directory that is at the folder's path, unless the group serves another one.
-    async fn adopt(&self, request: FolderRequest<'_>) -> Result<(), FolderError> {
-        let FolderRequest {
-            resource,
-            name,
-            config,
-            limit,
-        } = request;
-        if self.registry.is_blank(name, config, limit).await? {
-            self.wait_for_other_claims(request).await;
+    async fn adopt(&self) -> Result<(), FolderError> {
+        let FolderAccess { name, config, .. } = self.folder;
+        if self.folder.is_blank().await? {
+            self.wait_for_other_claims().await;
         }
-        let is_first = current_view(&self.group)
+        let is_first = current_view(self.group)
             .state
-            .expected_folder(resource)
+            .expected_folder(self.resource)
             .is_none();
-        let record = self
-            .registry
-            .identify(name, config, is_first && config.writable, limit)
-            .await?;
+        let record = self.folder.identify(is_first && config.writable).await?;
         let identity = record.identity();
-        self.compare_with_group(request, identity)?;
-        self.publish(name, Some(identity)).await?;
+        self.compare_with_group(identity)?;
+        publish_claim(self.group, name, Some(identity)).await?;
         // Another agent's claim may have been committed first.
-        self.compare_with_group(request, identity)?;
-        self.registry
-            .store_record(name, config, record, limit)
-            .await?;
+        self.compare_with_group(identity)?;
+        self.folder.store_record(record).await?;
         tracing::info!(folder = %name, path = %config.path.display(), "folder identity recorded");
         Ok(())
     }
 
     /// All agents check a new resource at once, and a bare mount point must not win that race.
-    async fn wait_for_other_claims(&self, request: FolderRequest<'_>) {
+    async fn wait_for_other_claims(&self) {
         let mut views = self.group.watch_view();
         let decided = views.wait_for(|view| {
-            view.state.expected_folder(request.resource).is_some()
-                || !has_several_agents(&view.state, request.resource)
+            view.state.expected_folder(self.resource).is_some()
+                || !has_several_agents(&view.state, self.resource)
         });
-        let _ = timeout(BLANK_FOLDER_DELAY.min(request.limit / 2), decided).await;
+        let _ = timeout(BLANK_FOLDER_DELAY.min(self.folder.limit / 2), decided).await;
     }
 
-    fn compare_with_group(
-        &self,
-        request: FolderRequest<'_>,
-        identity: FolderIdentity,
-    ) -> Result<(), FolderError> {
-        let view = current_view(&self.group);
+    fn compare_with_group(&self, identity: FolderIdentity) -> Result<(), FolderError> {
+        let view = current_view(self.group);
         if view
             .state
-            .expected_folder(request.resource)
+            .expected_folder(self.resource)
             .is_none_or(|expected| expected == identity)
         {
             return Ok(());
         }
         let agents = view
             .state
-            .agents_with_expected_folder(request.resource)
+            .agents_with_expected_folder(self.resource)
             .join(", ");
         Err(FolderError::Differs {
-            folder: request.name.clone(),
+            folder: self.folder.name.clone(),
             agents,
         })
     }
+}
 
-    fn own_claim(&self, name: &Name) -> Option<FolderIdentity> {
-        let view = current_view(&self.group);
-        view.state.claimed_folder(view.me, name)
-    }
+fn own_claim(group: &Group, name: &Name) -> Option<FolderIdentity> {
+    let view = current_view(group);
+    view.state.claimed_folder(view.me, name)
+}
 
-    /// Makes `identity` this agent's claim, and waits until its own copy of the state has that.
-    async fn publish(
-        &self,
-        name: &Name,
-        identity: Option<FolderIdentity>,
-    ) -> Result<(), FolderError> {
-        let view = current_view(&self.group);
-        // Until every member can read claims, each agent relies on its own record.
-        if self.own_claim(name) == identity || view.state.level < FeatureLevel::FOLDER_CLAIMS {
-            return Ok(());
-        }
-        let command = GroupCommand::ClaimFolder {
-            member: view.me,
-            folder: name.clone(),
-            identity,
-        };
-        let mut views = self.group.watch_view();
-        let publishing = async {
-            self.group
-                .propose(RequestId(rand::random()), command, CLAIM_TIMEOUT)
-                .await
-                .ok()?
-                .ok()?;
-            views
-                .wait_for(|view| view.state.claimed_folder(view.me, name) == identity)
-                .await
-                .ok()
-                .map(drop)
-        };
-        if view.quorum && timeout(CLAIM_TIMEOUT, publishing).await == Ok(Some(())) {
-            return Ok(());
-        }
-        Err(FolderError::NotCompared(name.clone()))
+/// Makes `identity` this agent's claim, and waits until its own copy of the state has that.
+/// `None` tells the group that this agent no longer has the folder.
+pub(super) async fn publish_claim(
+    group: &Group,
+    name: &Name,
+    identity: Option<FolderIdentity>,
+) -> Result<(), FolderError> {
+    let view = current_view(group);
+    // Until every member can read claims, each agent relies on its own record.
+    if own_claim(group, name) == identity || view.state.level < FeatureLevel::FOLDER_CLAIMS {
+        return Ok(());
     }
+    let command = GroupCommand::ClaimFolder {
+        member: view.me,
+        folder: name.clone(),
+        identity,
+    };
+    let mut views = group.watch_view();
+    let publishing = async {
+        group
+            .propose(RequestId(rand::random()), command, CLAIM_TIMEOUT)
+            .await
+            .ok()?
+            .ok()?;
+        views
+            .wait_for(|view| view.state.claimed_folder(view.me, name) == identity)
+            .await
+            .ok()
+            .map(drop)
+    };
+    if view.quorum && timeout(CLAIM_TIMEOUT, publishing).await == Ok(Some(())) {
+        return Ok(());
+    }
+    Err(FolderError::NotCompared(name.clone()))
 }
 
 fn has_several_agents(state: &GroupState, resource: &Name) -> bool {

@@ -4,7 +4,7 @@
 //! port. A resource of type `folder` or `commands` refers to it by name. The group's config
 //! therefore controls who may call it, but never what is run or read.
 
-use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
+use std::{convert::Infallible, error::Error, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
@@ -15,11 +15,12 @@ use tokio::{
 };
 use warren_core::id::Name;
 use warren_exec::{CommandSet, Executor, NotRunnableError};
-use warren_files::FolderConfig;
+use warren_files::{FolderAccess, FolderConfig, FolderRegistry};
+use warren_group::Group;
 
 use crate::{
     config::ReloadableConfig,
-    sessions::folders::{FolderError, FolderRequest, Folders},
+    sessions::folders::{FolderError, FolderRequest, publish_claim},
 };
 
 /// Capacity of the in-memory stream in each direction, in bytes.
@@ -30,7 +31,8 @@ const BUFFER_SIZE: usize = 256 << 10;
 pub(crate) struct LocalServices {
     config: watch::Receiver<Arc<ReloadableConfig>>,
     pub(crate) executor: Executor,
-    folders: Folders,
+    folders: FolderRegistry,
+    group: Group,
 }
 
 /// A folder or command set, by its name in the agent's config file.
@@ -54,11 +56,16 @@ pub(crate) enum LocalServiceError {
 }
 
 impl LocalServices {
-    pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>, folders: Folders) -> Self {
+    pub(crate) fn new(
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+        data_dir: &Path,
+        group: Group,
+    ) -> Self {
         Self {
             config,
             executor: Executor::default(),
-            folders,
+            folders: FolderRegistry::new(data_dir),
+            group,
         }
     }
 
@@ -73,13 +80,8 @@ impl LocalServices {
             LocalService::Folder { name, resource } => {
                 let config = &self.find_folder_config(name).await?;
                 Ok(self
-                    .folders
-                    .probe(FolderRequest {
-                        resource,
-                        name,
-                        config,
-                        limit: timeout,
-                    })
+                    .folder_request(resource, name, config, timeout)
+                    .probe()
                     .await?)
             }
         }
@@ -106,13 +108,8 @@ impl LocalServices {
             LocalService::Folder { name, resource } => {
                 let config = &self.find_folder_config(name).await?;
                 let handler = self
-                    .folders
-                    .open(FolderRequest {
-                        resource,
-                        name,
-                        config,
-                        limit: timeout,
-                    })
+                    .folder_request(resource, name, config, timeout)
+                    .open()
                     .await?;
                 let name = name.clone();
                 Ok(serve_in_memory(move |request| {
@@ -132,10 +129,30 @@ impl LocalServices {
         Ok(commands)
     }
 
+    fn folder_request<'a>(
+        &'a self,
+        resource: &'a Name,
+        name: &'a Name,
+        config: &'a FolderConfig,
+        limit: Duration,
+    ) -> FolderRequest<'a> {
+        FolderRequest {
+            group: &self.group,
+            resource,
+            folder: FolderAccess {
+                registry: &self.folders,
+                name,
+                config,
+                limit,
+            },
+        }
+    }
+
     async fn find_folder_config(&self, name: &Name) -> Result<FolderConfig, LocalServiceError> {
         let folder = self.config.borrow().folders.get(name).cloned();
         if folder.is_none() {
-            self.folders.withdraw(name).await;
+            // The next health check tries again.
+            let _ = publish_claim(&self.group, name, None).await;
         }
         folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.clone()))
     }

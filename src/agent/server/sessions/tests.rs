@@ -12,7 +12,7 @@ use warren_tunnel::{
 
 use super::*;
 use crate::{
-    sessions::{folders::Folders, local_services::LocalServices},
+    sessions::local_services::LocalServices,
     targets::EgressPolicy,
     testing::{TEST_TIMEOUT, TestMember, TestSite, permissive_config, start_echo_server},
 };
@@ -70,11 +70,10 @@ fn serve_sessions(
     );
     let logins = LoginClient::new(targets.clone(), secrets.clone());
     let data_dir = tempfile::tempdir().unwrap();
-    let folders = Folders::new(data_dir.path(), member.group.clone());
     let applications = ApplicationClient::new(
         targets.clone(),
         secrets,
-        LocalServices::new(live.clone(), folders),
+        LocalServices::new(live.clone(), data_dir.path(), member.group.clone()),
     );
     // The scenarios check the log. Here, its directory is gone once the files are open.
     let audit_log = AuditLog::open(tempfile::tempdir().unwrap().path()).unwrap();

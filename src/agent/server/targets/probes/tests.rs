@@ -7,7 +7,7 @@ use warren_secrets::SecretStore;
 use super::*;
 use crate::{
     config::ReloadableConfig,
-    sessions::{folders::Folders, local_services::LocalServices},
+    sessions::local_services::LocalServices,
     targets::EgressPolicy,
     testing::{TEST_TIMEOUT, TestSite, gateway::closed_port, permissive_config},
 };
@@ -42,11 +42,10 @@ async fn health_changes_are_replicated_to_group() {
         member.sealed_secrets(),
     );
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let folders = Folders::new(site.temp_dir.path(), member.group.clone());
     let applications = ApplicationClient::new(
         targets.clone(),
         secrets,
-        LocalServices::new(live.clone(), folders),
+        LocalServices::new(live.clone(), site.temp_dir.path(), member.group.clone()),
     );
     let (checker, mut channels) =
         HealthChecker::new(member.group.clone(), targets, logins, applications, live);
