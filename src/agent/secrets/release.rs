@@ -289,8 +289,8 @@ impl Secret {
         recipient: Recipient<'_>,
         rule: PolicyRefusal,
     ) -> SecretNotAllowed {
-        metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => rule_label(rule)).increment(1);
-        self.report(recipient, Err(rule_label(rule)));
+        metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => rule.into_str()).increment(1);
+        self.report(recipient, Err(rule.into_str()));
         SecretNotAllowed {
             secret: self.name.clone(),
             recipient: describe_recipient(recipient),
@@ -394,24 +394,6 @@ fn describe_recipient(recipient: Recipient<'_>) -> String {
     match recipient {
         Recipient::Server(target) => target.to_string(),
         Recipient::TokenEndpoint(url) => url.to_string(),
-    }
-}
-
-const fn rule_label(rule: PolicyRefusal) -> &'static str {
-    match rule {
-        PolicyRefusal::Server => "server",
-        PolicyRefusal::Use => "use",
-        PolicyRefusal::PrivateKey => "private_key",
-        PolicyRefusal::VirtualHost => "virtual_host",
-        PolicyRefusal::TokenUrl => "token_url",
-        PolicyRefusal::WeakAuth => "weak_auth",
-        PolicyRefusal::TlsRequired => "tls_required",
-        PolicyRefusal::TlsUnverified => "tls_unverified",
-        PolicyRefusal::User => "user",
-        PolicyRefusal::ReadOnly => "read_only",
-        PolicyRefusal::Method => "method",
-        PolicyRefusal::Path => "path",
-        PolicyRefusal::RequestOverride => "request_override",
     }
 }
 

@@ -43,8 +43,7 @@ config_section! {
     validate: Self::validate
 }
 
-text_value!(SecretSource, VaultUrl);
-text_value!(VaultAuthMethod => |method| method.as_str());
+text_value!(SecretSource, VaultUrl, VaultAuthMethod);
 
 impl VaultConfig {
     fn validate(&mut self, section: &SectionReader<'_>) {
@@ -72,7 +71,8 @@ impl VaultConfig {
 }
 
 /// The method with which the agent authenticates to Vault.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase", parse_err_ty = VaultAuthMethodError, parse_err_fn = unknown_auth_method)]
 pub enum VaultAuthMethod {
     /// A token that something else provides, such as Vault Agent.
     Token,
@@ -118,25 +118,8 @@ pub struct VaultSecretRef {
 )]
 pub struct VaultSecretRefError;
 
-impl VaultAuthMethod {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Token => "token",
-            Self::AppRole => "approle",
-            Self::Kubernetes => "kubernetes",
-        }
-    }
-}
-
-impl FromStr for VaultAuthMethod {
-    type Err = VaultAuthMethodError;
-
-    fn from_str(text: &str) -> Result<Self, VaultAuthMethodError> {
-        let all = [Self::Token, Self::AppRole, Self::Kubernetes];
-        all.into_iter()
-            .find(|method| method.as_str() == text)
-            .ok_or(VaultAuthMethodError)
-    }
+const fn unknown_auth_method(_: &str) -> VaultAuthMethodError {
+    VaultAuthMethodError
 }
 
 impl FromStr for VaultUrl {

@@ -40,7 +40,7 @@ pub(super) enum VaultLoginError {
     NewTokenRejected,
     #[error(transparent)]
     Request(#[from] VaultError),
-    #[error("Vault {} login failed: {}", .0.as_str(), .1)]
+    #[error("Vault {0} login failed: {1}")]
     Failed(VaultAuthMethod, Box<Self>),
 }
 
@@ -236,8 +236,8 @@ async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, Vau
     };
     let mount = config
         .auth_mount
-        .as_deref()
-        .unwrap_or(config.auth_method.as_str());
+        .clone()
+        .unwrap_or_else(|| config.auth_method.to_string());
     let path = format!("auth/{mount}/login");
     let response = send_request(config, None, &VaultRequest::post(&path, body)).await?;
     let auth = response.auth.ok_or(VaultLoginError::NoTokenInResponse)?;

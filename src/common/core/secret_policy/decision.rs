@@ -53,7 +53,8 @@ pub enum Transport {
 
 /// Why a secret's policy refused a use of the secret. Each message is fixed text that names the
 /// setting to change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum PolicyRefusal {
     #[error("its policy does not list this server; the site can add the server to `for`")]
     Server,
