@@ -54,9 +54,10 @@ impl BbrSupport {
 pub(super) fn bbr_check(support: BbrSupport, is_enabled: bool) -> CheckResult {
     match support.advice() {
         _ if !is_enabled => CheckKind::Bbr.skipped("turned off in the agent's config file"),
-        Some(advice) => CheckKind::Bbr
-            .warning("BBR congestion control is not available, so packet loss slows each transfer")
-            .with_hint(advice),
+        Some(advice) => CheckKind::Bbr.warning(
+            "BBR congestion control is not available, so packet loss slows each transfer",
+            advice,
+        ),
         None if support == BbrSupport::Allowed => {
             CheckKind::Bbr.passed("BBR congestion control is available")
         }

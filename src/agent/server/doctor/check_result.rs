@@ -198,8 +198,13 @@ impl CheckKind {
         self.result(CheckStatus::Ok, message.into())
     }
 
-    pub(super) fn warning(self, message: impl Into<String>) -> CheckResult {
+    pub(super) fn warning(
+        self,
+        message: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> CheckResult {
         self.result(CheckStatus::Warn, message.into())
+            .with_hint(hint)
     }
 
     pub(super) fn failed(self, message: impl Into<String>, hint: impl Into<String>) -> CheckResult {
@@ -245,7 +250,7 @@ mod tests {
     #[test]
     fn outcome_depends_on_failures_not_warnings() {
         let ok = CheckKind::DataDir.passed("");
-        let warn = CheckKind::DiskLatency.warning("");
+        let warn = CheckKind::DiskLatency.warning("", "");
         let failed = |kind: CheckKind| kind.failed("", "");
         let skipped = CheckKind::Tls.skipped("");
         assert_eq!(
@@ -267,7 +272,7 @@ mod tests {
         );
         assert_eq!(
             outcome(vec![
-                CheckKind::Clock.warning("").mark_gateway_unreachable()
+                CheckKind::Clock.warning("", "").mark_gateway_unreachable()
             ]),
             (true, DoctorOutcome::Passed)
         );

@@ -29,9 +29,10 @@ pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 pub(super) fn egress_check(rules: &EgressRules) -> CheckResult {
     if rules.allow.is_empty() {
         let message = "no allow list: the gateway can reach any service that this host can reach, including on loopback";
-        return CheckKind::Egress
-            .warning(message)
-            .with_hint("list the targets under `egress.allow` in the agent's config file");
+        return CheckKind::Egress.warning(
+            message,
+            "list the targets under `egress.allow` in the agent's config file",
+        );
     }
     CheckKind::Egress.passed("an allow list is configured")
 }

@@ -234,7 +234,7 @@ fn mtu_check(full_size: &[ProbeOutcome], small: &[ProbeOutcome]) -> Option<Check
     if small.is_empty() {
         let message =
             "requests with full-size packets get no response, which may be an MTU black hole";
-        return Some(CheckKind::Mtu.warning(message).with_hint(fix));
+        return Some(CheckKind::Mtu.warning(message, fix));
     }
     let mtu = CANDIDATE_MTUS[small
         .iter()

@@ -74,7 +74,7 @@ fn privileged_user_warning(set: &CommandSet, agent_uid: Option<u32>) -> Option<C
     } else {
         "offer only commands that cannot be made to read arbitrary files"
     };
-    (!names.is_empty()).then(|| CheckKind::Commands.warning(message).with_hint(hint))
+    (!names.is_empty()).then(|| CheckKind::Commands.warning(message, hint))
 }
 
 /// Returns the agent's UID, taken from the owner of its data directory. It may differ from the user

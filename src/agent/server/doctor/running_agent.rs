@@ -92,14 +92,11 @@ pub(super) async fn check_running_agent(
 /// Reports an agent that does not respond. This is only a warning, because it may have been stopped
 /// on purpose.
 fn no_response_warning(reason: &io::Error) -> CheckResult {
-    CheckKind::Agent
-        .warning(format!(
-            "no response from the agent: {reason}; {NOT_CHECKED}"
-        ))
-        .with_hint(
-            "check that the agent is running (`systemctl status warren-agent`) and read its log \
+    CheckKind::Agent.warning(
+        format!("no response from the agent: {reason}; {NOT_CHECKED}"),
+        "check that the agent is running (`systemctl status warren-agent`) and read its log \
             (`journalctl -u warren-agent`)",
-        )
+    )
 }
 
 /// Derives checks for the agent, its peers and its targets, in that order.
@@ -111,16 +108,14 @@ pub(super) fn evaluate_responses(
     let Some(id) = samples.first_label(metrics::INFO, "id") else {
         let hint = "set --metrics to an address that no other process uses";
         let message = "the process at the metrics address is not a Warren agent";
-        return vec![CheckKind::Agent.warning(message).with_hint(hint)];
+        return vec![CheckKind::Agent.warning(message, hint)];
     };
     if id != agent_id.to_string() {
         let message = format!(
             "the metrics address is in use by a different agent ({id}, expected {agent_id})"
         );
         return vec![
-            CheckKind::Agent
-                .warning(message)
-                .with_hint("give each agent its own --metrics address"),
+            CheckKind::Agent.warning(message, "give each agent its own --metrics address"),
         ];
     }
     let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
@@ -174,7 +169,7 @@ fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
     Some(match kind.severity() {
         _ if kind == ConditionKind::NoQuorum => return None,
         Severity::Critical => CheckKind::Agent.failed(message, kind.advice()),
-        Severity::Warning => CheckKind::Agent.warning(message).with_hint(kind.advice()),
+        Severity::Warning => CheckKind::Agent.warning(message, kind.advice()),
         Severity::Info => CheckKind::Agent.passed(message).with_hint(kind.advice()),
     })
 }
@@ -207,7 +202,7 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
     };
     let check = if sent >= MIN_SEGMENTS && percent >= max_percent {
         let hint = "the link is faulty or congested; see docs/guides/slow-links.md";
-        CheckKind::Tunnel.warning(message).with_hint(hint)
+        CheckKind::Tunnel.warning(message, hint)
     } else {
         CheckKind::Tunnel.passed(message)
     };
@@ -238,9 +233,10 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
         return CheckKind::Peers.failed("no quorum", hint);
     }
     if suspect + down > 0.0 {
-        return CheckKind::Peers
-            .warning(message)
-            .with_hint("run `warren groups status` to see which agents are affected, and why");
+        return CheckKind::Peers.warning(
+            message,
+            "run `warren groups status` to see which agents are affected, and why",
+        );
     }
     CheckKind::Peers.passed(message)
 }
@@ -261,11 +257,10 @@ fn evaluate_resource(name: &str, up: f64, samples: MetricsText<'_>) -> Option<Ch
     );
     let check = match up {
         up if up >= 1.0 => CheckKind::Target.passed("health checks are passing"),
-        up if up > 0.0 => CheckKind::Target
-            .warning(format!(
-                "recent health checks or connections failed: {cause}"
-            ))
-            .with_hint(hint),
+        up if up > 0.0 => CheckKind::Target.warning(
+            format!("recent health checks or connections failed: {cause}"),
+            hint,
+        ),
         up if up <= 0.0 => {
             CheckKind::Target.failed(format!("health checks are failing: {cause}"), hint)
         }

@@ -76,11 +76,12 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
             };
             CheckKind::DataDir.failed(format!("{dir} is not writable: {error}"), hint)
         }
-        DataDirState::OwnedByOtherUser { owner, current_uid } => CheckKind::DataDir
-            .warning(format!(
+        DataDirState::OwnedByOtherUser { owner, current_uid } => CheckKind::DataDir.warning(
+            format!(
                 "{dir} is owned by UID {owner}, but `warren doctor` is running as UID {current_uid}"
-            ))
-            .with_hint("run this command as root or as the user that runs the agent"),
+            ),
+            "run this command as root or as the user that runs the agent",
+        ),
         DataDirState::Absent {
             can_create: Ok(()), ..
         } => CheckKind::DataDir.passed(format!(
@@ -119,7 +120,7 @@ pub(in crate::doctor) fn disk_space_check(used: u64, size: u64) -> CheckResult {
     let hint = "free up disk space; an agent with a full disk cannot store config changes";
     match disk.status {
         HealthState::Up => CheckKind::DiskSpace.passed(message),
-        HealthState::Suspect => CheckKind::DiskSpace.warning(message).with_hint(hint),
+        HealthState::Suspect => CheckKind::DiskSpace.warning(message, hint),
         HealthState::Down => CheckKind::DiskSpace.failed(message, hint),
     }
 }
@@ -154,7 +155,6 @@ pub(in crate::doctor) fn disk_latency_check(
         }
     };
     CheckKind::DiskLatency
-        .warning(message)
+        .warning(message, format!("{explanation}; {fix}"))
         .with_duration(median)
-        .with_hint(format!("{explanation}; {fix}"))
 }

@@ -49,7 +49,7 @@ pub(in crate::doctor) fn proxy_settings_check(
                 "these NO_PROXY entries are not supported and were ignored: {}",
                 ignored.join(", ")
             );
-            CheckKind::Proxy.warning(message).with_hint(hint)
+            CheckKind::Proxy.warning(message, hint)
         }
     }
 }
@@ -375,9 +375,10 @@ pub(in crate::doctor) fn clock_skew_check(
     if skew > MAX_CLOCK_SKEW {
         let direction = if ahead > behind { "ahead of" } else { "behind" };
         let message = format!("{} {direction} the gateway", format_duration(skew));
-        return CheckKind::Clock.warning(message).with_hint(format!(
-            "{hint}; clock skew affects certificate validation and log timestamps"
-        ));
+        return CheckKind::Clock.warning(
+            message,
+            format!("{hint}; clock skew affects certificate validation and log timestamps"),
+        );
     }
     let accuracy = skew.max(DATE_RESOLUTION);
     CheckKind::Clock.passed(format!(

@@ -130,7 +130,7 @@ pub(super) fn certificate_check(
         let hint = "start the agent, which renews the certificate; after the grace period (90 days by default), \
                     run `warren agents approve` or give the agent a new registration token";
         return match has_token {
-            true => CheckKind::Identity.warning(message).with_hint(hint),
+            true => CheckKind::Identity.warning(message, hint),
             false => CheckKind::Identity.failed(message, hint),
         };
     }
@@ -142,7 +142,7 @@ pub(super) fn certificate_check(
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     if remaining < lifetime / 4 {
         let hint = "the certificate should have been renewed by now; check that the agent is running and can reach a gateway";
-        return CheckKind::Identity.warning(message).with_hint(hint);
+        return CheckKind::Identity.warning(message, hint);
     }
     CheckKind::Identity.passed(message)
 }
