@@ -547,10 +547,7 @@ impl RegistrationToken {
     /// Returns the group that the text of a token is for, without verifying it. A ServiceAccount
     /// token names none.
     pub fn claimed_group(text: &str) -> Option<warren_core::id::GroupId> {
-        crate::identity::enroll::decode_claims(text)?["sub"]
-            .as_str()?
-            .parse()
-            .ok()
+        crate::identity::enroll::claimed_group(text)
     }
 
     /// Returns the token, reading its file if it was given as `@FILE`. The file is not read

@@ -275,7 +275,7 @@ fn not_enrolled(config: &AgentConfig, left: bool) -> EnrollmentState {
 fn read_token_claims(text: &str) -> TokenClaims {
     TokenClaims {
         group: enroll::claimed_group(text),
-        expiry: enroll::claimed_expiry(text),
+        expiry: enroll::decode_claims(text).and_then(|claims| claims["exp"].as_u64()),
     }
 }
 

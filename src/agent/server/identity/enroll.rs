@@ -174,11 +174,7 @@ pub(crate) fn claimed_group(token: &str) -> Option<GroupId> {
     decode_claims(token)?.get("sub")?.as_str()?.parse().ok()
 }
 
-/// Returns a token's expiry in seconds since the Unix epoch, without verifying the signature.
-pub(crate) fn claimed_expiry(token: &str) -> Option<u64> {
-    decode_claims(token)?.get("exp")?.as_u64()
-}
-
+/// Returns a token's claims, without verifying the signature.
 pub(crate) fn decode_claims(token: &str) -> Option<serde_json::Value> {
     let body = token.split('.').nth(1)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
@@ -214,26 +210,19 @@ pub(crate) async fn send_enroll_request(
     client.without_learned_urls().call_any_gateway(call).await
 }
 
-/// Returns the token's text, reading its file if necessary. An empty token is an error.
-pub(crate) fn read_token(token: &RegistrationToken) -> Result<String, EnrollError> {
+/// Returns the token's text, reading its file if necessary. An empty token is an error, and so
+/// is a user or caller token.
+pub(crate) fn read_registration_token(token: &RegistrationToken) -> Result<String, EnrollError> {
     let contents = token.read().map_err(|source| {
         let path = token.file().unwrap_or(std::path::Path::new("")).to_owned();
         EnrollError::TokenFile { path, source }
     })?;
     if contents.is_empty() {
         Err(EnrollError::NoToken)
-    } else {
-        Ok(contents)
-    }
-}
-
-/// Like [`read_token`], but rejects user and caller tokens.
-pub(crate) fn read_registration_token(token: &RegistrationToken) -> Result<String, EnrollError> {
-    let text = read_token(token)?;
-    if text.starts_with(warren_identity::bearer_secret::PREFIX) {
+    } else if contents.starts_with(warren_identity::bearer_secret::PREFIX) {
         Err(EnrollError::WrongTokenType)
     } else {
-        Ok(text)
+        Ok(contents)
     }
 }
 
@@ -287,9 +276,12 @@ mod tests {
     #[test]
     fn empty_or_unreadable_token_is_an_error() {
         let empty = RegistrationToken::from(" \n".to_owned());
-        assert!(matches!(read_token(&empty), Err(EnrollError::NoToken)));
+        assert!(matches!(
+            read_registration_token(&empty),
+            Err(EnrollError::NoToken)
+        ));
         let gone = RegistrationToken::from("@/nowhere/token".to_owned());
-        let error = read_token(&gone).unwrap_err().to_string();
+        let error = read_registration_token(&gone).unwrap_err().to_string();
         assert_eq!(error, "failed to read token file `/nowhere/token`");
     }
 }
