@@ -14,7 +14,7 @@
 //! disturbs a running agent. The health of peers and resources comes from the running agent's
 //! metrics.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, timeout};
@@ -159,11 +159,4 @@ enum StepTimeout {
     StepLimit {
         after: Duration,
     },
-}
-
-/// Converts `time` to seconds since the Unix epoch.
-fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
 }

@@ -34,8 +34,9 @@ use std::{
     fmt, fs, io,
     net::IpAddr,
     path::{Path, PathBuf},
+    str::FromStr,
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use parking_lot::Mutex;
@@ -53,6 +54,8 @@ use warren_identity::{
     owner_only_file::{self, KeyFileError},
     permissions, tls,
 };
+
+use crate::time::unix_ms;
 
 const LEFT_GROUP_FILE: &str = "left-group";
 const PENDING_APPROVAL_FILE: &str = "pending-approval";
@@ -205,11 +208,7 @@ impl DataDir {
 
     /// Returns the peer port that an earlier start chose.
     pub(crate) fn last_peer_port(&self) -> Option<u16> {
-        fs::read_to_string(self.path("peer.port"))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
+        self.read_line("peer.port")
     }
 
     pub(crate) fn store_peer_port(&self, port: u16) {
@@ -218,11 +217,7 @@ impl DataDir {
 
     /// Returns the peer address that was last advertised.
     pub(crate) fn last_peer_address(&self) -> Option<IpAddr> {
-        fs::read_to_string(self.path("peer.address"))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
+        self.read_line("peer.address")
     }
 
     pub(crate) fn store_peer_address(&self, address: IpAddr) -> Result<(), StoredIdentityError> {
@@ -234,12 +229,7 @@ impl DataDir {
     /// [`Self::save_instance`] succeeds.
     pub(crate) fn next_instance(&self, now: SystemTime, random: u64) -> AgentInstance {
         let last = self.last_instance();
-        let now_ms = now
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_millis();
-        let instance =
-            AgentInstance::after(last, u64::try_from(now_ms).unwrap_or_default(), random);
+        let instance = AgentInstance::after(last, unix_ms(now), random);
         warn_if_not_saved(self.save_instance(&instance));
         instance
     }
@@ -258,11 +248,7 @@ impl DataDir {
     }
 
     fn last_instance(&self) -> Option<AgentInstance> {
-        fs::read_to_string(self.path("boot-id"))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
+        self.read_line("boot-id")
     }
 
     /// Stores this process's place in the history of the directory, unless it is already stored.
@@ -399,6 +385,15 @@ impl DataDir {
                 source,
             },
         })
+    }
+
+    /// Returns the value that [`Self::write_line`] has stored, if the file is readable and valid.
+    fn read_line<T: FromStr>(&self, name: &str) -> Option<T> {
+        fs::read_to_string(self.path(name))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     }
 
     fn write_line(&self, name: &str, value: impl fmt::Display) -> Result<(), StoredIdentityError> {
@@ -541,7 +536,7 @@ impl AgentIdentity {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
+    use std::{os::unix::fs::PermissionsExt, time::UNIX_EPOCH};
 
     use warren_identity::{AgentCsr, CertificateAuthority};
 

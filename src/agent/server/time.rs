@@ -15,9 +15,12 @@ pub(crate) fn serialize_rfc3339<S: Serializer>(ms: &u64, serializer: S) -> Resul
 
 /// Returns the current time in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    unix_ms(SystemTime::now())
+}
+
+/// Converts `time` to milliseconds since the Unix epoch. An earlier time becomes 0.
+pub(crate) fn unix_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 

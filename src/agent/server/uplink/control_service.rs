@@ -3,7 +3,7 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use tokio::{
@@ -47,7 +47,7 @@ use crate::{
         RemoteReports,
         probes::{HealthReport, Prober, busy_targets_from_proto},
     },
-    time::now_ms,
+    time::{now_ms, unix_ms},
     update::Updates,
     uplink::{gateway_list::GatewayList, tunnel_verified_flag::TunnelVerification},
 };
@@ -124,9 +124,8 @@ impl ControlContext {
     }
 
     fn self_report(&self) -> v1::SelfReport {
-        let expires = self.identity.validity().ok();
-        let expires =
-            expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
+        let validity = self.identity.validity();
+        let expires_ms = validity.map_or(0, |validity| unix_ms(validity.not_after));
         let site_key = self
             .config
             .borrow()
@@ -138,7 +137,7 @@ impl ControlContext {
             resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
             sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
             uptime_s: self.started_at.elapsed().as_secs(),
-            certificate_expires_s: expires.unwrap_or_default().as_secs(),
+            certificate_expires_s: expires_ms / 1_000,
             site_key: site_key.unwrap_or_default(),
             tcp_stats: convert::tcp_stats_to_proto(self.tunnels.sample_tcp_stats()),
             platform: warren_core::release::own_platform(),

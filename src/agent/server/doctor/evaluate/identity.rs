@@ -7,11 +7,9 @@ use warren_identity::Validity;
 
 use super::format_duration;
 use crate::{
-    doctor::{
-        check_result::{CheckKind, CheckResult},
-        unix_seconds,
-    },
+    doctor::check_result::{CheckKind, CheckResult},
     identity::{enroll::EnrollError, enrollment_client::error_chain},
+    time::unix_ms,
 };
 
 /// The enrollment state found in the data directory.
@@ -169,7 +167,10 @@ fn token_check(
             hint,
         );
     };
-    match token.expiry.map(|end| end.checked_sub(unix_seconds(now))) {
+    match token
+        .expiry
+        .map(|end| end.checked_sub(unix_ms(now) / 1_000))
+    {
         Some(None | Some(0)) => {
             let message = format!(
                 "{state}; the registration token for {group} has expired according to this host's clock"

@@ -3,7 +3,7 @@
 //! The negotiation uses a `HEAD` request, so that the caller's request and its body are sent only
 //! once.
 
-use std::{fmt, sync::Arc, time::SystemTime};
+use std::{fmt, sync::Arc};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::{
@@ -16,6 +16,7 @@ use warren_protocols::ntlm::{self, NtlmError, NtlmLogin};
 use zeroize::Zeroizing;
 
 use super::{UpstreamConnection, full_body};
+use crate::time::now_ms;
 
 /// The authentication schemes to try. IIS may offer only `Negotiate`, which also accepts NTLM
 /// messages.
@@ -85,10 +86,7 @@ pub(super) async fn log_in(
             host: &account.host,
             channel_binding: connection.tls_info().channel_binding.as_deref(),
         };
-        let now = SystemTime::now()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default();
-        let time = (now.as_secs() + FILETIME_EPOCH_OFFSET_S) * 10_000_000;
+        let time = (now_ms() / 1_000 + FILETIME_EPOCH_OFFSET_S) * 10_000_000;
         let proof = ntlm::authenticate_message(login, &challenge, rand::random(), time)?;
         let mut value =
             HeaderValue::from_str(&format!("{scheme} {}", BASE64_STANDARD.encode(proof)))?;
