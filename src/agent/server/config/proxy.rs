@@ -4,7 +4,9 @@
 use std::{fmt, path::PathBuf, sync::Arc};
 
 use warren_core::{
-    config_section, net::destination::DestinationPattern, settings::config_reader::SectionReader,
+    config_section,
+    net::destination::{DestinationPattern, Target},
+    settings::config_reader::SectionReader,
 };
 use warren_identity::TrustStore;
 use warren_net::{
@@ -103,17 +105,19 @@ impl ProxySettings {
 
     /// Returns the host and port to dial for `gateway`: the proxy's, or the gateway's own.
     pub(crate) fn first_hop<'a>(&'a self, gateway: &'a GatewayUrl) -> (&'a str, u16) {
-        match self.proxy_for(gateway) {
+        match self.proxy_for(gateway.target()) {
             Some(proxy) => (proxy.address().host(), proxy.address().port()),
             None => (gateway.host(), gateway.port()),
         }
     }
 
     /// Returns the proxy to use for `gateway`, if any.
-    pub(crate) fn proxy_for(&self, gateway: &GatewayUrl) -> Option<&Proxy> {
+    pub(crate) fn proxy_for(&self, gateway: &Target) -> Option<&Proxy> {
+        let bypasses =
+            |pattern: &DestinationPattern| pattern.matches(gateway.host(), None, gateway.port());
         self.proxy
             .as_ref()
-            .filter(|_| !self.bypasses_proxy(gateway))
+            .filter(|_| !self.no_proxy.iter().any(bypasses))
     }
 
     /// Logs how each gateway is reached.
@@ -124,28 +128,13 @@ impl ProxySettings {
         }
         for gateway in gateways {
             match &self.proxy {
-                Some(proxy) if !self.bypasses_proxy(gateway) => {
+                Some(proxy) if self.proxy_for(gateway.target()).is_some() => {
                     tracing::info!(%gateway, %proxy, source, "connecting to gateway through proxy");
                 }
                 Some(_) => tracing::info!(%gateway, source, "bypassing proxy for gateway"),
                 None => tracing::info!(%gateway, source, "using direct connection to gateway"),
             }
         }
-    }
-
-    /// Returns whether connections to this host and port go through the proxy.
-    pub(crate) fn is_proxied(&self, host: &str, port: u16) -> bool {
-        self.proxy.is_some() && !self.is_in_bypass_list(host, port)
-    }
-
-    fn bypasses_proxy(&self, gateway: &GatewayUrl) -> bool {
-        self.is_in_bypass_list(gateway.host(), gateway.port())
-    }
-
-    fn is_in_bypass_list(&self, host: &str, port: u16) -> bool {
-        self.no_proxy
-            .iter()
-            .any(|pattern| pattern.matches(host, None, port))
     }
 
     /// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then

@@ -51,7 +51,7 @@ pub(super) async fn check_gateway(
         .socket()
         .peer_addr()
         .ok()
-        .filter(|_| config.proxy.proxy_for(gateway).is_none());
+        .filter(|_| config.proxy.proxy_for(gateway.target()).is_none());
     let stream = checker.check_tls(socket).await;
     let has_tls = stream.is_some();
     if let Some(stream) = stream {
@@ -101,7 +101,7 @@ impl GatewayChecker<'_, '_> {
 
     fn check_proxy_settings(&mut self) {
         let settings = &self.config.proxy;
-        let proxy = settings.proxy_for(self.gateway);
+        let proxy = settings.proxy_for(self.gateway.target());
         let source = settings.source.as_deref();
         self.record(evaluate::proxy_settings_check(
             proxy,
@@ -114,7 +114,7 @@ impl GatewayChecker<'_, '_> {
         let config = self.config;
         let (host, port) = config.proxy.first_hop(self.gateway);
         self.check_dns(host, port).await?;
-        let proxy = config.proxy.proxy_for(self.gateway);
+        let proxy = config.proxy.proxy_for(self.gateway.target());
         let Timed { result, elapsed } = self
             .run_step(CheckKind::Tcp, BACKSTOP_TIMEOUT, Direct.connect(host, port))
             .await?;

@@ -236,7 +236,7 @@ async fn channel(
 ) -> Result<Channel, tonic::transport::Error> {
     // Use http://, because tonic would add its own TLS layer for https://. The URL only sets
     // `:authority`.
-    let authority = format!("http://{}:{}", bracket_ipv6(gateway.host()), gateway.port());
+    let authority = format!("http://{}", gateway.target());
     let mut stream = Some(TokioIo::new(stream));
     let connector = service_fn(move |_| {
         future::ready(
@@ -326,14 +326,6 @@ fn describe_status(status: &Status) -> String {
         Some(cause) if cause.contains(message) => cause,
         Some(cause) => format!("{message}: {cause}"),
         None => message.to_owned(),
-    }
-}
-
-fn bracket_ipv6(host: &str) -> String {
-    if host.contains(':') {
-        format!("[{host}]")
-    } else {
-        host.to_owned()
     }
 }
 

@@ -83,7 +83,7 @@ impl AddressDetector {
                 continue;
             };
             let sources: Vec<_> = first_hops.into_iter().filter_map(source_ip_to).collect();
-            let is_proxied = self.proxy.proxy_for(gateway).is_some();
+            let is_proxied = self.proxy.proxy_for(gateway.target()).is_some();
             if let Some(chosen) = choose_ip(self.bound.ip(), sources, is_proxied, other_local_ips) {
                 return Some(chosen);
             }

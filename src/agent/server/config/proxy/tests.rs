@@ -144,7 +144,12 @@ fn no_proxy_follows_common_conventions() {
         ("", [false, false]),
     ] {
         let config = load("", proxy_env_overrides("env:3", list)).unwrap();
-        let found = [0, 1].map(|index| config.proxy.bypasses_proxy(&config.gateways[index]));
+        let found = [0, 1].map(|index| {
+            config
+                .proxy
+                .proxy_for(config.gateways[index].target())
+                .is_none()
+        });
         assert_eq!(found, bypasses, "{list}");
     }
 }

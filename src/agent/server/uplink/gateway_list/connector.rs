@@ -57,7 +57,7 @@ impl GatewayConnector {
             source,
         };
         let target = Target::new(host, port).map_err(|error| failed(io::Error::other(error)))?;
-        if self.proxy.is_proxied(host, port) {
+        if self.proxy.proxy_for(&target).is_some() {
             // The proxy resolves host names.
             if !self.is_allowed(&target, host.parse().ok()).await {
                 return Err(failed(denied_error()));
