@@ -14,7 +14,6 @@ use warren_core::{
     status::{ConditionKind, ConditionSet},
     trace::Tracer,
 };
-use warren_group::Group;
 use warren_net::{
     conditions::ProcessConditions,
     drain::serve_until_replaceable,
@@ -38,7 +37,7 @@ use crate::{
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
     targets::probes::HealthChecker,
     update::UpdateTask,
-    uplink::{ConnectedTunnels, Uplink, UplinkStatus},
+    uplink::{Uplink, UplinkStatus},
 };
 use log_buffer::LogBuffer;
 use status::{AgentInfo, StatusReader};
@@ -70,14 +69,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,
-    info: AgentInfo,
-    group: Group,
     reloadable_config: watch::Sender<Arc<ReloadableConfig>>,
-    sessions: SessionHandler,
-    tunnels: ConnectedTunnels,
     decommission: Decommission,
-    uplink_status: watch::Receiver<UplinkStatus>,
-    conditions: ProcessConditions,
     status_reader: StatusReader,
     audit_log: AuditLog,
     handover: AgentHandover,
@@ -157,13 +150,13 @@ impl Agent {
 
     /// Returns the agent's identity and peer address.
     pub fn info(&self) -> &AgentInfo {
-        &self.info
+        &self.status_reader.info
     }
 
     /// Resolves once a tunnel is verified and the agent is a member of its group.
     pub fn wait_until_ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
-        let info = self.info.clone();
-        let mut conditions = self.conditions.subscribe();
+        let info = self.info().clone();
+        let mut conditions = self.handover.conditions.subscribe();
         let is_ready = |now: &ConditionSet| {
             !now.contains(ConditionKind::NotJoined) && !now.contains(ConditionKind::NoTunnel)
         };
@@ -183,12 +176,7 @@ impl Agent {
 
     /// Subscribes to the state of the agent's tunnels.
     pub fn watch_uplink(&self) -> watch::Receiver<UplinkStatus> {
-        self.uplink_status.clone()
-    }
-
-    /// Subscribes to the agent's conditions, as reported at `/readyz`.
-    pub fn watch_conditions(&self) -> watch::Receiver<ConditionSet> {
-        self.conditions.subscribe()
+        self.handover.uplink.clone()
     }
 
     /// Returns a handle that reads the data for the agent's local status page.
@@ -227,19 +215,21 @@ impl Agent {
     ) {
         let Self {
             config,
-            info,
-            group,
             reloadable_config,
-            sessions,
-            tunnels,
             decommission,
-            uplink_status,
-            conditions,
-            status_reader: _,
+            status_reader,
             audit_log,
             handover,
             background,
         } = self;
+        let AgentHandover {
+            group,
+            sessions,
+            tunnels,
+            uplink,
+            conditions,
+            ..
+        } = &handover;
         // Each of these ends earlier than the one before: at the exit, at a handover, and when a
         // drain starts.
         let serving = CancellationToken::new();
@@ -314,7 +304,7 @@ impl Agent {
         if has_handed_over {
             owning.cancel();
             tokio::select! {
-                () = linger(&sessions) => {}
+                () = linger(sessions) => {}
                 () = drain.cancelled() => {}
                 () = stop.cancelled() => {}
             }
@@ -330,7 +320,7 @@ impl Agent {
         let has_successor = || async {
             has_handed_over || {
                 let peers = group.announce_shutdown().await;
-                current_view(&group).can_hand_over_to(&peers)
+                current_view(group).can_hand_over_to(&peers)
             }
         };
         let is_idle = || *sessions.watch_open_count().borrow() == 0;
@@ -339,7 +329,7 @@ impl Agent {
                 return std::future::pending().await;
             };
             Box::pin(wait_until_drain_blocks_service(kubernetes, || {
-                current_view(&group)
+                current_view(group)
             }))
             .await;
         };
@@ -393,7 +383,7 @@ impl Agent {
         }
         // Leave first, because the tunnels may carry the only path to the peers.
         if let Some(reason) = leave_reason {
-            let is_revoked = uplink_status.borrow().revoked;
+            let is_revoked = uplink.borrow().revoked;
             stop.run_until_cancelled(Box::pin(decommission.run(reason, is_revoked)))
                 .await;
         }
@@ -408,7 +398,7 @@ impl Agent {
         if timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
             tracing::warn!("timed out waiting for background tasks to stop");
         }
-        tracing::info!(agent = %info.id, "agent stopped");
+        tracing::info!(agent = %status_reader.info.id, "agent stopped");
     }
 }
 

@@ -360,7 +360,7 @@ pub(super) async fn build(
         agent_id: info.id,
     };
     let status_reader = StatusReader {
-        info: info.clone(),
+        info,
         gateways,
         view: group.watch_view(),
         config: live.subscribe(),
@@ -378,8 +378,8 @@ pub(super) async fn build(
         }),
         group: group.clone(),
         identity: identity.clone(),
-        sessions: sessions.clone(),
-        tunnels: tunnels.clone(),
+        sessions,
+        tunnels,
         uplink: uplink_status.clone(),
         conditions: conditions.clone(),
         pause_files: pause.files_lock.clone(),
@@ -388,9 +388,9 @@ pub(super) async fn build(
     };
     let background = BackgroundTasks {
         condition_task: ConditionTask::new(
-            conditions.clone(),
+            conditions,
             group.watch_view(),
-            uplink_status.clone(),
+            uplink_status,
             uplink.watch_gateway_outage(),
             expected_agents,
         ),
@@ -413,14 +413,8 @@ pub(super) async fn build(
 
     Ok(Agent {
         config,
-        info,
-        group,
         reloadable_config: live,
-        sessions,
-        tunnels,
         decommission,
-        uplink_status,
-        conditions,
         status_reader,
         audit_log,
         handover,

@@ -61,7 +61,7 @@ async fn start_agent(overrides: ConfigOverrides) -> RunningAgent {
     let stop = CancellationToken::new();
     let (reload, reloads) = mpsc::channel(1);
     let ready = agent.wait_until_ready();
-    let readiness = agent.watch_conditions();
+    let readiness = agent.handover.conditions.subscribe();
     let task = tokio::spawn(agent.run(drain.clone(), stop.clone(), reloads));
     let ready = timeout(TEST_TIMEOUT, ready).await.unwrap();
     RunningAgent {
