@@ -15,7 +15,7 @@ use warren_core::{
     id::{GroupId, Name},
     secret_policy::{SecretPolicy, sealed_secret_format::SealedSecret},
 };
-use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
+use warren_identity::{SiteKey, SiteKeyError};
 
 use crate::{
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
@@ -59,7 +59,7 @@ pub struct SecretStore {
     cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
     /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much
     /// as 100 cache lookups.
-    decrypted: Arc<Mutex<BTreeMap<Name, DecryptedSecret>>>,
+    decrypted: Arc<Mutex<BTreeMap<Name, Secret>>>,
     observer: SecretObserver,
     pub vault_client: VaultClient,
 }
@@ -69,15 +69,6 @@ pub struct SecretStore {
 pub struct SealedSecrets {
     pub group: GroupId,
     pub view: watch::Receiver<Arc<GroupView>>,
-}
-
-/// A cached, decrypted sealed secret.
-#[derive(Clone)]
-struct DecryptedSecret {
-    sealed: Arc<StoredSecret>,
-    /// The site key that decrypted it.
-    key: SitePublicKey,
-    secret: Secret,
 }
 
 impl SealedSecrets {
@@ -91,24 +82,19 @@ impl SealedSecrets {
         name: &Name,
         sealed: Arc<StoredSecret>,
         key: &SiteKey,
-    ) -> Result<DecryptedSecret, SecretError> {
+    ) -> Result<Secret, SecretError> {
         let decrypted = key.open(&format!("{}/{name}", self.group), &sealed.text);
         let decrypted = decrypted.map_err(|source| SecretError::Decrypt {
             name: name.clone(),
             source,
         })?;
-        let origin = Some((sealed.clone(), key.public().clone()));
-        let secret = Secret::new(
+        let origin = Some((sealed, key.public().clone()));
+        Ok(Secret::new(
             name.clone(),
             decrypted.value.into(),
             decrypted.policy,
             origin,
-        );
-        Ok(DecryptedSecret {
-            sealed,
-            key: key.public().clone(),
-            secret,
-        })
+        ))
     }
 }
 
@@ -168,7 +154,7 @@ impl SecretStore {
                 policy,
                 None,
             ),
-            None => self.get_sealed(name)?.secret,
+            None => self.get_sealed(name)?,
         };
         Ok(secret.with_observer(self.observer.clone()))
     }
@@ -249,7 +235,7 @@ impl SecretStore {
         }
     }
 
-    fn get_sealed(&self, name: &Name) -> Result<DecryptedSecret, SecretError> {
+    fn get_sealed(&self, name: &Name) -> Result<Secret, SecretError> {
         let sealed = self.sealed.get(name)?;
         let key = (self.config)()
             .site_key
@@ -258,7 +244,7 @@ impl SecretStore {
         let mut cache = self.decrypted.lock();
         if let Some(decrypted) = cache
             .get(name)
-            .filter(|entry| entry.sealed == sealed && entry.key == *key.public())
+            .filter(|cached| cached.is_decrypted_from(&sealed, key.public()))
         {
             return Ok(decrypted.clone());
         }

@@ -125,6 +125,15 @@ impl Secret {
         Self { observer, ..self }
     }
 
+    /// Returns whether this is the result of decrypting `stored` with `key`.
+    pub(crate) fn is_decrypted_from(
+        &self,
+        stored: &Arc<StoredSecret>,
+        key: &SitePublicKey,
+    ) -> bool {
+        matches!(&self.sealed, Some((own, own_key)) if own == stored && own_key == key)
+    }
+
     /// Returns the secret's bytes if its policy allows `purpose` on `channel`.
     ///
     /// # Errors
