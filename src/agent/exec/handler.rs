@@ -235,26 +235,17 @@ async fn handle_mcp(
         mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
         mcp::McpAction::CallTool(tool) => tool,
     };
-    let Some((name, command)) = tool
-        .name
-        .parse::<Name>()
-        .ok()
-        .and_then(|name| commands.get_key_value(&name))
-    else {
-        return error_response(StatusCode::BAD_REQUEST, "unknown tool");
-    };
     let cancel_key = request.cancel_key(&tool.id);
     let progress_token = tool.progress_token.clone();
     let is_streamed = request.accepts_events && (cancel_key.is_some() || progress_token.is_some());
     let executor = executor.clone();
     let set = set.clone();
-    let name = name.clone();
-    let command = command.clone();
+    let command = commands[&tool.name].clone();
     let mut call = Box::pin(async move {
         let call = Call {
             executor: &executor,
             set: &set,
-            name: &name,
+            name: &tool.name,
             command: &command,
             values: mcp::tool_arguments(&request.text),
             caller: &request.caller,

@@ -46,7 +46,8 @@ pub(crate) enum McpAction {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ToolCall {
     pub(crate) id: Value,
-    pub(crate) name: String,
+    /// The name of a command in the set.
+    pub(crate) name: Name,
     /// Set if the client wants progress notifications.
     pub(crate) progress_token: Option<Value>,
 }
@@ -95,18 +96,15 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
             json!({ "tools": tools, "resultType": "complete", "ttlMs": TOOL_LIST_TTL_MS, "cacheScope": "private" })
         }
         "tools/call" => {
-            let name = parameters["name"].as_str().unwrap_or_default().to_owned();
+            let name = parameters["name"].as_str().unwrap_or_default();
             let progress_token = parameters["_meta"].get("progressToken").cloned();
-            return match name
-                .parse::<Name>()
-                .is_ok_and(|name| commands.contains_key(&name))
-            {
-                true => McpAction::CallTool(ToolCall {
+            return match name.parse() {
+                Ok(name) if commands.contains_key(&name) => McpAction::CallTool(ToolCall {
                     id,
                     name,
                     progress_token,
                 }),
-                false => McpAction::Respond(error_response(
+                _ => McpAction::Respond(error_response(
                     &id,
                     -32602,
                     &format!("unknown tool `{name}`"),
