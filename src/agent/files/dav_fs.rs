@@ -44,7 +44,7 @@ impl FolderFs {
         let file = File::from_std(file);
         let meter = self.upload_meter();
         let locks = self.locks.clone();
-        let checksums = ChecksumVerifier::new(&self.upload_checksums);
+        let checksums = self.upload_checksums.clone();
         let upload_error = self.upload_error.clone();
         Box::new(OpenFile {
             file,

@@ -68,7 +68,7 @@ use locks::{LOCK_DIR, RequestLocks, WriteKind};
 use overwrite::OverwriteError;
 pub use protected_path_check::{OverlapError, ProtectedPath};
 use temp_file::{TempFile, permissions_without_setuid, sync_parent_dir};
-use upload_checksum::{ChecksumVerifier, DeclaredChecksum};
+use upload_checksum::ChecksumVerifier;
 use write_limits::UploadMeter;
 pub use write_limits::WriteLimits;
 
@@ -333,7 +333,7 @@ struct FolderFs {
     locks: RequestLocks,
     /// The modification time that a WebDAV `PUT` asks for.
     upload_mtime: Option<SystemTime>,
-    upload_checksums: Vec<DeclaredChecksum>,
+    upload_checksums: ChecksumVerifier,
     /// Why a WebDAV `PUT` was refused. dav-server passes on only a status.
     upload_error: Arc<OnceLock<UploadError>>,
     /// The directory listing that has been read in advance for a `PROPFIND`.
@@ -375,7 +375,7 @@ impl FolderConfig {
             shared,
             locks,
             upload_mtime: None,
-            upload_checksums: Vec::new(),
+            upload_checksums: ChecksumVerifier::default(),
             upload_error: Arc::default(),
             listing: None,
         };

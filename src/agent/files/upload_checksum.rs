@@ -6,30 +6,29 @@ use hyper::HeaderMap;
 
 use super::{UploadError, s3::ChecksumHasher};
 
-/// A checksum that the client has declared.
-#[derive(Debug, Clone)]
-pub(crate) struct DeclaredChecksum {
+/// Computes the checksums that a client has declared, as its upload arrives.
+#[derive(Clone, Default)]
+pub(crate) struct ChecksumVerifier(Vec<DeclaredChecksum>);
+
+#[derive(Clone)]
+struct DeclaredChecksum {
     header: &'static str,
-    /// The S3 header for the same algorithm.
-    algorithm: &'static str,
+    hasher: ChecksumHasher,
     /// In base64.
     digest: String,
 }
 
-/// Computes the checksums of an upload as it arrives.
-pub(crate) struct ChecksumVerifier(Vec<(DeclaredChecksum, ChecksumHasher)>);
-
-impl DeclaredChecksum {
+impl ChecksumVerifier {
     /// Reads at most one checksum from each header. Like ownCloud, it ignores an unknown algorithm.
-    pub(crate) fn from_headers(headers: &HeaderMap) -> Vec<Self> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let text = |name| {
             headers
                 .get(name)
                 .map(|value| value.to_str().unwrap_or_default().trim())
         };
-        let md5 = text("content-md5").map(|digest| Self {
+        let md5 = text("content-md5").map(|digest| DeclaredChecksum {
             header: "Content-MD5",
-            algorithm: "content-md5",
+            hasher: ChecksumHasher::Md5(Default::default()),
             digest: digest.to_owned(),
         });
         let owncloud = text("oc-checksum")
@@ -44,36 +43,24 @@ impl DeclaredChecksum {
                     _ => return None,
                 };
                 let digest = BASE64_STANDARD.encode(hex::decode(digits).unwrap_or_default());
-                Some(Self {
+                Some(DeclaredChecksum {
                     header: "OC-Checksum",
-                    algorithm,
+                    hasher: ChecksumHasher::for_header(algorithm)?,
                     digest,
                 })
             });
-        md5.into_iter().chain(owncloud).collect()
-    }
-}
-
-impl ChecksumVerifier {
-    pub(crate) fn new(declared: &[DeclaredChecksum]) -> Self {
-        let start = |checksum: &DeclaredChecksum| {
-            Some((
-                checksum.clone(),
-                ChecksumHasher::for_header(checksum.algorithm)?,
-            ))
-        };
-        Self(declared.iter().filter_map(start).collect())
+        Self(md5.into_iter().chain(owncloud).collect())
     }
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.0
             .iter_mut()
-            .for_each(|(_, hasher)| hasher.update(bytes));
+            .for_each(|declared| declared.hasher.update(bytes));
     }
 
     pub(crate) fn finish(&mut self) -> Result<(), UploadError> {
-        for (declared, hasher) in self.0.drain(..) {
-            if hasher.finish() != declared.digest {
+        for declared in self.0.drain(..) {
+            if declared.hasher.finish() != declared.digest {
                 return Err(UploadError::ChecksumMismatch(declared.header));
             }
         }

@@ -18,7 +18,7 @@ use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
-    DeclaredChecksum, FolderFs, FolderHandler, FolderResponse, PropfindListing, RequestLocks,
+    ChecksumVerifier, FolderFs, FolderHandler, FolderResponse, PropfindListing, RequestLocks,
     UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
     dav_fs::LISTING_BATCH_SIZE,
@@ -70,7 +70,7 @@ pub(crate) async fn handle_request(
         );
     }
     files.upload_mtime = upload_mtime;
-    files.upload_checksums = DeclaredChecksum::from_headers(request.headers());
+    files.upload_checksums = ChecksumVerifier::from_headers(request.headers());
     // dav-server would report an unreadable directory as empty.
     if let Some(path) = listed_path(&request) {
         match files.list_dir(&path).await {

@@ -40,6 +40,7 @@ struct Checksum {
     expected: Option<String>,
 }
 
+#[derive(Clone)]
 pub(crate) enum ChecksumHasher {
     Crc32(crc::Digest<'static, u32, Table<16>>),
     Crc64(crc::Digest<'static, u64, Table<16>>),
