@@ -28,7 +28,7 @@ use tokio::{
 use super::{
     ChecksumVerifier, FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX,
     TempFile, UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata,
-    is_reserved_temp_name, modified_time, remove_temp_if_abandoned, to_fs_error,
+    ignore_not_found, is_reserved_temp_name, modified_time, remove_temp_if_abandoned, to_fs_error,
 };
 
 /// The number of entries in a listing whose properties are read, and that are sent, at a time.
@@ -305,12 +305,7 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
                 inner.remove_file(&name)
             }
         });
-        if removed
-            .as_ref()
-            .is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
-        {
-            return removed;
-        }
+        ignore_not_found(removed)?;
     }
     // Windows cannot remove an open directory.
     drop(inner);
@@ -422,14 +417,12 @@ impl ListedEntry {
         if is_reserved_temp_name(name.as_encoded_bytes()) {
             return Ok(None);
         }
-        match entry.metadata() {
-            Ok(info) if info.is_dir() || info.is_file() => Ok(Some(Self {
-                name,
-                info: FileInfo::from_metadata(&info),
-            })),
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(None),
-        }
+        let info = ignore_not_found(entry.metadata())?;
+        let info = info.filter(|info| info.is_dir() || info.is_file());
+        Ok(info.map(|info| Self {
+            name,
+            info: FileInfo::from_metadata(&info),
+        }))
     }
 }
 

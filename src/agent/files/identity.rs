@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use warren_core::{group::state::FolderIdentity, id::Name, message_formatting::error_chain};
 use warren_identity::owner_only_file::write_private;
 
-use super::{FolderConfig, OpenFolderError, TempFile, is_reserved_temp_name};
+use super::{FolderConfig, OpenFolderError, TempFile, ignore_not_found, is_reserved_temp_name};
 
 mod location;
 #[cfg(test)]
@@ -267,11 +267,4 @@ fn short_digest(text: &str) -> u64 {
 
 fn record_name(folder: &Name) -> String {
     format!("{RECORD_FILE_PREFIX}{folder}")
-}
-
-fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -554,6 +554,13 @@ fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     }
 }
 
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 fn to_fs_error(error: io::Error) -> FsError {
     use io::ErrorKind as K;
     match error.kind() {

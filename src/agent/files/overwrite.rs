@@ -13,7 +13,7 @@ use std::{
 use cap_std::fs::{Dir, Metadata};
 use thiserror::Error;
 
-use super::{is_reserved_temp_name, permissions_without_setuid};
+use super::{ignore_not_found, is_reserved_temp_name, permissions_without_setuid};
 
 #[cfg(test)]
 #[cfg(target_os = "linux")]
@@ -58,12 +58,11 @@ pub(crate) fn find_writable_file(
     dir: &Dir,
     path: &Path,
 ) -> io::Result<Option<(PathBuf, Metadata)>> {
-    let path = match dir.symlink_metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
+    let path = match ignore_not_found(dir.symlink_metadata(path))? {
+        None => return Ok(None),
         // `canonicalize` fails if a link leaves the folder. Later calls resolve the result within
         // it again.
-        Ok(entry) if entry.is_symlink() => dir
+        Some(entry) if entry.is_symlink() => dir
             .canonicalize(path)
             .ok()
             .filter(|target| {
@@ -72,11 +71,10 @@ pub(crate) fn find_writable_file(
                     .any(|name| is_reserved_temp_name(name.as_encoded_bytes()))
             })
             .ok_or(OverwriteError::InvalidLink)?,
-        Ok(_) => path.to_owned(),
+        Some(_) => path.to_owned(),
     };
-    let metadata = match dir.metadata(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        metadata => metadata?,
+    let Some(metadata) = ignore_not_found(dir.metadata(&path))? else {
+        return Ok(None);
     };
     if metadata.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
@@ -220,9 +218,8 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
                 .custom_flags(flags),
         )
     };
-    let old = match open(false).or_else(|_| open(true)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        old => old?,
+    let Some(old) = ignore_not_found(open(false).or_else(|_| open(true)))? else {
+        return Ok(Vec::new());
     };
     let mut names = vec![0; MAX_SIZE];
     let mut value = vec![0; MAX_SIZE];
