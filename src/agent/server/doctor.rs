@@ -56,16 +56,6 @@ pub struct DoctorOptions {
     pub test_throughput: bool,
 }
 
-impl DoctorOptions {
-    /// Returns the options for a run without a throughput test.
-    pub const fn with_timeout(total_timeout: Duration) -> Self {
-        Self {
-            total_timeout,
-            test_throughput: false,
-        }
-    }
-}
-
 /// Runs all checks in order, and passes each result to `on_check` as it completes.
 ///
 /// Besides the total timeout, each step has its own: 15 s through a proxy, and 5 s otherwise.

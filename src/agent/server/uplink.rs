@@ -11,10 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
-use tokio_util::{
-    sync::CancellationToken,
-    task::{AbortOnDropHandle, TaskTracker},
-};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_core::{
     group::instance::AgentInstance,
     message_formatting,
@@ -159,7 +156,6 @@ pub(crate) struct Uplink {
     context: TunnelContext,
     machine: uplink::Uplink<GatewayUrl>,
     tunnels: ConnectedTunnels,
-    tasks: TaskTracker,
     refusal: Option<ConditionKind>,
     is_displaced: bool,
     status: watch::Sender<UplinkStatus>,
@@ -185,7 +181,6 @@ impl Uplink {
             context,
             machine,
             tunnels: tunnels.clone(),
-            tasks: TaskTracker::new(),
             refusal: None,
             is_displaced: false,
             status,
@@ -246,7 +241,7 @@ impl Uplink {
                     tunnels: self.tunnels.clone(),
                     events: self.events.0.clone(),
                 };
-                self.tasks.spawn(tunnel.run());
+                tokio::spawn(tunnel.run());
             }
             UplinkCommand::Release { slot, epoch } => {
                 tracing::info!(

@@ -219,12 +219,6 @@ impl VaultToken {
     }
 }
 
-impl std::fmt::Debug for TokenManager {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TokenManager").finish_non_exhaustive()
-    }
-}
-
 async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, VaultLoginError> {
     let credential = read_credential(config).await?;
     let credential = credential.as_ref().map(|text| text.as_str());

@@ -312,7 +312,10 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     );
     let report = crate::doctor::run_doctor(
         &config,
-        crate::doctor::DoctorOptions::with_timeout(TEST_TIMEOUT),
+        crate::doctor::DoctorOptions {
+            total_timeout: TEST_TIMEOUT,
+            test_throughput: false,
+        },
         &mut |_| (),
     )
     .await;

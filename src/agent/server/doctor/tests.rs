@@ -52,7 +52,10 @@ async fn run_and_validate(config: &AgentConfig) -> DoctorReport {
     let mut reported = Vec::new();
     let report = run_doctor(
         config,
-        DoctorOptions::with_timeout(TEST_TIMEOUT),
+        DoctorOptions {
+            total_timeout: TEST_TIMEOUT,
+            test_throughput: false,
+        },
         &mut |check| reported.push(check.clone()),
     )
     .await;
@@ -265,7 +268,10 @@ async fn unresponsive_gateway_hits_overall_timeout() {
     let mut on_check = |_: &CheckResult| {};
     let mut doctor = run_doctor(
         &config,
-        DoctorOptions::with_timeout(total_timeout),
+        DoctorOptions {
+            total_timeout,
+            test_throughput: false,
+        },
         &mut on_check,
     );
     let client_hello = async {

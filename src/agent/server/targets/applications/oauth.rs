@@ -56,6 +56,7 @@ type TokenKey = (Name, String);
 /// The cached token of one OAuth account. The mutex is held while a new token is fetched.
 pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
 
+#[derive(Debug)]
 pub(super) struct CachedToken {
     /// The token, or the endpoint's rejection.
     pub(super) result: Result<Secret, OAuthTokenError>,
@@ -67,12 +68,6 @@ pub(super) struct CachedToken {
     pub(super) accepted: Option<Secret>,
     fetched_at: Instant,
     expires_at: Instant,
-}
-
-impl std::fmt::Debug for CachedToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("CachedToken(…)")
-    }
 }
 
 /// The relevant fields of a token response (RFC 6749, sections 5.1 and 5.2).
