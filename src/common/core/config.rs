@@ -4,14 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use crate::{
-    bandwidth::BandwidthLimit,
-    id::Name,
-    net::destination::EgressRules,
-    settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
-};
+use crate::{bandwidth::BandwidthLimit, id::Name, net::destination::EgressRules};
 
 mod agent_selector;
 mod application_check;
@@ -51,7 +45,6 @@ pub use resource::{Compression, MAX_RESUME_TIMEOUT, Resource, ResourceSpec};
 pub use resource_kind::{LoginTarget, ResourceKind, ResourceType};
 pub use source_acl::{SourceAcl, SourceAclError, parse_network};
 pub(crate) use source_acl::{canonical_network, network_contains};
-use spec::{Spec, SpecError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.
 pub const MAX_RESOURCES: usize = 1_000;
@@ -100,16 +93,7 @@ impl Policy {
 }
 
 impl GroupConfig {
-    /// Parses a YAML or JSON config. `origin` names the source in error messages.
-    ///
-    /// # Errors
-    ///
-    /// Returns all syntax and validation errors at once.
-    pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
-        read(origin, text, None)
-    }
-
-    /// Serializes the config in the form that [`Self::parse`] reads.
+    /// Serializes the config in the form that [`GroupDocument::parse`] reads.
     pub fn to_yaml(&self) -> String {
         serde_saphyr::to_string(self)
             .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
@@ -160,109 +144,6 @@ impl GroupConfig {
     }
 }
 
-/// Where a config document comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DocumentSource {
-    Operator,
-    /// The document was accepted before, possibly by an earlier version that allowed `allow: []`.
-    Stored,
-}
-
-/// Parses a group config and collects its listen addresses in `listen`. If `listen` is `None`, a
-/// `listen` key in the config is an error.
-fn read(
-    origin: &str,
-    text: &str,
-    listen: Option<&mut BTreeMap<Name, ListenAddress>>,
-) -> Result<GroupConfig, ConfigError> {
-    let problems = ProblemCollector::default();
-    // Only the documents that operators edit have listen addresses.
-    let source = if listen.is_some() {
-        DocumentSource::Operator
-    } else {
-        DocumentSource::Stored
-    };
-    let root = SectionReader::root(parse_yaml(origin, text)?, &problems);
-    let config = read_section(root, source, listen, &mut |_, _| {});
-    problems
-        .into_result(origin, config)
-        .map_err(|error| error.with_line_numbers(text))
-}
-
-fn read_section(
-    mut root: SectionReader<'_>,
-    source: DocumentSource,
-    mut listen: Option<&mut BTreeMap<Name, ListenAddress>>,
-    read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
-) -> GroupConfig {
-    let entries = root.section("resources").entries();
-    if entries.len() > MAX_RESOURCES {
-        let message = format!(
-            "too many resources: {} (the limit is {MAX_RESOURCES})",
-            entries.len()
-        );
-        root.report("resources", message);
-    }
-    let mut resources = BTreeMap::new();
-    for (name, value) in entries.into_iter().take(MAX_RESOURCES) {
-        resources.extend(read_resource(
-            &name,
-            value,
-            listen.as_deref_mut(),
-            read_extra_keys,
-            &root,
-        ));
-    }
-    let mut destinations = root.section("destinations");
-    if source == DocumentSource::Operator {
-        destinations.reject_empty_list("allow", EgressRules::EMPTY_ALLOW_ADVICE);
-    }
-    let rules = EgressRules {
-        allow: destinations.list("allow").unwrap_or_default(),
-        deny: destinations.list("deny").unwrap_or_default(),
-    };
-    destinations.finish();
-    let bandwidth = root.parse("bandwidth").unwrap_or_default();
-    root.finish();
-    GroupConfig {
-        resources,
-        destinations: rules,
-        bandwidth,
-    }
-}
-
-fn read_resource(
-    name: &str,
-    value: Value,
-    listen: Option<&mut BTreeMap<Name, ListenAddress>>,
-    read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
-    group: &SectionReader<'_>,
-) -> Option<(Name, Resource)> {
-    let path = group.path_of(&format!("resources.{name}"));
-    let problems = group.problems();
-    let mut fields = SectionReader::at_path(path.clone(), value, problems);
-    read_extra_keys(name, &mut fields);
-    let name = name
-        .parse::<Name>()
-        .map_err(|error| problems.report(path, error))
-        .ok();
-    let resource =
-        Resource::try_from(ResourceSpec::read(&mut fields)).map_err(|SpecError(errors)| {
-            errors
-                .iter()
-                .for_each(|error| fields.report(&error.field, &error.message));
-        });
-    if let (Some(name), Some(listen)) = (&name, listen) {
-        listen.extend(
-            fields
-                .parse::<ListenAddress>("listen")
-                .map(|address| (name.clone(), address)),
-        );
-    }
-    fields.finish();
-    Some((name?, resource.ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -274,11 +155,14 @@ mod tests {
 
     #[test]
     fn config_round_trips_through_yaml_and_json() {
-        let config = GroupConfig::parse("t", DOCUMENT).unwrap();
+        let config = GroupDocument::parse("t", DOCUMENT).unwrap().config;
         assert_eq!(config.resources.len(), 2);
-        assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
+        assert_eq!(
+            GroupDocument::parse("t", &config.to_yaml()).unwrap().config,
+            config
+        );
         let json = serde_json::to_string(&config).unwrap();
-        assert_eq!(GroupConfig::parse("t", &json).unwrap(), config);
+        assert_eq!(GroupDocument::parse("t", &json).unwrap().config, config);
         assert_eq!(serde_json::from_str::<GroupConfig>(&json).unwrap(), config);
     }
 
@@ -286,8 +170,11 @@ mod tests {
     fn bandwidth_limits_are_part_of_the_config() {
         let text = "resources: {db: {target: 'db:1', description: \"a\\nbandwidth: 1Gbit\\n\", bandwidth: 5Mbps}}\n\
                     bandwidth: outbound=20Mbit,inbound=0.1Gbit\n";
-        let config = GroupConfig::parse("t", text).unwrap();
-        assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
+        let config = GroupDocument::parse("t", text).unwrap().config;
+        assert_eq!(
+            GroupDocument::parse("t", &config.to_yaml()).unwrap().config,
+            config
+        );
         assert_eq!(
             config
                 .resources
@@ -311,7 +198,7 @@ mod tests {
     #[test]
     fn all_errors_are_reported_with_their_paths() {
         let text = "resources:\n  DB: {target: 'x:1'}\n  web: {policy: best}\n  ok: {target: 'a:1', tarket: 2}\nextra: 1\n";
-        let error = GroupConfig::parse("site.yaml", text)
+        let error = GroupDocument::parse("site.yaml", text)
             .unwrap_err()
             .to_string();
         for part in [
@@ -328,7 +215,7 @@ mod tests {
 
     #[test]
     fn diff_lists_changed_resources_and_rules() {
-        let old = GroupConfig::parse("t", DOCUMENT).unwrap();
+        let old = GroupDocument::parse("t", DOCUMENT).unwrap().config;
         let mut new = old.clone();
         new.resources.remove("db".parse::<Name>().as_ref().unwrap());
         new.destinations.deny.clear();
@@ -342,7 +229,7 @@ mod tests {
         assert!(old.diff(&old).is_empty());
         let folder = r#"resources: {f: {folder: invoices, description: "a, \"b\"\nc"}}"#;
         assert_eq!(
-            GroupConfig::default().diff(&GroupConfig::parse("t", folder).unwrap()),
+            GroupConfig::default().diff(&GroupDocument::parse("t", folder).unwrap().config),
             [
                 r#"+ resource f {type: folder, folder: {name: invoices}, policy: active_standby, description: "a, \"b\"\nc"}"#
             ]

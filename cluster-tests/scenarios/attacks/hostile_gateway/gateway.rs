@@ -16,7 +16,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use warren_api::v1::{self, control_client::ControlClient, propose_response::Outcome};
 use warren_core::{
-    config::GroupConfig,
+    config::GroupDocument,
     group::signed_config::{RevisionInput, Setting, SignedConfig, StoredSecret, testing},
 };
 use warren_identity::TokenKey;
@@ -136,7 +136,7 @@ async fn run_tunnel(
 impl Gateway {
     /// Replaces the group's config with a YAML or JSON document.
     pub(super) async fn replace_config(&self, document: String) {
-        let config = GroupConfig::parse("attack", &document).unwrap();
+        let config = GroupDocument::parse("attack", &document).unwrap().config;
         let base = self.export_config().await;
         let deleted = base
             .resources()

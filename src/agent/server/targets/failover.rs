@@ -229,7 +229,9 @@ mod tests {
     #[tokio::test]
     async fn only_a_check_restores_a_target_that_failed_its_application_check() {
         let yaml = "resources: {r: {target: 'a:1', fallback_targets: ['b:1', 'c:1'], health_check: {path: /}}}";
-        let config = warren_core::config::GroupConfig::parse("test", yaml).unwrap();
+        let config = warren_core::config::GroupDocument::parse("test", yaml)
+            .unwrap()
+            .config;
         let (name, resource) = config.resources.first_key_value().unwrap();
         let failover = TargetFailover {
             states: &TargetStates::default(),
@@ -277,7 +279,9 @@ mod tests {
     #[tokio::test]
     async fn check_does_not_log_in_to_an_unused_directory() {
         let yaml = "resources: {r: {target: 'a:1', fallback_targets: ['b:1'], ldap: {user: 'cn=a', password: {secret: s}}}}";
-        let config = warren_core::config::GroupConfig::parse("test", yaml).unwrap();
+        let config = warren_core::config::GroupDocument::parse("test", yaml)
+            .unwrap()
+            .config;
         let (name, resource) = config.resources.first_key_value().unwrap();
         let failover = TargetFailover {
             states: &TargetStates::default(),

@@ -67,7 +67,7 @@ pub fn resource_type(kind: ResourceType) -> v1::ResourceType {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::config::GroupConfig;
+    use warren_core::config::GroupDocument;
 
     use super::*;
     use crate::enum_names::ApiEnum;
@@ -106,8 +106,9 @@ resources:
 
     #[test]
     fn every_type_round_trips_through_protobuf() {
-        for expected in GroupConfig::parse("t", CONFIG)
+        for expected in GroupDocument::parse("t", CONFIG)
             .unwrap()
+            .config
             .resources
             .into_values()
         {

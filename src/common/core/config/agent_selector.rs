@@ -199,7 +199,7 @@ crate::message_formatting::serde_as_text!(AgentLabel);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::GroupConfig;
+    use crate::config::GroupDocument;
 
     #[test]
     fn agent_must_match_every_part_of_the_selector() {
@@ -216,8 +216,11 @@ mod tests {
         };
         let selector = |agents: &str| {
             let text = format!("resources: {{db: {{target: 'other:9', agents: {agents}}}}}");
-            let config = GroupConfig::parse("t", &text).unwrap();
-            assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
+            let config = GroupDocument::parse("t", &text).unwrap().config;
+            assert_eq!(
+                GroupDocument::parse("t", &config.to_yaml()).unwrap().config,
+                config
+            );
             config.resources[&db].agents.clone()
         };
         for (agents, expected) in [
@@ -275,7 +278,7 @@ mod tests {
             ),
         ] {
             let text = format!("resources: {{db: {{target: 'a:1', {settings}}}}}");
-            let error = GroupConfig::parse("t", &text).unwrap_err().to_string();
+            let error = GroupDocument::parse("t", &text).unwrap_err().to_string();
             assert!(error.contains(expected), "{settings}: {error}");
         }
     }

@@ -9,12 +9,15 @@ use std::{
 
 use serde::Serialize;
 
-use super::{DocumentSource, GroupConfig, Resource};
+use super::{
+    GroupConfig, MAX_RESOURCES, Resource, ResourceSpec,
+    spec::{Spec, SpecError},
+};
 use crate::{
     bandwidth::BandwidthLimit,
     id::Name,
     net::destination::EgressRules,
-    settings::config_reader::{ConfigError, SectionReader, is_blank, parse_yaml},
+    settings::config_reader::{ConfigError, ProblemCollector, SectionReader, is_blank, parse_yaml},
 };
 
 /// The address on which the gateway accepts a resource's callers.
@@ -59,43 +62,70 @@ impl GroupDocument {
     /// Fails if the document is invalid or empty. An empty file is more likely an accident than a
     /// request to delete everything.
     pub fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
+        let root = parse_yaml(origin, text)?;
         // Serializers write `null` for an empty value.
-        if is_blank(text) || parse_yaml(origin, text)?.is_null() {
+        if is_blank(text) || root.is_null() {
             let message = "the document is empty; to delete all resources, submit a document containing only {}";
             return Err(ConfigError::for_document(origin, message));
         }
-        let mut listen = BTreeMap::new();
-        let config = super::read(origin, text, Some(&mut listen))?;
-        Ok(Self { config, listen })
+        let problems = ProblemCollector::default();
+        let document = Self::read(SectionReader::root(root, &problems), &mut |_, _| {});
+        problems
+            .into_result(origin, document)
+            .map_err(|error| error.with_line_numbers(text))
     }
 
-    /// Reads a stored document from the remaining keys of `section`. Invalid resources are reported
-    /// to its collector and left out.
-    pub fn read(section: SectionReader<'_>) -> Self {
-        let mut listen = BTreeMap::new();
-        let config = super::read_section(
-            section,
-            DocumentSource::Stored,
-            Some(&mut listen),
-            &mut |_, _| {},
-        );
-        Self { config, listen }
-    }
-
-    /// Like [`Self::read`], for an operator's document. Calls `read_extra_keys` with the name and
-    /// the keys of each resource.
-    pub fn read_with(
-        section: SectionReader<'_>,
+    /// Reads a document from the remaining keys of `root`. Invalid resources are reported to its
+    /// collector and left out. Calls `read_extra_keys` with the name and the keys of each resource.
+    pub fn read(
+        mut root: SectionReader<'_>,
         read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
     ) -> Self {
-        let mut listen = BTreeMap::new();
-        let config = super::read_section(
-            section,
-            DocumentSource::Operator,
-            Some(&mut listen),
-            read_extra_keys,
-        );
-        Self { config, listen }
+        let mut document = Self::default();
+        let entries = root.section("resources").entries();
+        if entries.len() > MAX_RESOURCES {
+            let message = format!(
+                "too many resources: {} (the limit is {MAX_RESOURCES})",
+                entries.len()
+            );
+            root.report("resources", message);
+        }
+        for (name, value) in entries.into_iter().take(MAX_RESOURCES) {
+            let path = root.path_of(&format!("resources.{name}"));
+            let mut fields = SectionReader::at_path(path, value, root.problems());
+            read_extra_keys(&name, &mut fields);
+            document.read_resource(&name, &mut fields);
+            fields.finish();
+        }
+        let mut destinations = root.section("destinations");
+        destinations.reject_empty_list("allow", EgressRules::EMPTY_ALLOW_ADVICE);
+        document.config.destinations = EgressRules {
+            allow: destinations.list("allow").unwrap_or_default(),
+            deny: destinations.list("deny").unwrap_or_default(),
+        };
+        destinations.finish();
+        document.config.bandwidth = root.parse("bandwidth").unwrap_or_default();
+        root.finish();
+        document
+    }
+
+    fn read_resource(&mut self, name: &str, fields: &mut SectionReader<'_>) {
+        let name = name
+            .parse::<Name>()
+            .map_err(|error| fields.report_section(error));
+        let resource = Resource::try_from(ResourceSpec::read(fields));
+        if let Err(SpecError(errors)) = &resource {
+            for error in errors {
+                fields.report(&error.field, &error.message);
+            }
+        }
+        let Ok(name) = name else { return };
+        if let Some(address) = fields.parse("listen") {
+            self.listen.insert(name.clone(), address);
+        }
+        if let Ok(resource) = resource {
+            self.config.resources.insert(name, resource);
+        }
     }
 
     /// Serializes the document in the form that [`Self::parse`] reads.
@@ -190,14 +220,12 @@ mod tests {
             document
         );
         assert_eq!(
-            GroupConfig::parse("t", &document.config.to_yaml()).unwrap(),
+            GroupDocument::parse("t", &document.config.to_yaml())
+                .unwrap()
+                .config,
             document.config
         );
-        let error = GroupConfig::parse("t", text).unwrap_err().to_string();
-        assert!(
-            error.contains("resources.db.listen: unknown key"),
-            "{error}"
-        );
+
         let error = GroupDocument::parse("t", "resources: {db: {target: 'db:1', listen: here}}")
             .unwrap_err()
             .to_string();
@@ -238,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_allow_list_is_rejected_unless_already_stored() {
+    fn empty_allow_list_is_rejected() {
         for text in [
             "destinations: {allow: []}",
             "destinations:\n  allow:\n  # - 10.0.0.0/8\n",
@@ -248,20 +276,6 @@ mod tests {
                 error.contains("destinations.allow: must not be empty"),
                 "{error}"
             );
-            let is_valid = |read: fn(SectionReader<'_>) -> GroupDocument| {
-                let problems = crate::settings::config_reader::ProblemCollector::default();
-                read(SectionReader::root(
-                    parse_yaml("t", text).unwrap(),
-                    &problems,
-                ));
-                problems.into_result("t", ()).is_ok()
-            };
-            assert!(!is_valid(|section| GroupDocument::read_with(
-                section,
-                &mut |_, _| {}
-            )));
-            assert!(is_valid(GroupDocument::read));
-            assert_eq!(GroupConfig::parse("t", text), Ok(GroupConfig::default()));
         }
         let deny_only = GroupDocument::parse("t", "destinations: {deny: ['*']}").unwrap();
         assert_eq!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use warren_core::{
     balance::OpenOutcome,
-    config::GroupConfig,
+    config::GroupDocument,
     group::{signed_config::Setting, state::HealthState},
     status::GroupHealth,
 };
@@ -226,8 +226,9 @@ async fn old_target_serves_while_a_change_is_pending_unless_access_has_changed()
     installed.clone().report(&registry, &member.tunnel);
     for (listen, is_served) in [(":0", true), (":5000", false)] {
         let elsewhere =
-            GroupConfig::parse("test", "resources: {db: {target: 'other:1', agents: [a7]}}")
-                .unwrap();
+            GroupDocument::parse("test", "resources: {db: {target: 'other:1', agents: [a7]}}")
+                .unwrap()
+                .config;
         let moved = Setting::resource(
             name("db"),
             elsewhere.resources[&name("db")].clone(),

@@ -149,7 +149,7 @@ mod tests {
     use std::sync::Arc;
 
     use warren_core::{
-        config::GroupConfig,
+        config::GroupDocument,
         group::{
             signed_config::testing,
             state::{GroupCommand, GroupState, HealthChange, Proposal, RequestId},
@@ -190,8 +190,9 @@ mod tests {
             };
             apply(&mut state, join);
         }
-        let resources = GroupConfig::parse("test", CONFIG)
+        let resources = GroupDocument::parse("test", CONFIG)
             .unwrap()
+            .config
             .resources
             .into_iter();
         testing::install(

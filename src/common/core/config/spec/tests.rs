@@ -1,10 +1,11 @@
 use super::*;
-use crate::config::{GroupConfig, LoginProtocol, ResourceSpec, ResourceType};
+use crate::config::{GroupConfig, GroupDocument, LoginProtocol, ResourceSpec, ResourceType};
 
 fn parse(resource: &str) -> Result<Resource, String> {
-    let config = GroupConfig::parse("t", &format!("resources:\n  r: {resource}\n"));
-    Ok(config
+    let document = GroupDocument::parse("t", &format!("resources:\n  r: {resource}\n"));
+    Ok(document
         .map_err(|error| error.to_string())?
+        .config
         .resources
         .into_values()
         .next()
@@ -79,7 +80,11 @@ fn every_type_round_trips_through_yaml_and_json() {
         };
         let yaml = config.to_yaml();
         assert!(yaml.contains(&format!("type: {expected}")), "{yaml}");
-        assert_eq!(GroupConfig::parse("t", &yaml).unwrap(), config, "{yaml}");
+        assert_eq!(
+            GroupDocument::parse("t", &yaml).unwrap().config,
+            config,
+            "{yaml}"
+        );
     }
 }
 

@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        config::GroupConfig,
+        config::GroupDocument,
         group::{
             signed_config::{Setting, testing},
             state::{GroupCommand, Proposal, RequestId},
@@ -180,7 +180,7 @@ mod tests {
             apply(&mut state, join);
         }
         let text = "resources: {all: {folder: inbox}, own: {folder: inbox, agents: {names: [a3]}}}";
-        for (name, resource) in GroupConfig::parse("t", text).unwrap().resources {
+        for (name, resource) in GroupDocument::parse("t", text).unwrap().config.resources {
             testing::install(&mut state, vec![testing::resource(name, resource)]);
         }
         state

@@ -297,7 +297,7 @@ fn read_group(
         let declared = DeclaredMetadata::read(fields);
         resource_metadata.extend(name.parse::<Name>().ok().map(|name| (name, declared)));
     };
-    let listen = GroupDocument::read_with(fields, &mut read_metadata).listen;
+    let listen = GroupDocument::read(fields, &mut read_metadata).listen;
     let name = name
         .parse::<ScopedName>()
         .map_err(|error| problems.report(&path, error))

@@ -92,10 +92,9 @@ pub(super) fn tree_of(config: &SignedConfig) -> ConfigTree {
 
 /// Returns the valid parts of `tree`.
 pub(super) fn read_tree(tree: ConfigTree) -> GroupDocument {
-    GroupDocument::read(SectionReader::root(
-        Value::Object(tree),
-        &ProblemCollector::default(),
-    ))
+    let problems = ProblemCollector::default();
+    let root = SectionReader::root(Value::Object(tree), &problems);
+    GroupDocument::read(root, &mut |_, _| {})
 }
 
 #[cfg(test)]
