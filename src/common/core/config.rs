@@ -43,7 +43,7 @@ pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo, res
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource::{Compression, MAX_RESUME_TIMEOUT, Resource, ResourceSpec};
 pub use resource_kind::{LoginTarget, ResourceKind, ResourceType};
-pub use source_acl::{SourceAcl, SourceAclError, parse_network};
+pub use source_acl::{IpNetwork, IpNetworkError, SourceAcl, SourceAclError, parse_network};
 pub(crate) use source_acl::{canonical_network, network_contains};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.

@@ -12,11 +12,12 @@ use std::{
 use serde::Serialize;
 use thiserror::Error;
 use warren_core::{
+    config::IpNetwork,
     config_section,
     group::timing::Timing,
     limits::quota::Quotas,
     net::{
-        destination::{EgressNetwork, PublicEgress, Target},
+        destination::{PublicEgress, Target},
         resource_hostname::Domain,
         trusted_proxies::TrustedProxies,
     },
@@ -199,10 +200,10 @@ config_section! {
         /// Non-public networks that
         /// [lifecycle webhooks](../guides/webhooks.md#restrict-where-webhooks-connect) may connect
         /// to, also without TLS. This applies to every customer's webhooks.
-        allowed_networks: Vec<EgressNetwork>,
+        allowed_networks: Vec<IpNetwork>,
         /// Networks that lifecycle webhooks may never connect to, such as your own public
         /// addresses.
-        denied_networks: Vec<EgressNetwork>,
+        denied_networks: Vec<IpNetwork>,
         /// CA certificate file for verifying lifecycle webhooks. Default: System trust store.
         #[key(check = check_ca_file)]
         pub ca: Option<PathBuf>,

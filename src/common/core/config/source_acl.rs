@@ -3,6 +3,7 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
+use serde::Serialize;
 use thiserror::Error;
 
 /// Whether callers need a token, and where they may connect from. The networks apply at every entry
@@ -101,6 +102,24 @@ impl fmt::Display for SourceAcl {
 }
 
 crate::message_formatting::serde_as_text!(SourceAcl);
+
+/// A CIDR range or a single address in a config file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct IpNetwork(pub(crate) IpNet);
+
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("invalid network `{0}`: expected an IP address or a CIDR range such as 10.0.3.0/24")]
+pub struct IpNetworkError(String);
+
+impl FromStr for IpNetwork {
+    type Err = IpNetworkError;
+
+    fn from_str(text: &str) -> Result<Self, IpNetworkError> {
+        parse_network(text)
+            .map(Self)
+            .ok_or_else(|| IpNetworkError(text.to_owned()))
+    }
+}
 
 /// Parses a CIDR range or a single address. Leading zeros in an IPv4 address are refused, because
 /// other software reads them as octal.

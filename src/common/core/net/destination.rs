@@ -20,7 +20,7 @@ mod public_egress;
 
 pub use denied_name_cache::{DeniedNameCache, MAX_DENIED_NAMES, ResolvedNames};
 pub use listener_match::reaches_listener;
-pub use public_egress::{EgressNetwork, EgressNetworkError, PublicEgress};
+pub use public_egress::PublicEgress;
 
 /// Maximum number of addresses that an agent uses for one host name.
 pub const MAX_ADDRESSES: usize = 8;

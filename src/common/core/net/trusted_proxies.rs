@@ -1,39 +1,16 @@
 //! Decides whose statement of a client's address is believed, and parses those statements.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    str::FromStr,
-};
+use std::net::{IpAddr, SocketAddr};
 
-use ipnet::IpNet;
 use serde::Serialize;
-use thiserror::Error;
 
-use crate::config::{network_contains, parse_network};
+use crate::config::{IpNetwork, network_contains};
 
 pub mod proxy_header;
 
-/// A CIDR range or a single address in `trusted_proxies`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct ProxyNetwork(IpNet);
-
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid network `{0}`: expected an IP address or a CIDR range such as 10.0.3.0/24")]
-pub struct ProxyNetworkError(String);
-
-impl FromStr for ProxyNetwork {
-    type Err = ProxyNetworkError;
-
-    fn from_str(text: &str) -> Result<Self, ProxyNetworkError> {
-        parse_network(text)
-            .map(Self)
-            .ok_or_else(|| ProxyNetworkError(text.to_owned()))
-    }
-}
-
 /// The load balancers that may report a client's address. Empty by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct TrustedProxies(pub Vec<ProxyNetwork>);
+pub struct TrustedProxies(pub Vec<IpNetwork>);
 
 impl TrustedProxies {
     pub fn is_empty(&self) -> bool {

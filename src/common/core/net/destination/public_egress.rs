@@ -1,17 +1,13 @@
 //! Decides which addresses the gateway may connect to for a URL that an API user supplied. This
 //! prevents server-side request forgery (SSRF).
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    str::FromStr,
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::{Ipv4Net, Ipv6Net};
 use serde::Serialize;
-use thiserror::Error;
 
 use super::{embedded_ipv4, metadata_endpoints::find_metadata_network};
-use crate::config::{canonical_network, parse_network};
+use crate::config::{IpNetwork, canonical_network};
 
 /// The blocks of the IANA IPv4 Special-Purpose Address Registry (RFC 6890) that are not globally
 /// reachable, and multicast.
@@ -45,23 +41,15 @@ const SPECIAL_IPV6: [Ipv6Net; 4] = [
 /// services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct PublicEgress {
-    pub allowed_networks: Vec<EgressNetwork>,
-    pub denied_networks: Vec<EgressNetwork>,
+    pub allowed_networks: Vec<IpNetwork>,
+    pub denied_networks: Vec<IpNetwork>,
 }
-
-/// A CIDR range or a single address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct EgressNetwork(IpNet);
-
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid network `{0}`: expected an IP address or a CIDR range such as 10.0.3.0/24")]
-pub struct EgressNetworkError(String);
 
 impl PublicEgress {
     /// Whether a request may be sent to `address`. Without TLS, only `allowed_networks` are
     /// permitted.
     pub fn permits(&self, address: IpAddr, uses_tls: bool) -> bool {
-        let is_in = |networks: &[EgressNetwork], ip: IpAddr| {
+        let is_in = |networks: &[IpNetwork], ip: IpAddr| {
             networks
                 .iter()
                 .any(|net| canonical_network(&net.0).contains(&ip))
@@ -72,16 +60,6 @@ impl PublicEgress {
         !is_denied
             && (is_in(&self.allowed_networks, address.to_canonical())
                 || uses_tls && is_public(address))
-    }
-}
-
-impl FromStr for EgressNetwork {
-    type Err = EgressNetworkError;
-
-    fn from_str(text: &str) -> Result<Self, EgressNetworkError> {
-        parse_network(text)
-            .map(Self)
-            .ok_or_else(|| EgressNetworkError(text.to_owned()))
     }
 }
 

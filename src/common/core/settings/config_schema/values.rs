@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 use super::{ConfigValue, Shape};
 use crate::{
     bandwidth::BandwidthLimit,
-    config::{AgentLabel, TokenUrl},
+    config::{AgentLabel, IpNetwork, TokenUrl},
     id::Name,
     limits::quota::{MAX_LIMIT, Quota, Quotas},
     net::{
-        destination::{DestinationPattern, EgressNetwork, Target},
+        destination::{DestinationPattern, Target},
         resource_hostname::Domain,
-        trusted_proxies::{ProxyNetwork, TrustedProxies},
+        trusted_proxies::TrustedProxies,
     },
     secret_policy::{MinTls, SecretUse, ServerPin, VirtualHost},
     settings::{
@@ -43,8 +43,7 @@ text_value!(
 );
 text_value!(MinTls, SecretUse, ServerPin, TokenUrl, VirtualHost);
 text_value!(PathBuf => |path| path.display().to_string());
-text_value!(EgressNetwork => |network| json!(network));
-text_value!(ProxyNetwork => |network| json!(network));
+text_value!(IpNetwork => |network| json!(network));
 text_value!(LogFormat => |format| format.as_str());
 text_value!(ThreadCount => |threads| threads.count());
 text_value!(ByteSize => |size| format_size(size.0));
@@ -201,7 +200,7 @@ impl ConfigValue for TrustedProxies {
     }
 
     fn shape() -> Shape {
-        Vec::<ProxyNetwork>::shape()
+        Vec::<IpNetwork>::shape()
     }
 }
 
