@@ -3,7 +3,6 @@
 use std::{
     fmt::Debug,
     path::PathBuf,
-    str::FromStr,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -112,7 +111,9 @@ pub struct PeerCaller {
 
 /// A set of Raft timeouts. Shorter ones detect a dead leader sooner, and longer ones tolerate a
 /// slower network or disk (Raft thesis, chapter 9).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+#[strum(parse_err_ty = ProfileError, parse_err_fn = ProfileError::new)]
 pub enum RaftProfile {
     /// One site with local disks. The group accepts changes again within a second of losing its
     /// leader.
@@ -128,30 +129,15 @@ pub enum RaftProfile {
 #[error("invalid Raft profile `{0}`: expected lan, wan or slow-disk")]
 pub struct ProfileError(String);
 
-warren_core::text_value!(RaftProfile => |profile| profile.as_str());
+warren_core::text_value!(RaftProfile);
 
-impl FromStr for RaftProfile {
-    type Err = ProfileError;
-
-    fn from_str(text: &str) -> Result<Self, ProfileError> {
-        match text {
-            "lan" => Ok(Self::Lan),
-            "wan" => Ok(Self::Wan),
-            "slow-disk" => Ok(Self::SlowDisk),
-            _ => Err(ProfileError(text.to_owned())),
-        }
+impl ProfileError {
+    fn new(text: &str) -> Self {
+        Self(text.to_owned())
     }
 }
 
 impl RaftProfile {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Lan => "lan",
-            Self::Wan => "wan",
-            Self::SlowDisk => "slow-disk",
-        }
-    }
-
     /// Returns the highest acceptable median disk sync time, a fifth of the minimum election
     /// timeout. A vote and an acknowledgment need one sync each, and the disk has other work too.
     pub fn max_sync_time(self) -> Duration {
@@ -224,7 +210,7 @@ mod tests {
     #[test]
     fn profile_names_round_trip() {
         for profile in [RaftProfile::Lan, RaftProfile::Wan, RaftProfile::SlowDisk] {
-            assert_eq!(profile.as_str().parse(), Ok(profile));
+            assert_eq!(profile.to_string().parse(), Ok(profile));
             let timing = profile.timing();
             assert!(
                 timing.heartbeat < timing.election_min && timing.election_min < timing.election_max

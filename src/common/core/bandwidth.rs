@@ -5,8 +5,6 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Serialize};
-
 mod fair_queue;
 mod share;
 #[cfg(test)]
@@ -54,8 +52,7 @@ impl TrafficDirection {
 ///
 /// It is written as `90Mbit` for both directions, as `outbound=20Mbit,inbound=100Mbit`, or as
 /// `none`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct BandwidthLimit {
     /// Kilobits per second by [`TrafficDirection`]. 0 means no limit.
     kilobits: [u32; 2],
@@ -141,19 +138,7 @@ impl fmt::Display for BandwidthLimit {
     }
 }
 
-impl From<BandwidthLimit> for String {
-    fn from(limit: BandwidthLimit) -> Self {
-        limit.to_string()
-    }
-}
-
-impl TryFrom<String> for BandwidthLimit {
-    type Error = BandwidthLimitError;
-
-    fn try_from(text: String) -> Result<Self, BandwidthLimitError> {
-        text.parse()
-    }
-}
+crate::message_formatting::serde_as_text!(BandwidthLimit);
 
 /// Parses `90Mbit`, `90Mbit/s` or `90Mbps` into kbit/s, and `none` into 0. A capital `B` means
 /// bytes, and is rejected rather than taken for an eighth of what was meant.

@@ -118,24 +118,17 @@ id!(
 
 /// The unit that a gateway's shared capacity is charged to: a customer, or a group that has no
 /// customer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display)]
 pub enum Tenant {
+    #[strum(transparent)]
     Customer(CustomerId),
+    #[strum(transparent)]
     Group(GroupId),
 }
 
 impl Tenant {
     pub fn of_group(group: GroupId, customer: Option<CustomerId>) -> Self {
         customer.map_or(Self::Group(group), Self::Customer)
-    }
-}
-
-impl fmt::Display for Tenant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Customer(id) => id.fmt(f),
-            Self::Group(id) => id.fmt(f),
-        }
     }
 }
 

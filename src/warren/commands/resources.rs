@@ -307,7 +307,7 @@ impl ResourceFlags {
             }),
             max_sessions: self.max_sessions,
             max_session_age: self.max_session_age.clone(),
-            bandwidth: self.bandwidth.map(String::from),
+            bandwidth: self.bandwidth.map(|limit| limit.to_string()),
             compression: self.compression,
             resume_timeout: self.resume_timeout.clone(),
             logins: logins.0,

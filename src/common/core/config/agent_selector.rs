@@ -33,9 +33,11 @@ pub struct AgentSelector {
 }
 
 /// Refers to one agent by ID, or to all agents with a name.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, strum::Display)]
 pub enum AgentRef {
+    #[strum(transparent)]
     Id(AgentId),
+    #[strum(transparent)]
     Name(Name),
 }
 
@@ -163,15 +165,6 @@ impl FromStr for AgentRef {
         match text.parse() {
             Ok(id) => Ok(Self::Id(id)),
             Err(_) => text.parse().map(Self::Name),
-        }
-    }
-}
-
-impl fmt::Display for AgentRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Id(id) => write!(f, "{id}"),
-            Self::Name(name) => write!(f, "{name}"),
         }
     }
 }

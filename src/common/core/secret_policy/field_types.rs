@@ -13,15 +13,18 @@ use crate::{
 };
 
 /// What a secret is used as.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum SecretUse {
     /// The password of a login protocol, such as PostgreSQL or LDAP.
     Database,
     /// HTTP Basic, Bearer or NTLM credentials.
     Authorization,
     /// The value of one HTTP request header. The name is lowercase.
+    #[strum(to_string = "header:{0}")]
     Header(String),
     /// An OAuth client secret, and the access tokens obtained with it.
+    #[strum(to_string = "oauth-client")]
     OAuthClient,
     /// A TLS client certificate with its private key.
     ClientCertificate,
@@ -30,7 +33,8 @@ pub enum SecretUse {
 }
 
 /// Minimum transport security, from weakest to strongest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 pub enum MinTls {
     /// Plain TCP is enough.
     None,
@@ -163,19 +167,6 @@ impl FromStr for SecretUse {
     }
 }
 
-impl fmt::Display for SecretUse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Database => f.write_str("database"),
-            Self::Authorization => f.write_str("authorization"),
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::OAuthClient => f.write_str("oauth-client"),
-            Self::ClientCertificate => f.write_str("client-certificate"),
-            Self::CaBundle => f.write_str("ca-bundle"),
-        }
-    }
-}
-
 impl FromStr for MinTls {
     type Err = PolicyError;
 
@@ -186,16 +177,6 @@ impl FromStr for MinTls {
             "verify" => Ok(Self::Verify),
             _ => Err(PolicyError::MinTls),
         }
-    }
-}
-
-impl fmt::Display for MinTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "none",
-            Self::Require => "require",
-            Self::Verify => "verify",
-        })
     }
 }
 

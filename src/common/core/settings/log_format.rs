@@ -1,11 +1,11 @@
 //! The `log.format` setting of the gateway and the agent.
 
-use std::str::FromStr;
-
 use thiserror::Error;
 
 /// How log lines are written.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
+#[strum(parse_err_ty = LogFormatError, parse_err_fn = LogFormatError::new)]
 pub enum LogFormat {
     #[default]
     Text,
@@ -17,23 +17,8 @@ pub enum LogFormat {
 #[error("invalid log format `{0}`: expected text or json")]
 pub struct LogFormatError(String);
 
-impl LogFormat {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Text => "text",
-            Self::Json => "json",
-        }
-    }
-}
-
-impl FromStr for LogFormat {
-    type Err = LogFormatError;
-
-    fn from_str(text: &str) -> Result<Self, LogFormatError> {
-        match text {
-            "text" => Ok(Self::Text),
-            "json" => Ok(Self::Json),
-            _ => Err(LogFormatError(text.to_owned())),
-        }
+impl LogFormatError {
+    fn new(text: &str) -> Self {
+        Self(text.to_owned())
     }
 }

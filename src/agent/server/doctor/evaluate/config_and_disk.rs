@@ -144,9 +144,8 @@ pub(in crate::doctor) fn disk_latency_check(
         return CheckKind::DiskLatency.passed(message).with_duration(median);
     }
     let explanation = format!(
-        "fsync latency above {} can cause unnecessary leader elections with the `{}` Raft profile",
-        format_millis(max),
-        profile.as_str()
+        "fsync latency above {} can cause unnecessary leader elections with the `{profile}` Raft profile",
+        format_millis(max)
     );
     let fix = match profile {
         RaftProfile::SlowDisk => "reduce other I/O on this disk or use a faster one",

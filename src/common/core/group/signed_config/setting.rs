@@ -13,11 +13,15 @@ use crate::{
 };
 
 /// Names a setting. A config's digest covers its entries in this order, so new variants go last.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum SettingKey {
+    #[strum(to_string = "resource {0}")]
     Resource(Name),
+    #[strum(to_string = "secret {0}")]
     Secret(Name),
+    #[strum(to_string = "agent {0}")]
     Agent(AgentId),
     Destinations,
     Bandwidth,
@@ -212,17 +216,5 @@ impl ResourceSetting {
             && self.resource.callers == other.resource.callers
             && self.resource.protocol() == other.resource.protocol()
             && self.resource.requires_token() == other.resource.requires_token()
-    }
-}
-
-impl fmt::Display for SettingKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Resource(name) => write!(f, "resource {name}"),
-            Self::Secret(name) => write!(f, "secret {name}"),
-            Self::Agent(agent) => write!(f, "agent {agent}"),
-            Self::Destinations => f.write_str("destinations"),
-            Self::Bandwidth => f.write_str("bandwidth"),
-        }
     }
 }

@@ -38,13 +38,13 @@ text_value!(
     BandwidthLimit,
     DestinationPattern,
     Domain,
+    LogFormat,
     Name,
     Target
 );
 text_value!(MinTls, SecretUse, ServerPin, TokenUrl, VirtualHost);
 text_value!(PathBuf => |path| path.display().to_string());
 text_value!(IpNetwork => |network| json!(network));
-text_value!(LogFormat => |format| format.as_str());
 text_value!(ThreadCount => |threads| threads.count());
 text_value!(ByteSize => |size| format_size(size.0));
 
