@@ -38,7 +38,7 @@ pub use http::{HostHeader, HttpConfig, HttpCredentials, HttpTls};
 pub use keyword_enum::KeywordError;
 use keyword_enum::keywords;
 pub(crate) use login::parse_sha256_hex;
-pub use login::{LoginConfig, SecretRef, TargetTls};
+pub use login::{LoginConfig, TargetTls};
 pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo, resource_in_user};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource::{Compression, MAX_RESUME_TIMEOUT, Resource, ResourceSpec};

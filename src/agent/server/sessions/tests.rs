@@ -160,7 +160,7 @@ async fn session_relays_bytes_in_both_directions() {
 #[tokio::test]
 async fn database_is_not_contacted_without_an_authenticated_caller() {
     use warren_core::{
-        config::{LoginConfig, LoginProtocol, SecretRef, TargetTls},
+        config::{LoginConfig, LoginProtocol, TargetTls},
         group::state::FeatureLevel,
     };
 
@@ -176,9 +176,7 @@ async fn database_is_not_contacted_without_an_authenticated_caller() {
     .unwrap();
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap().to_string();
-    let password = SecretRef {
-        secret: "shop".parse().unwrap(),
-    };
+    let password = "shop".parse().unwrap();
     let login = LoginConfig {
         user: "app".parse().unwrap(),
         password,

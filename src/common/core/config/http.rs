@@ -2,10 +2,7 @@
 
 use thiserror::Error;
 
-use super::{
-    login::{AccountName, SecretRef},
-    oauth::OAuthConfig,
-};
+use super::{login::AccountName, oauth::OAuthConfig};
 use crate::{id::Name, net::destination::Target};
 
 /// Target ports on which TLS is enabled by default.
@@ -29,7 +26,7 @@ pub struct HttpConfig {
     pub tls: Option<HttpTls>,
     pub host: HostHeader,
     /// The secret that holds the client certificate and private key for mTLS.
-    pub client_certificate: Option<SecretRef>,
+    pub client_certificate: Option<Name>,
     /// The credentials that agents add to each request.
     pub credentials: Option<HttpCredentials>,
 }
@@ -58,23 +55,23 @@ pub enum HostHeader {
     Named(String),
 }
 
-/// How agents authenticate to an HTTP application.
+/// How agents authenticate to an HTTP application. Each [`Name`] is that of a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HttpCredentials {
     Basic {
         user: AccountName,
-        password: SecretRef,
+        password: Name,
     },
-    Bearer(SecretRef),
+    Bearer(Name),
     /// NTLMv2 challenge-response authentication.
     Ntlm {
         user: AccountName,
-        password: SecretRef,
+        password: Name,
     },
     /// A custom header, such as an API key. The name is lowercase.
     Header {
         name: String,
-        value: SecretRef,
+        value: Name,
     },
     /// An access token from the site's OAuth 2.0 token endpoint.
     OAuth(Box<OAuthConfig>),
@@ -93,10 +90,7 @@ impl HttpConfig {
 
     /// Returns the secrets with which agents authenticate.
     pub fn secret_names(&self) -> impl Iterator<Item = &Name> {
-        let certificate = self
-            .client_certificate
-            .iter()
-            .map(|certificate| &certificate.secret);
+        let certificate = self.client_certificate.iter();
         certificate.chain(self.credentials.iter().map(HttpCredentials::secret))
     }
 
@@ -141,8 +135,8 @@ impl HttpCredentials {
                 password: secret, ..
             }
             | Self::Bearer(secret)
-            | Self::Header { value: secret, .. } => &secret.secret,
-            Self::OAuth(account) => &account.client_secret.secret,
+            | Self::Header { value: secret, .. } => secret,
+            Self::OAuth(account) => &account.client_secret,
         }
     }
 }

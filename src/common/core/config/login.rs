@@ -19,7 +19,8 @@ const MAX_ATTRIBUTE_LIST_LEN: usize = 512;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct LoginConfig {
     pub user: AccountName,
-    pub password: SecretRef,
+    /// The secret that holds the password.
+    pub password: Name,
     /// The database to use if the caller names none.
     pub database: Option<AccountName>,
     pub tls: TargetTls,
@@ -31,12 +32,6 @@ pub struct LoginConfig {
 /// A user or database name. It is not empty and has no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct AccountName(String);
-
-/// A reference to one of the site's secrets, by name.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct SecretRef {
-    pub secret: Name,
-}
 
 /// Whether agents use TLS to the target of a login protocol, and how they verify its certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

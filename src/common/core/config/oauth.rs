@@ -4,15 +4,16 @@ use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
-use super::login::{AccountName, SecretRef};
-use crate::net::destination::Target;
+use super::login::AccountName;
+use crate::{id::Name, net::destination::Target};
 
 /// The OAuth client with which agents obtain access tokens for an application.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct OAuthConfig {
     pub token_url: TokenUrl,
     pub client_id: AccountName,
-    pub client_secret: SecretRef,
+    /// The name of the secret that holds the client secret.
+    pub client_secret: Name,
     /// The space-separated scopes to request, such as `orders.read orders.write`.
     pub scope: Option<AccountName>,
 }

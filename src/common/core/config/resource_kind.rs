@@ -97,7 +97,7 @@ impl ResourceKind {
     /// The secrets with which agents authenticate to the target.
     pub fn credential_secrets(&self) -> Vec<&Name> {
         match self {
-            Self::Login(server) => vec![&server.login.password.secret],
+            Self::Login(server) => vec![&server.login.password],
             Self::Http(_, http) => http.secret_names().collect(),
             Self::Tcp(_) | Self::Folder(_) | Self::Commands(_) => Vec::new(),
         }

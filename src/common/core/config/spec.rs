@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials,
-    HttpTls, LoginConfig, Resource, SecretRef, TargetTls, keyword_enum::keywords,
+    HttpTls, LoginConfig, Resource, TargetTls, keyword_enum::keywords,
 };
 use crate::{id::Name, settings::config_reader::SectionReader};
 
@@ -235,10 +235,10 @@ impl From<&Name> for NameSpec {
     }
 }
 
-impl From<&SecretRef> for SecretSpec {
-    fn from(reference: &SecretRef) -> Self {
+impl From<&Name> for SecretSpec {
+    fn from(name: &Name) -> Self {
         Self {
-            secret: reference.secret.to_string(),
+            secret: name.to_string(),
         }
     }
 }
@@ -283,9 +283,7 @@ impl From<&HttpConfig> for HttpSpec {
 
 impl From<&HttpCredentials> for AuthSpec {
     fn from(credentials: &HttpCredentials) -> Self {
-        let secret = Some(SecretSpec {
-            secret: credentials.secret().to_string(),
-        });
+        let secret = Some(credentials.secret().into());
         let mut spec = Self::default();
         match credentials {
             HttpCredentials::Basic { user, .. } => {
@@ -337,9 +335,7 @@ impl From<TlsMode> for TlsSpec {
 impl TlsSpec {
     fn with_ca(secret: &Name) -> Self {
         Self {
-            ca: Some(SecretSpec {
-                secret: secret.to_string(),
-            }),
+            ca: Some(secret.into()),
             ..TlsMode::Verify.into()
         }
     }

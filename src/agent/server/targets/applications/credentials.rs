@@ -88,7 +88,7 @@ impl ApplicationClient {
             secrets.tls.ca = Some(self.secrets.get(name, false).await?);
         }
         if let Some(certificate) = &http.client_certificate {
-            let secret = self.secrets.get(&certificate.secret, false).await?;
+            let secret = self.secrets.get(certificate, false).await?;
             secret.precheck_policy(
                 &SecretPurpose::client_certificate(&key.target, &hosts),
                 is_tls,

@@ -140,7 +140,7 @@ fn cache_key(account: &OAuthConfig) -> TokenKey {
         scope,
     ]
     .join("\n");
-    (account.client_secret.secret.clone(), settings)
+    (account.client_secret.clone(), settings)
 }
 
 impl CachedToken {

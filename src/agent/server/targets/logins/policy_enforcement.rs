@@ -318,7 +318,7 @@ impl LoginContext {
         Ok(self
             .logins
             .secrets
-            .get(&self.configured.login.password.secret, bypass_cache)
+            .get(&self.configured.login.password, bypass_cache)
             .await?)
     }
 

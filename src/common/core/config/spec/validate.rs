@@ -13,7 +13,7 @@ use crate::{
         AgentSelector, ApplicationCheck, DatabaseUse, HealthCheckMode, HostHeader, HttpCheck,
         HttpConfig, HttpCredentials, HttpTls, LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS,
         MAX_SELECTED_AGENTS, MAX_TARGETS, OAuthConfig, ResourceKind, ResourceSpec, ResourceType,
-        SecretRef, SendExpectCheck, SourceAcl, TargetTls,
+        SendExpectCheck, SourceAcl, TargetTls,
         http::{parse_header_name, parse_host_name},
         login::{AccountName, parse_sha256_hex},
         source_acl::parse_network,
@@ -132,7 +132,7 @@ impl SpecValidator {
 
     /// Parses a reference to a secret. The error never repeats the input, which may be the secret's
     /// value.
-    fn validate_secret_ref(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<SecretRef> {
+    fn validate_secret_ref(&mut self, key: &str, spec: Option<SecretSpec>) -> Option<Name> {
         const EXPECTED: &str = "expected the name of a secret, such as {secret: orders-db}; \
                                 secret values are never stored in the config";
         let name = self
@@ -140,7 +140,7 @@ impl SpecValidator {
             .secret
             .parse()
             .map_err(|_| EXPECTED);
-        self.check(key, name).map(|secret| SecretRef { secret })
+        self.check(key, name)
     }
 
     /// Parses a list of at most `max` distinct items.
@@ -431,9 +431,7 @@ impl SpecValidator {
             (Some(TlsMode::Disable | TlsMode::Prefer | TlsMode::Require), ..) => {
                 self.reject("mode", "must be `verify` when `ca` or `pin` is set")
             }
-            (_, ca @ Some(_), None) => self
-                .validate_secret_ref("ca", ca)
-                .map(|ca| ValidatedTls::Ca(ca.secret)),
+            (_, ca @ Some(_), None) => self.validate_secret_ref("ca", ca).map(ValidatedTls::Ca),
             (_, None, Some(pin)) => {
                 let expected = "expected a SHA-256 certificate fingerprint (64 hexadecimal digits)";
                 self.check("pin", parse_sha256_hex(&pin).ok_or(expected))
