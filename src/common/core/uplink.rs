@@ -235,7 +235,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// may also lead to other gateways.
     pub fn on_replica_identified(&mut self, slot: usize, epoch: u64, replica: u64) {
         if let Some(slot) = self.current_slot(slot, epoch) {
-            slot.set_replica(replica);
+            slot.connection.replica = Some(replica);
         }
     }
 
@@ -249,7 +249,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let mut replicas: BTreeSet<_> = self
             .slots
             .iter()
-            .filter_map(TunnelSlot::replica)
+            .filter_map(|slot| slot.connection.replica)
             .chain([left])
             .collect();
         if self.slots[slot].is_changing_url() {
@@ -262,7 +262,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// tunnel that has the same number, so a slot alternates between two numbers when it changes
     /// its URL.
     pub fn hello_slot(&self, slot: usize) -> usize {
-        if self.slots[slot].has_alternate_number() {
+        if self.slots[slot].connection.has_alternate_number {
             slot + self.max_slots
         } else {
             slot
@@ -273,8 +273,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// Its failure is then no reason to alarm anyone.
     pub fn is_trial(&self, slot: usize, epoch: u64) -> bool {
         self.connecting_slot(slot, epoch).is_some_and(|slot| {
-            !self.gateways[slot.gateway()].address.is_required()
-                && (slot.has_spare() || slot.gateway() != self.last_verified)
+            !self.gateways[slot.connection.gateway].address.is_required()
+                && (slot.has_spare() || slot.connection.gateway != self.last_verified)
         })
     }
 
@@ -282,7 +282,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// since.
     pub fn is_retry(&self, slot: usize, epoch: u64) -> bool {
         self.connecting_slot(slot, epoch)
-            .is_some_and(|slot| self.gateways[slot.gateway()].is_failing)
+            .is_some_and(|slot| self.gateways[slot.connection.gateway].is_failing)
     }
 
     /// Records that the gateway has used a connection, which proves that it carries data.
@@ -292,7 +292,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
             return;
         };
         let released = state.on_verified(now);
-        let gateway = state.gateway();
+        let gateway = state.connection.gateway;
         self.gateways[gateway].on_verified();
         self.last_verified = gateway;
         if let Some(epoch) = released {
@@ -323,13 +323,12 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// until that dial has succeeded or failed.
     pub fn on_gateway_handover(&mut self, slot: usize, epoch: u64, now: Instant) {
         let next_epoch = self.epoch + 1;
-        let is_verified =
-            |slot: &&mut TunnelSlot| matches!(slot.phase(), SlotPhase::Verified { .. });
+        let is_verified = |slot: &&mut TunnelSlot| matches!(slot.phase, SlotPhase::Verified { .. });
         let Some(current) = self.current_slot(slot, epoch).filter(is_verified) else {
             self.disconnect(slot, epoch, DisconnectReason::Closed, now);
             return;
         };
-        let gateway = current.gateway();
+        let gateway = current.connection.gateway;
         current.start_replacing(next_epoch);
         self.epoch = next_epoch;
         self.commands.push_back(UplinkCommand::Dial {
@@ -418,7 +417,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
             {
                 continue;
             }
-            match self.slots[index].phase() {
+            match self.slots[index].phase {
                 SlotPhase::Waiting { .. } if !self.stopped => {
                     let gateway = self
                         .choose_fallback(index)
@@ -426,7 +425,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
                     self.dial(index, gateway);
                 }
                 SlotPhase::Unverified { .. } => {
-                    let epoch = self.slots[index].epoch();
+                    let epoch = self.slots[index].connection.epoch;
                     self.slots[index].start_recycling();
                     self.commands
                         .push_back(UplinkCommand::Recycle { slot: index, epoch });
@@ -501,7 +500,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
         let random = self.random;
         self.slots.get_mut(slot)?.remove_spare(epoch).or_else(|| {
             let slot = self.current_slot(slot, epoch)?;
-            let gateway = slot.gateway();
+            let gateway = slot.connection.gateway;
             slot.on_disconnected(reason, now, random);
             Some(gateway)
         })
@@ -509,9 +508,12 @@ impl<U: Clone + PartialEq> Uplink<U> {
 
     /// Returns the slot if its connection has this `epoch` and is not verified yet.
     fn connecting_slot(&self, slot: usize, epoch: u64) -> Option<&TunnelSlot> {
-        let slot = self.slots.get(slot).filter(|slot| slot.epoch() == epoch)?;
+        let slot = self
+            .slots
+            .get(slot)
+            .filter(|slot| slot.connection.epoch == epoch)?;
         matches!(
-            slot.phase(),
+            slot.phase,
             SlotPhase::Dialing | SlotPhase::Unverified { .. }
         )
         .then_some(slot)
@@ -520,7 +522,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
     fn current_slot(&mut self, slot: usize, epoch: u64) -> Option<&mut TunnelSlot> {
         self.slots
             .get_mut(slot)
-            .filter(|slot| slot.epoch() == epoch && !slot.is_waiting())
+            .filter(|slot| slot.connection.epoch == epoch && !slot.is_waiting())
     }
 }
 

@@ -45,8 +45,8 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// attempt.
     pub(super) fn choose_fallback(&self, index: usize) -> Option<usize> {
         let candidates = self.candidates();
-        let is_its_turn =
-            index + 1 == self.slots.len() && candidates.contains(&self.slots[index].gateway());
+        let is_its_turn = index + 1 == self.slots.len()
+            && candidates.contains(&self.slots[index].connection.gateway);
         if !is_its_turn
             || candidates
                 .iter()
@@ -138,7 +138,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
     }
 
     fn leaves_withdrawn_url(&self, TunnelMove { slot, gateway }: TunnelMove) -> bool {
-        !self.gateways[self.slots[slot].gateway()]
+        !self.gateways[self.slots[slot].connection.gateway]
             .address
             .is_current()
             && self.gateways[gateway].address.is_current()
@@ -174,22 +174,22 @@ impl<U: Clone + PartialEq> Uplink<U> {
     fn is_settled(&self) -> bool {
         self.slots
             .iter()
-            .all(|slot| matches!(slot.phase(), SlotPhase::Verified { .. }))
+            .all(|slot| matches!(slot.phase, SlotPhase::Verified { .. }))
     }
 
     /// Whether another tunnel has the same URL as the one with this index.
     fn shares_url(&self, index: usize) -> bool {
-        self.tunnel_count(self.slots[index].gateway()) > 1
+        self.tunnel_count(self.slots[index].connection.gateway) > 1
     }
 
     /// Whether another tunnel has reached the same replica as the one with this index.
     fn shares_replica(&self, index: usize) -> bool {
-        let replica = self.slots[index].replica();
+        let replica = self.slots[index].connection.replica;
         replica.is_some()
             && self
                 .slots
                 .iter()
-                .filter(|slot| slot.replica() == replica)
+                .filter(|slot| slot.connection.replica == replica)
                 .count()
                 > 1
     }

@@ -34,13 +34,8 @@ pub(super) enum SlotPhase {
 
 #[derive(Debug)]
 pub(super) struct TunnelSlot {
-    phase: SlotPhase,
-    gateway: usize,
-    /// The ID of the gateway that answered, if that gateway may have replicas.
-    replica: Option<u64>,
-    epoch: u64,
-    /// Whether the hello carries the second of this slot's two numbers.
-    has_alternate_number: bool,
+    pub(super) phase: SlotPhase,
+    pub(super) connection: SlotConnection,
     /// The previous connection, which is kept open until its replacement works.
     spare: Option<SpareConnection>,
     /// When this slot last lost a working connection.
@@ -49,12 +44,20 @@ pub(super) struct TunnelSlot {
     permanent_backoff: Backoff,
 }
 
+/// One connection of a slot, or the dial for it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct SlotConnection {
+    pub(super) gateway: usize,
+    /// The ID of the gateway that answered, if that gateway may have replicas.
+    pub(super) replica: Option<u64>,
+    pub(super) epoch: u64,
+    /// Whether the hello carries the second of the slot's two numbers.
+    pub(super) has_alternate_number: bool,
+}
+
 #[derive(Debug, Clone, Copy)]
 struct SpareConnection {
-    gateway: usize,
-    replica: Option<u64>,
-    epoch: u64,
-    has_alternate_number: bool,
+    connection: SlotConnection,
     since: Instant,
     /// Its gateway has handed over, so the slot neither closes it nor falls back to it.
     is_lingering: bool,
@@ -68,10 +71,7 @@ impl TunnelSlot {
         };
         Self {
             phase,
-            gateway: 0,
-            replica: None,
-            epoch: 0,
-            has_alternate_number: false,
+            connection: SlotConnection::default(),
             spare: None,
             lost_at: None,
             transient_backoff: Backoff::default(),
@@ -81,64 +81,42 @@ impl TunnelSlot {
 
     pub(super) fn start_dialing(&mut self, gateway: usize, epoch: u64) {
         if let SlotPhase::Verified { since } = self.phase {
-            let Self {
-                gateway,
-                replica,
-                epoch,
-                has_alternate_number,
-                ..
-            } = *self;
             self.spare = Some(SpareConnection {
-                gateway,
-                replica,
-                epoch,
-                has_alternate_number,
+                connection: self.connection,
                 since,
                 is_lingering: false,
             });
         }
         self.phase = SlotPhase::Dialing;
-        self.gateway = gateway;
-        self.epoch = epoch;
-        self.replica = None;
+        self.connection.gateway = gateway;
+        self.connection.epoch = epoch;
+        self.connection.replica = None;
     }
 
     /// Starts to dial the successor of the gateway that the slot is connected to.
     pub(super) fn start_replacing(&mut self, epoch: u64) {
-        self.start_dialing(self.gateway, epoch);
-        self.spare = self.spare.map(|spare| SpareConnection {
-            replica: None,
-            is_lingering: true,
-            ..spare
-        });
+        self.start_dialing(self.connection.gateway, epoch);
+        if let Some(spare) = &mut self.spare {
+            spare.connection.replica = None;
+            spare.is_lingering = true;
+        }
     }
 
     /// Records that the dial that has just started may reach the same gateway as the connection
     /// that it replaces.
     pub(super) fn start_changing_url(&mut self) {
-        self.has_alternate_number = !self.has_alternate_number;
+        self.connection.has_alternate_number = !self.connection.has_alternate_number;
     }
 
     pub(super) fn is_changing_url(&self) -> bool {
-        self.spare
-            .is_some_and(|spare| spare.has_alternate_number != self.has_alternate_number)
-    }
-
-    pub(super) fn has_alternate_number(&self) -> bool {
-        self.has_alternate_number
-    }
-
-    pub(super) fn set_replica(&mut self, replica: u64) {
-        self.replica = Some(replica);
-    }
-
-    pub(super) fn replica(&self) -> Option<u64> {
-        self.replica
+        self.spare.is_some_and(|spare| {
+            spare.connection.has_alternate_number != self.connection.has_alternate_number
+        })
     }
 
     /// The replica of the connection that is being replaced.
     pub(super) fn spare_replica(&self) -> Option<u64> {
-        self.spare?.replica
+        self.spare?.connection.replica
     }
 
     pub(super) fn on_connected(&mut self, now: Instant) {
@@ -161,15 +139,15 @@ impl TunnelSlot {
         self.spare
             .take()
             .filter(|spare| !spare.is_lingering)
-            .map(|spare| spare.epoch)
+            .map(|spare| spare.connection.epoch)
     }
 
     /// Forgets the connection that is being replaced if it has this `epoch`, and returns its
     /// gateway's index.
     pub(super) fn remove_spare(&mut self, epoch: u64) -> Option<usize> {
         self.spare
-            .take_if(|spare| spare.epoch == epoch)
-            .map(|spare| spare.gateway)
+            .take_if(|spare| spare.connection.epoch == epoch)
+            .map(|spare| spare.connection.gateway)
     }
 
     pub(super) fn start_recycling(&mut self) {
@@ -183,21 +161,9 @@ impl TunnelSlot {
             self.permanent_backoff.record_uptime(uptime);
             self.lost_at = Some(now);
         }
-        let spare = self.spare.take().filter(|spare| !spare.is_lingering);
-        if let Some(SpareConnection {
-            gateway,
-            replica,
-            epoch,
-            has_alternate_number,
-            since,
-            ..
-        }) = spare
-        {
-            self.phase = SlotPhase::Verified { since };
-            self.gateway = gateway;
-            self.epoch = epoch;
-            self.replica = replica;
-            self.has_alternate_number = has_alternate_number;
+        if let Some(spare) = self.spare.take().filter(|spare| !spare.is_lingering) {
+            self.phase = SlotPhase::Verified { since: spare.since };
+            self.connection = spare.connection;
             return;
         }
         let refused = reason.needs_operator();
@@ -248,7 +214,7 @@ impl TunnelSlot {
 
     /// Whether the slot has, or is dialing, a tunnel to `gateway`.
     pub(super) fn uses_gateway(&self, gateway: usize) -> bool {
-        !self.is_waiting() && self.gateway == gateway
+        !self.is_waiting() && self.connection.gateway == gateway
     }
 
     /// Whether the slot has a connection that the gateway has used.
@@ -259,8 +225,8 @@ impl TunnelSlot {
     /// The index of the gateway of the connection that has been used, if there is one.
     pub(super) fn verified_gateway(&self) -> Option<usize> {
         match self.phase {
-            SlotPhase::Verified { .. } => Some(self.gateway),
-            _ => self.spare.map(|spare| spare.gateway),
+            SlotPhase::Verified { .. } => Some(self.connection.gateway),
+            _ => self.spare.map(|spare| spare.connection.gateway),
         }
     }
 
@@ -268,8 +234,8 @@ impl TunnelSlot {
     pub(super) fn gateway_indexes_mut(&mut self) -> impl Iterator<Item = &mut usize> {
         self.spare
             .iter_mut()
-            .map(|spare| &mut spare.gateway)
-            .chain([&mut self.gateway])
+            .map(|spare| &mut spare.connection.gateway)
+            .chain([&mut self.connection.gateway])
     }
 
     pub(super) fn has_spare(&self) -> bool {
@@ -278,17 +244,5 @@ impl TunnelSlot {
 
     pub(super) fn is_waiting(&self) -> bool {
         matches!(self.phase, SlotPhase::Waiting { .. })
-    }
-
-    pub(super) fn phase(&self) -> SlotPhase {
-        self.phase
-    }
-
-    pub(super) fn gateway(&self) -> usize {
-        self.gateway
-    }
-
-    pub(super) fn epoch(&self) -> u64 {
-        self.epoch
     }
 }
