@@ -14,6 +14,7 @@ use warren_api::v1::{self, control_client::ControlClient, propose_response::Outc
 use warren_core::{
     group::{membership::MemberRemoval, signed::Signed},
     id::{AgentId, GroupId, Name},
+    message_formatting::display_duration,
 };
 use warren_proxy::registry::Registry;
 
@@ -33,8 +34,11 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 pub(super) enum GroupRequestError {
     #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
     NoAgent,
-    #[error("the group did not respond within {}; the change may still be applied", warren_core::message_formatting::display_duration(*after))]
-    TimedOut { after: Duration },
+    #[error(
+        "the group did not respond within {}; the change may still be applied",
+        display_duration(REMOVAL_TIMEOUT)
+    )]
+    TimedOut,
     #[error(
         "no agent responded ({members} tried, last error: {last}); the change may still be applied"
     )]
@@ -66,9 +70,7 @@ pub(super) async fn request_removal(
     let try_next = |response: &v1::ProposeResponse| {
         matches!(response.outcome, None | Some(Outcome::Failed(_)))
     };
-    hedged_request(controls, deadline, try_next, send)
-        .await
-        .into_result(REMOVAL_TIMEOUT)
+    hedged_request(controls, deadline, try_next, send).await
 }
 
 /// Has the connected members that a resource selects probe it concurrently, and returns their
@@ -143,56 +145,25 @@ async fn wait_for_control_clients(
     }
 }
 
-/// The result of a hedged request.
-#[derive(Debug)]
-struct HedgedResponse<T> {
-    members: usize,
-    /// The final response or, if none was final, the last one.
-    response: Option<T>,
-    /// The error from the last member that failed.
-    last_error: Option<String>,
-    timed_out: bool,
-}
-
-impl<T> HedgedResponse<T> {
-    fn into_result(self, timeout: Duration) -> Result<T, GroupRequestError> {
-        let Self {
-            members,
-            response,
-            last_error,
-            timed_out,
-        } = self;
-        match (response, last_error) {
-            (Some(response), _) => Ok(response),
-            (None, _) if timed_out => Err(GroupRequestError::TimedOut { after: timeout }),
-            (None, Some(last)) => Err(GroupRequestError::Unreachable { members, last }),
-            (None, None) => Err(GroupRequestError::NoAgent),
-        }
-    }
-}
-
 /// Sends a request to one member after another until `try_next` returns false for a response. The
-/// next member is tried when one fails, or in parallel when one is slow.
+/// next member is tried when one fails, or in parallel when one is slow. If no response is final,
+/// returns the last one.
 async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     members: Vec<(AgentId, C)>,
     deadline: Instant,
     try_next: impl Fn(&T) -> bool,
     send: impl Fn(AgentId, C) -> F,
-) -> HedgedResponse<T> {
+) -> Result<T, GroupRequestError> {
+    let count = members.len();
     let mut waiting = members.into_iter();
     let mut in_flight = FuturesUnordered::new();
-    let mut hedged = HedgedResponse {
-        members: 0,
-        response: None,
-        last_error: None,
-        timed_out: false,
-    };
+    let mut last_response = None;
+    let mut last_error = None;
     loop {
         if let Some((member, client)) = waiting.next() {
-            hedged.members += 1;
             in_flight.push(send(member, client));
         } else if in_flight.is_empty() {
-            return hedged;
+            break;
         }
         let more = waiting.len() > 0;
         let until = if more {
@@ -201,22 +172,21 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
             deadline
         };
         match timeout_at(until, in_flight.next()).await {
-            Ok(Some(Ok(response))) => {
-                let try_next = try_next(&response);
-                hedged.response = Some(response);
-                if !try_next {
-                    return hedged;
-                }
-            }
-            Ok(Some(Err(error))) => hedged.last_error = Some(error.to_string()),
+            Ok(Some(Ok(response))) if try_next(&response) => last_response = Some(response),
+            Ok(Some(Ok(response))) => return Ok(response),
+            Ok(Some(Err(error))) => last_error = Some(error.to_string()),
             Ok(None) => {}
             Err(_) if Instant::now() < deadline => {}
-            Err(_) => {
-                hedged.timed_out = true;
-                return hedged;
-            }
+            Err(_) => return last_response.ok_or(GroupRequestError::TimedOut),
         }
     }
+    last_response.ok_or(match last_error {
+        Some(last) => GroupRequestError::Unreachable {
+            members: count,
+            last,
+        },
+        None => GroupRequestError::NoAgent,
+    })
 }
 
 /// Why a control request to one agent failed.
@@ -247,7 +217,7 @@ mod tests {
     /// A member's delay in milliseconds, and its response.
     type ScriptedReply = (u64, Result<u32, String>);
 
-    async fn hedged(replies: &[ScriptedReply]) -> (HedgedResponse<u32>, Duration) {
+    async fn hedged(replies: &[ScriptedReply]) -> (Result<u32, GroupRequestError>, Duration) {
         let started = Instant::now();
         let members = replies
             .iter()
@@ -272,7 +242,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_member_is_hedged() {
         let (outcome_of, elapsed) = hedged(&[(60_000, Ok(10)), (5, Ok(20)), (5, Ok(30))]).await;
-        assert_eq!((outcome_of.response, outcome_of.members), (Some(20), 2));
+        assert_eq!(outcome_of, Ok(20));
         assert!(
             elapsed < HEDGE_DELAY + Duration::from_millis(50),
             "{elapsed:?}"
@@ -280,7 +250,7 @@ mod tests {
         // A member that is only slow may still answer first.
         let (outcome_of, elapsed) =
             hedged(&[(1_500, Ok(10)), (60_000, Ok(20)), (60_000, Ok(30))]).await;
-        assert_eq!(outcome_of.response, Some(10));
+        assert_eq!(outcome_of, Ok(10));
         assert!(elapsed < HEDGE_DELAY * 2, "{elapsed:?}");
     }
 
@@ -288,27 +258,26 @@ mod tests {
     async fn failure_tries_next_member_immediately() {
         let (outcome_of, elapsed) =
             hedged(&[(5, Err("broken".into())), (5, Ok(1)), (5, Ok(10))]).await;
-        assert_eq!(
-            (
-                outcome_of.response,
-                outcome_of.members,
-                outcome_of.last_error.as_deref()
-            ),
-            (Some(10), 3, Some("broken"))
-        );
+        assert_eq!(outcome_of, Ok(10));
         assert!(elapsed < Duration::from_millis(50), "{elapsed:?}");
         let (outcome_of, _) = hedged(&[(5, Ok(1)), (5, Ok(2))]).await;
         assert_eq!(
-            (outcome_of.response, outcome_of.timed_out),
-            (Some(2), false),
+            outcome_of,
+            Ok(2),
             "the last response is returned if none is final"
+        );
+        let (outcome_of, _) = hedged(&[(5, Err("lost".into())), (5, Err("broken".into()))]).await;
+        let last = "broken".to_owned();
+        assert_eq!(
+            outcome_of,
+            Err(GroupRequestError::Unreachable { members: 2, last })
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn deadline_holds_if_all_members_hang() {
         let (outcome_of, elapsed) = hedged(&[(60_000, Ok(10)), (60_000, Ok(20))]).await;
-        assert!(outcome_of.timed_out && outcome_of.response.is_none());
+        assert_eq!(outcome_of, Err(GroupRequestError::TimedOut));
         assert_eq!(elapsed, Duration::from_secs(8));
     }
 }
