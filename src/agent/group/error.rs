@@ -77,15 +77,6 @@ impl OpenLogError {
     }
 }
 
-/// Formats an error and its causes on one line.
-pub(crate) fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let chain = std::iter::successors(Some(error), |&error| error.source());
-    chain
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(": ")
-}
-
 /// Why the group did not decide on a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Error, strum::IntoStaticStr)]
 #[non_exhaustive]

@@ -35,6 +35,7 @@ use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
 use warren_core::{
     group::state::GroupState,
     id::{AgentId, GroupId},
+    message_formatting::error_chain,
 };
 
 use self::database::RaftDatabase;
@@ -48,11 +49,7 @@ pub(crate) use self::{
     state_machine::{AppliedState, StateMachine},
     writer::{LogWriter, STALL_TIMEOUT, STALLED_MESSAGE},
 };
-use crate::{
-    error::{OpenLogError, format_error_chain},
-    metrics::count_repair,
-    raft::types::StorageError,
-};
+use crate::{error::OpenLogError, metrics::count_repair, raft::types::StorageError};
 
 /// Name of the database file in the data directory.
 pub(crate) const DATABASE_FILE: &str = "group.redb";
@@ -167,7 +164,7 @@ fn open_replacing_corrupt_file(
     me: AgentId,
 ) -> Result<RaftStore, OpenLogError> {
     let error = match catch_unwind(AssertUnwindSafe(|| open(dir, group, me))) {
-        Ok(Err(error @ OpenLogError::Corrupt { .. })) => format_error_chain(&error),
+        Ok(Err(error @ OpenLogError::Corrupt { .. })) => error_chain(&error),
         Ok(opened) => return opened,
         Err(_) => "the database library panicked while reading the file".to_owned(),
     };

@@ -30,13 +30,14 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::{
         epoch_grant::{GrantReason, SignedGrant},
-        timing::Timing,
+        timing::{Timing, millis},
     },
     limits::backoff::Backoff,
+    message_formatting::error_chain,
 };
 
 use crate::{
-    error::{OpenLogError, format_error_chain},
+    error::OpenLogError,
     local_member_state::{
         CurrentMember, ElectionTimer, LocalMember, MAX_CONCURRENT_WRITES, MAX_PROPOSALS,
         MemberContext,
@@ -131,7 +132,7 @@ impl Supervisor {
         let error = match self.start_member().await {
             Ok(running) => return Ok(Ok(running)),
             Err(error) if error.is_permanent() => return Err(error),
-            Err(error) => format_error_chain(&error),
+            Err(error) => error_chain(&error),
         };
         let group = self.options.group;
         let me = self.options.me;
@@ -146,10 +147,7 @@ impl Supervisor {
                 self.view.publish_stored(&stored);
             }
             Err(error) if error.is_permanent() => return Err(error),
-            Err(error) => tracing::warn!(
-                error = format_error_chain(&error),
-                "no saved config to serve"
-            ),
+            Err(error) => tracing::warn!(error = error_chain(&error), "no saved config to serve"),
         }
         self.publish_stopped(Some(&error));
         Ok(Err(error))
@@ -205,7 +203,7 @@ impl Supervisor {
                             rewriting.await
                         }
                     };
-                    result.err().map(|error| format_error_chain(&error))
+                    result.err().map(|error| error_chain(&error))
                 }
             };
             drop(log_guard);
@@ -231,7 +229,7 @@ impl Supervisor {
             started = self
                 .start_member()
                 .await
-                .map_err(|error| format_error_chain(&error));
+                .map_err(|error| error_chain(&error));
         }
     }
 
@@ -520,7 +518,7 @@ impl RunningMember {
     /// Returns why the member can no longer run, if it cannot. A full disk only pauses it.
     fn failure(&mut self) -> Option<StopReason> {
         if let Some(error) = self.writer.fatal_error() {
-            let cause = format_error_chain(&*error);
+            let cause = error_chain(&*error);
             let reason = if error.needs_upgrade() {
                 StopReason::NeedsUpgrade
             } else {
@@ -586,7 +584,6 @@ async fn compact_log(member: &LocalMember) {
 }
 
 fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Config {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: options.group.to_string(),
         heartbeat_interval: millis(timing.heartbeat),

@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use warren_core::id::{GatewayId, GroupId};
+use warren_core::{
+    group::timing::millis,
+    id::{GatewayId, GroupId},
+};
 use warren_net::sampled;
 use warren_proxy::{ingress::Ingress, registry::Registry};
 use warren_store::{Keys, Store, StoreError, Subscription, Table, clock::now_ms};
@@ -334,9 +337,8 @@ impl Control {
 
 impl Services {
     fn now(&self) -> Now {
-        let ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         Now {
-            ms,
+            ms: millis(self.started.elapsed()),
             unix_ms: now_ms(),
             random: rand::random(),
         }

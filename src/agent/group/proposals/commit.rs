@@ -7,7 +7,10 @@ use std::{
 
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_core::group::state::{GroupCommand, Proposal, ProposalResult, RequestId};
+use warren_core::group::{
+    state::{GroupCommand, Proposal, ProposalResult, RequestId},
+    timing::millis,
+};
 
 use crate::{
     error::ProposeError,
@@ -110,5 +113,5 @@ fn now_ms() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    millis(since)
 }

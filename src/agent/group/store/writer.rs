@@ -14,12 +14,10 @@ use std::{
 use openraft::storage::LogFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use warren_core::message_formatting::error_chain;
 
 use super::database::{DiskError, RaftDatabase, WriteOp};
-use crate::{
-    error::format_error_chain, metrics::RAFT_APPEND_DURATION, raft::types::Types,
-    store::disk_latency::DiskLatency,
-};
+use crate::{metrics::RAFT_APPEND_DURATION, raft::types::Types, store::disk_latency::DiskLatency};
 
 /// Maximum number of queued jobs. A full queue applies backpressure to Raft.
 const MAX_QUEUED_JOBS: usize = 1_024;
@@ -385,7 +383,7 @@ impl WriterThread {
     }
 
     fn record_fatal_error(&self, error: Arc<DiskError>) {
-        let message = format_error_chain(&*error);
+        let message = error_chain(&*error);
         tracing::error!(
             error = message,
             "stopping Raft because the Raft log could not be written"
@@ -400,7 +398,7 @@ impl WriterThread {
             match self.disk.write(ops.iter().chain(&self.committed)) {
                 Err(error @ DiskError::Full(_)) => {
                     if self.failure.borrow().is_none() {
-                        let message = format_error_chain(&error);
+                        let message = error_chain(&error);
                         tracing::error!(
                             error = message,
                             "pausing Raft until disk space is available"
