@@ -1,11 +1,14 @@
 //! The configuration that the members of a group share: resources, allowed destinations and
 //! bandwidth.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{bandwidth::BandwidthLimit, id::Name, net::destination::EgressRules};
+use crate::{
+    bandwidth::BandwidthLimit, id::Name, message_formatting::diff_lines,
+    net::destination::EgressRules,
+};
 
 mod agent_selector;
 mod application_check;
@@ -126,20 +129,7 @@ impl GroupConfig {
                 .chain(bandwidth.map(|limit| format!("bandwidth {limit}")))
                 .collect::<Vec<_>>()
         };
-        let old = rules(self);
-        let new = rules(newer);
-        let old_set = BTreeSet::from_iter(&old);
-        let new_set = BTreeSet::from_iter(&new);
-        lines.extend(
-            old.iter()
-                .filter(|line| !new_set.contains(line))
-                .map(|line| format!("- {line}")),
-        );
-        lines.extend(
-            new.iter()
-                .filter(|line| !old_set.contains(line))
-                .map(|line| format!("+ {line}")),
-        );
+        lines.extend(diff_lines(&rules(self), &rules(newer)));
         lines
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     borrow::Cow,
+    collections::BTreeSet,
     error::Error,
     time::{Duration, SystemTime},
 };
@@ -33,6 +34,21 @@ pub fn truncate(text: &str, max_bytes: usize) -> Cow<'_, str> {
     const ELLIPSIS: &str = " …";
     let head = text.floor_char_boundary(max_bytes - ELLIPSIS.len());
     Cow::Owned(format!("{}{ELLIPSIS}", &text[..head]))
+}
+
+/// Returns `- LINE` for each line that only `old` has, then `+ LINE` for each that only `new` has.
+pub(crate) fn diff_lines(old: &[String], new: &[String]) -> Vec<String> {
+    let old_set = BTreeSet::from_iter(old);
+    let new_set = BTreeSet::from_iter(new);
+    let removed = old
+        .iter()
+        .filter(|line| !new_set.contains(line))
+        .map(|line| format!("- {line}"));
+    let added = new
+        .iter()
+        .filter(|line| !old_set.contains(line))
+        .map(|line| format!("+ {line}"));
+    removed.chain(added).collect()
 }
 
 /// Hides an address that may contain credentials, such as a URL with a password or a connection

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::message_formatting::diff_lines;
+
 /// Maximum length of a display name, in characters.
 pub const MAX_DISPLAY_NAME_CHARS: usize = 128;
 /// Maximum length of an external ID or a label's value, in characters.
@@ -109,19 +111,7 @@ impl Metadata {
 
     /// Returns one line for each old and each new value, such as `+ label plan=gold`.
     pub fn diff(&self, new: &Self) -> Vec<String> {
-        let old = self.describe();
-        let new = new.describe();
-        let removed = old
-            .iter()
-            .filter(|line| !new.contains(line))
-            .map(|line| format!("- {line}"));
-        removed
-            .chain(
-                new.iter()
-                    .filter(|line| !old.contains(line))
-                    .map(|line| format!("+ {line}")),
-            )
-            .collect()
+        diff_lines(&self.describe(), &new.describe())
     }
 
     fn describe(&self) -> Vec<String> {
