@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     bandwidth::BandwidthLimit, id::Name, message_formatting::diff_lines,
-    net::destination::EgressRules,
+    net::destination::EgressRules, settings::config_schema::to_yaml,
 };
 
 mod agent_selector;
@@ -98,8 +98,7 @@ impl Policy {
 impl GroupConfig {
     /// Serializes the config in the form that [`GroupDocument::parse`] reads.
     pub fn to_yaml(&self) -> String {
-        serde_saphyr::to_string(self)
-            .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
+        to_yaml(self)
     }
 
     /// One readable line for each difference: `+ resource db ...`.

@@ -17,7 +17,10 @@ use crate::{
     bandwidth::BandwidthLimit,
     id::Name,
     net::destination::EgressRules,
-    settings::config_reader::{ConfigError, ProblemCollector, SectionReader, is_blank, parse_yaml},
+    settings::{
+        config_reader::{ConfigError, ProblemCollector, SectionReader, is_blank, parse_yaml},
+        config_schema::to_yaml,
+    },
 };
 
 /// The address on which the gateway accepts a resource's callers.
@@ -141,12 +144,11 @@ impl GroupDocument {
         });
         let destinations = &self.config.destinations;
         let bandwidth = self.config.bandwidth;
-        serde_saphyr::to_string(&SerializedDocument {
+        to_yaml(&SerializedDocument {
             resources: resources.collect(),
             destinations,
             bandwidth,
         })
-        .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
     }
 }
 

@@ -269,9 +269,9 @@ fn insert_at(mapping: &mut Value, path: &str, value: Value) {
     }
 }
 
-/// Returns `config` as YAML with sorted keys, or a YAML comment that says why it cannot be
-/// serialized.
-pub fn to_yaml(config: &Value) -> String {
+/// Returns `config` as YAML, or a YAML comment that says why it cannot be serialized. The keys of a
+/// [`Value`] are sorted.
+pub fn to_yaml(config: &impl Serialize) -> String {
     serde_saphyr::to_string(config)
         .unwrap_or_else(|error| format!("# failed to serialize the configuration: {error}\n"))
 }
