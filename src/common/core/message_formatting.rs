@@ -4,6 +4,7 @@ use std::{
     borrow::Cow,
     collections::BTreeSet,
     error::Error,
+    fmt::Display,
     time::{Duration, SystemTime},
 };
 
@@ -49,6 +50,12 @@ pub(crate) fn diff_lines(old: &[String], new: &[String]) -> Vec<String> {
         .filter(|line| !old_set.contains(line))
         .map(|line| format!("+ {line}"));
     removed.chain(added).collect()
+}
+
+/// Formats `items` with `separator` between them.
+pub fn join(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
+    let texts: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    texts.join(separator)
 }
 
 /// Hides an address that may contain credentials, such as a URL with a password or a connection

@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use crate::{
     config::TokenUrl,
+    message_formatting::join,
     net::destination::{DestinationPattern, Target},
 };
 
@@ -234,16 +235,14 @@ impl SecretPolicy {
 /// only counted.
 impl fmt::Display for SecretPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fn join<T: ToString>(items: &[T]) -> String {
-            items
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(",")
-        }
-        write!(f, "for={} use={}", join(&self.servers), join(&self.uses))?;
+        write!(
+            f,
+            "for={} use={}",
+            join(&self.servers, ","),
+            join(&self.uses, ",")
+        )?;
         if !self.virtual_hosts.is_empty() {
-            write!(f, " virtual_hosts={}", join(&self.virtual_hosts))?;
+            write!(f, " virtual_hosts={}", join(&self.virtual_hosts, ","))?;
         }
         if let Some(url) = &self.token_url {
             write!(f, " token_url={url}")?;
@@ -259,7 +258,7 @@ impl fmt::Display for SecretPolicy {
             )?;
         }
         if !self.server_pins.is_empty() {
-            write!(f, " server_pin={}", join(&self.server_pins))?;
+            write!(f, " server_pin={}", join(&self.server_pins, ","))?;
         }
         if self.allow_weak_auth {
             f.write_str(" allow_weak_auth")?;
@@ -272,7 +271,7 @@ impl fmt::Display for SecretPolicy {
         } = &self.limits;
         for (key, list) in [("users", users), ("methods", methods), ("paths", paths)] {
             if !list.is_empty() {
-                write!(f, " {key}={}", join(list))?;
+                write!(f, " {key}={}", join(list, ","))?;
             }
         }
         if *read_only {

@@ -34,6 +34,7 @@ use warren_core::{
         state::{Declarations, FeatureLevel, Revision},
     },
     id::{AgentId, GroupId, Name},
+    message_formatting::join,
     status::ConditionKind,
 };
 
@@ -1121,8 +1122,7 @@ impl GroupController {
             .config
             .last_merge()
             .filter(|merge| now.unix_ms < merge.at_ms + CONFLICT_LIFETIME_MS)?;
-        let names: Vec<_> = merge.conflicts.iter().map(ToString::to_string).collect();
-        (!names.is_empty()).then(|| names.join(", "))
+        (!merge.conflicts.is_empty()).then(|| join(&merge.conflicts, ", "))
     }
 
     /// Names the members if none of them is connected, while new agents wait to join.

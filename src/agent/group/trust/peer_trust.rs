@@ -13,6 +13,7 @@ use warren_core::{
         signed::{Signed, VerifyingKey},
     },
     id::{AgentId, GroupId},
+    message_formatting::join,
 };
 use warren_identity::gateway_request_signing::GatewayKeys;
 
@@ -131,14 +132,9 @@ impl PeerTrust {
         }
         drop(state);
         if !added.is_empty() {
-            let named: Vec<_> = added
-                .iter()
-                .take(MAX_LOGGED_AGENTS)
-                .map(ToString::to_string)
-                .collect();
             tracing::info!(
                 count = added.len(),
-                agents = named.join(" "),
+                agents = join(added.iter().take(MAX_LOGGED_AGENTS), " "),
                 "added agents to the revocation list"
             );
         }

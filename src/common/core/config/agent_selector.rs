@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use crate::{
     id::{AgentId, Name, NameError},
+    message_formatting::join,
     net::destination::Target,
 };
 
@@ -138,11 +139,9 @@ impl AgentAttributes {
 impl fmt::Display for AgentSelector {
     /// Describes the selected agents, such as `a, b; labeled zone=dmz`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = self.names.iter().map(ToString::to_string).collect();
-        let labels: Vec<_> = self.labels.iter().map(ToString::to_string).collect();
         let parts = [
-            (!names.is_empty()).then(|| names.join(", ")),
-            (!labels.is_empty()).then(|| format!("labeled {}", labels.join(", "))),
+            (!self.names.is_empty()).then(|| join(&self.names, ", ")),
+            (!self.labels.is_empty()).then(|| format!("labeled {}", join(&self.labels, ", "))),
             self.quick_start
                 .as_ref()
                 .map(|target| format!("quick start with {target}")),

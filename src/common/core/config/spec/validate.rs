@@ -19,6 +19,7 @@ use crate::{
         source_acl::parse_network,
     },
     id::Name,
+    message_formatting::join,
     net::destination::Target,
 };
 
@@ -33,7 +34,7 @@ pub struct FieldError {
 
 /// The invalid fields of a resource. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+#[error("{}", join(.0, "; "))]
 pub struct SpecError(pub Vec<FieldError>);
 
 impl LoginSpec {
