@@ -87,11 +87,9 @@ impl OtlpHeader {
     /// Fails on an invalid name or a literal value, which other users could read in the process
     /// list.
     pub fn from_command_line(text: &str) -> Result<Self, OtlpHeaderError> {
-        let (name, value) = split_name_and_value(text)?;
-        match value.strip_prefix('@') {
-            Some(path) => Self::from_file(name, path),
-            None => Err(OtlpHeaderError::ValueOnCommandLine(name)),
-        }
+        Self::parse(text, |name, _| {
+            Err(OtlpHeaderError::ValueOnCommandLine(name))
+        })
     }
 
     /// Reads headers separated by commas, with percent-encoded values, as in OpenTelemetry's own
@@ -100,14 +98,10 @@ impl OtlpHeader {
         text.split(',')
             .filter(|one| !one.trim().is_empty())
             .map(|one| {
-                let (name, value) = split_name_and_value(one)?;
-                match value.strip_prefix('@') {
-                    Some(path) => Self::from_file(name, path),
-                    None => match percent_decode(value) {
-                        Some(value) => Self::from_literal(name, &value),
-                        None => Err(OtlpHeaderError::Encoding(name)),
-                    },
-                }
+                Self::parse(one, |name, value| match percent_decode(value) {
+                    Some(value) => Self::from_literal(name, &value),
+                    None => Err(OtlpHeaderError::Encoding(name)),
+                })
             })
     }
 
@@ -147,7 +141,15 @@ impl OtlpHeader {
         }
     }
 
-    fn from_file(name: String, path: &str) -> Result<Self, OtlpHeaderError> {
+    /// Parses `NAME=@FILE`, and leaves any other value to `from_literal`.
+    fn parse(
+        text: &str,
+        from_literal: fn(String, &str) -> Result<Self, OtlpHeaderError>,
+    ) -> Result<Self, OtlpHeaderError> {
+        let (name, value) = split_name_and_value(text)?;
+        let Some(path) = value.strip_prefix('@') else {
+            return from_literal(name, value);
+        };
         if path.is_empty() {
             return Err(OtlpHeaderError::Empty(name));
         }
@@ -168,11 +170,7 @@ impl FromStr for OtlpHeader {
     type Err = OtlpHeaderError;
 
     fn from_str(text: &str) -> Result<Self, OtlpHeaderError> {
-        let (name, value) = split_name_and_value(text)?;
-        match value.strip_prefix('@') {
-            Some(path) => Self::from_file(name, path),
-            None => Self::from_literal(name, value),
-        }
+        Self::parse(text, Self::from_literal)
     }
 }
 
