@@ -45,13 +45,9 @@ impl FromStr for TraceId {
     type Err = TraceIdError;
 
     fn from_str(text: &str) -> Result<Self, TraceIdError> {
-        let invalid = || TraceIdError(text.to_owned());
-        if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(invalid());
-        }
-        u128::from_str_radix(text, 16)
-            .map(|number| Self(number.to_be_bytes()))
-            .map_err(|_| invalid())
+        hex::FromHex::from_hex(text)
+            .map(Self)
+            .map_err(|_| TraceIdError(text.to_owned()))
     }
 }
 
