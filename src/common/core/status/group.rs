@@ -24,14 +24,6 @@ pub enum GroupHealth {
 }
 
 impl GroupHealth {
-    pub const ALL: [Self; 5] = [
-        Self::AwaitingSetup,
-        Self::Healthy,
-        Self::AtRisk,
-        Self::Degraded,
-        Self::Down,
-    ];
-
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "Awaiting setup",
@@ -52,9 +44,6 @@ macro_rules! health_reasons {
         }
 
         impl GroupHealthReason {
-            /// Every code that [`Self::as_str`] can return.
-            pub const CODES: [&'static str; [$($code),+].len()] = [$($code),+];
-
             /// A stable reason code for API clients and metrics.
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -456,7 +445,6 @@ mod tests {
                 (assessed.status, assessed.reason.to_string().as_str()),
                 (status, reason)
             );
-            assert!(GroupHealthReason::CODES.contains(&assessed.reason.as_str()));
             let is_ready = group_conditions(&observed, assessed).is_ready();
             assert_eq!(
                 is_ready,
