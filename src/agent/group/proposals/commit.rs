@@ -44,7 +44,6 @@ pub(crate) async fn commit_proposal(
     written
         .map_err(map_write_error)?
         .data
-        .0
         .ok_or(LeaderError::NotLeader { sent: true })
 }
 

@@ -50,8 +50,7 @@ pub(crate) struct RaftNode {
 }
 
 /// The result of applying an entry, or `None` for Raft's internal entries.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ApplyResult(pub(crate) Option<ProposalResult>);
+pub(crate) type ApplyResult = Option<ProposalResult>;
 
 /// Converts a Raft node ID to an agent ID. Returns `None` for a number that no agent can have.
 pub(crate) fn agent_id(id: u64) -> Option<AgentId> {

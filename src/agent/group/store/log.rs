@@ -175,7 +175,7 @@ impl LogStore {
         let _guard = self.metadata_lock.lock().await;
         let header = change(self.cache.lock().header.clone());
         self.writer
-            .write_and_sync(WriteOp::Header(header.to_json().map_err(Arc::new)?))
+            .write_and_sync(WriteOp::Header(header.to_json()?))
             .await?;
         self.cache.lock().header = header;
         Ok(())
@@ -214,7 +214,7 @@ impl LogStore {
         if self.cache.lock().trust == trust {
             return Ok(());
         }
-        let bytes = to_json("trust", &trust).map_err(Arc::new)?;
+        let bytes = to_json("trust", &trust)?;
         self.writer.write_and_sync(WriteOp::Trust(bytes)).await?;
         self.cache.lock().trust = trust;
         Ok(())

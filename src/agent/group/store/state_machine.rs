@@ -44,13 +44,11 @@ impl AppliedState {
     pub(super) fn apply(&mut self, entry: LogEntry) -> ApplyResult {
         self.applied = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => ApplyResult(None),
-            EntryPayload::Normal(proposal) => {
-                ApplyResult(Some(Arc::make_mut(&mut self.state).apply(&proposal)))
-            }
+            EntryPayload::Blank => None,
+            EntryPayload::Normal(proposal) => Some(Arc::make_mut(&mut self.state).apply(&proposal)),
             EntryPayload::Membership(membership) => {
                 self.membership = Arc::new(StoredMembership::new(Some(entry.log_id), membership));
-                ApplyResult(None)
+                None
             }
         }
     }
@@ -91,7 +89,7 @@ impl StateMachine {
     /// Persists a snapshot and makes it the one that is sent to followers, unless a newer one
     /// exists.
     async fn save_snapshot(&self, snapshot: VerifiedSnapshot) -> Result<(), Arc<DiskError>> {
-        let saved = snapshot.encode().map_err(Arc::new)?;
+        let saved = snapshot.encode()?;
         self.writer
             .write_and_sync(WriteOp::Snapshot(saved, snapshot.last_index()))
             .await?;
@@ -163,15 +161,12 @@ impl RaftStateMachine<Types> for StateMachine {
         };
         let installed = VerifiedSnapshot {
             meta: meta.clone(),
-            state: state.clone(),
+            state,
             data: *data,
         };
+        let applied = AppliedState::from_snapshot(&installed);
         self.save_snapshot(installed).await.map_err(storage_error)?;
-        self.current.send_replace(AppliedState {
-            state,
-            applied: meta.last_log_id,
-            membership: Arc::new(meta.last_membership.clone()),
-        });
+        self.current.send_replace(applied);
         Ok(())
     }
 
