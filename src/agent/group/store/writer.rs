@@ -65,14 +65,12 @@ enum JobQueue {
     Inline(Arc<Mutex<Option<WriterThread>>>),
 }
 
-#[derive(Debug)]
 struct WriteJob {
     work: JobKind,
     done: Completion,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-#[derive(Debug)]
 enum JobKind {
     Write(WriteOp),
     Fail(Arc<DiskError>),
@@ -85,16 +83,6 @@ enum Completion {
     Flushed(LogFlushed<Types>),
     Reply(oneshot::Sender<WriteResult>),
     Detached,
-}
-
-impl std::fmt::Debug for Completion {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Flushed(_) => "Flushed",
-            Self::Reply(_) => "Reply",
-            Self::Detached => "Detached",
-        })
-    }
 }
 
 impl LogWriter {
