@@ -389,10 +389,14 @@ impl Group {
     ///
     /// Fails if the file exists and cannot be deleted.
     pub fn delete_log(data_dir: &Path) -> io::Result<()> {
-        match fs::remove_file(data_dir.join(config_file::CONFIG_FILE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => store::delete_database(data_dir),
+        for name in [config_file::CONFIG_FILE, store::DATABASE_FILE] {
+            if let Err(error) = fs::remove_file(data_dir.join(name))
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(error);
+            }
         }
+        Ok(())
     }
 
     /// Subscribes to this member's view of the group. The view may be stale while `quorum` is

@@ -215,14 +215,6 @@ fn load_store(
     })
 }
 
-/// Deletes the database file, if it exists.
-pub(crate) fn delete_database(dir: &Path) -> io::Result<()> {
-    match fs::remove_file(dir.join(DATABASE_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 /// Converts a disk error to the fatal error type of openraft.
 fn to_storage_error(
     subject: ErrorSubject<u64>,
