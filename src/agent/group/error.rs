@@ -6,6 +6,8 @@ use std::{io, path::PathBuf};
 use thiserror::Error;
 use warren_core::id::{AgentId, GroupId};
 
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Why a member could not open its Raft log.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -15,23 +17,14 @@ pub enum OpenLogError {
     #[error("{} is in use by another process; stop that process or give this agent its own data directory", path.display())]
     InUse { path: PathBuf },
     #[error("failed to read {}", path.display())]
-    Disk {
-        path: PathBuf,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    Disk { path: PathBuf, source: BoxError },
     #[error("{} is corrupt", path.display())]
-    Corrupt {
-        path: PathBuf,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    Corrupt { path: PathBuf, source: BoxError },
     #[error(
         "{} was written by a newer version of Warren; upgrade this agent",
         path.display()
     )]
-    NewerVersion {
-        path: PathBuf,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    NewerVersion { path: PathBuf, source: BoxError },
     #[error("no Raft log found at {}; this agent has never joined a group", path.display())]
     NoLog { path: PathBuf },
     #[error(
@@ -59,9 +52,7 @@ pub enum OpenLogError {
         supported: u32,
     },
     #[error("failed to start Raft")]
-    Start {
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    Start { source: BoxError },
 }
 
 impl OpenLogError {

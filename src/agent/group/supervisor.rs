@@ -37,7 +37,7 @@ use warren_core::{
 };
 
 use crate::{
-    error::OpenLogError,
+    error::{BoxError, OpenLogError},
     local_member_state::{
         CurrentMember, ElectionTimer, LocalMember, MAX_CONCURRENT_WRITES, MAX_PROPOSALS,
         MemberContext,
@@ -448,7 +448,7 @@ impl Supervisor {
             .await?;
             // Once this returns, the Raft task is running and its metrics reflect the log.
             raft.is_initialized().await?;
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(raft)
+            Ok::<_, BoxError>(raft)
         };
         let raft = match Box::pin(start_raft).await {
             Ok(raft) => raft,
