@@ -46,7 +46,7 @@ pub(crate) const MAX_CONCURRENT_WRITES: u32 = 4;
 pub(crate) type CurrentMember = Result<Arc<LocalMember>, Arc<str>>;
 
 /// The state that outlives restarts of the member within one process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct MemberContext {
     /// A random number that tells this process from a clone with the same identity.
     pub(crate) process_id: u64,
@@ -80,16 +80,7 @@ impl MemberContext {
         Self {
             process_id: rand::random(),
             address: Mutex::new(address),
-            peer_hints: Mutex::default(),
-            fallback: Mutex::default(),
-            config: watch::Sender::default(),
-            peer_demands: watch::Sender::default(),
-            trust: Arc::default(),
-            shutting_down: AtomicBool::new(false),
-            has_tunnel: AtomicBool::new(false),
-            suspended: watch::Sender::new(false),
-            log_lock: Arc::default(),
-            is_log_wanted: AtomicBool::new(false),
+            ..Self::default()
         }
     }
 
