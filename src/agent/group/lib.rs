@@ -36,6 +36,6 @@ pub use group::{Group, ReleasedLog};
 pub use membership::recover::{RecoveryMember, RecoveryPlan, Survivor};
 pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
 pub use peer::bandwidth_exchange::PeerDemands;
-pub use peer::channel::{PeerChannel, PeerResponseFuture};
+pub use peer::channel::PeerChannel;
 pub use peer::message_limits::SizeLimitedPeerService;
 pub use trust::peer_trust::TrustUpdate;

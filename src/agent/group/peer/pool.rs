@@ -12,7 +12,9 @@ use warren_api::v1::{Envelope, peer_client::PeerClient};
 use warren_core::id::{AgentId, GroupId};
 
 use crate::{
-    options::PeerDialer, peer::channel::PeerChannel, store::disk_latency::DiskLatency,
+    options::PeerDialer,
+    peer::channel::{PeerChannel, direct_channel},
+    store::disk_latency::DiskLatency,
     trust::rpc_epoch_fence::LogIdentity,
 };
 
@@ -97,10 +99,11 @@ impl PeerPool {
         let channel = pooled
             .channel
             .get_or_insert_with(|| self.dialer.channel(peer, address));
-        client_with_limits(
-            self.dialer
-                .with_fallback(peer, address, channel.clone().into()),
-        )
+        client_with_limits(self.dialer.with_fallback(
+            peer,
+            address,
+            direct_channel(channel.clone()),
+        ))
     }
 
     /// Returns a client outside the pool, for an address that has not been verified.
@@ -108,7 +111,7 @@ impl PeerPool {
         client_with_limits(self.dialer.with_fallback(
             peer,
             address,
-            self.dialer.channel(peer, address).into(),
+            direct_channel(self.dialer.channel(peer, address)),
         ))
     }
 

@@ -23,6 +23,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, body::Body};
+use tower::{ServiceExt, service_fn};
 use warren_core::{id::AgentId, limits::backoff::Backoff};
 use warren_group::PeerChannel;
 use warren_identity::ca::agent_server_name;
@@ -141,7 +142,9 @@ impl PeerLink {
         state.direct = direct.clone();
         state.last_used = Instant::now();
         let link = self.clone();
-        PeerChannel::new(move |request| Box::pin(link.clone().send(direct.clone(), request)))
+        PeerChannel::new(service_fn(move |request| {
+            link.clone().send(direct.clone(), request)
+        }))
     }
 
     pub(super) fn relay_delay(&self) -> Duration {
@@ -224,7 +227,7 @@ impl PeerLink {
     async fn send_direct(&self, direct: &PeerChannel, request: Request<Body>) -> PeerResult {
         let started = Instant::now();
         let is_hedgeable = IDEMPOTENT_METHODS.contains(&request.uri().path());
-        let status = match direct.send(request).await {
+        let status = match direct.clone().oneshot(request).await {
             Ok(response) => {
                 let rtt = is_hedgeable.then(|| started.elapsed());
                 self.update_selector(|selector| {
@@ -417,7 +420,7 @@ impl PeerLink {
         *request.uri_mut() = Uri::from_static(PROBE_METHOD);
         let direct = self.state.lock().direct.clone();
         let started = Instant::now();
-        let error = match timeout(PROBE_TIMEOUT, direct.send(request)).await {
+        let error = match timeout(PROBE_TIMEOUT, direct.oneshot(request)).await {
             Ok(Ok(_)) => None,
             Ok(Err(status)) => Some(status.message().to_owned()),
             Err(_) => Some(format!("no response from {}", self.address)),
