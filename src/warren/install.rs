@@ -16,7 +16,7 @@
 //! | `gateway` | The same commands for a gateway |
 //! | `hide_argv_secrets` | Removes secrets from the process's command line |
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use anyhow::Context;
 use serde::Serialize;
@@ -45,13 +45,11 @@ mod systemd_unit;
 mod tests;
 mod uninstall_plan;
 
-use apply::{PlanExecutor, ServiceReadyFile};
+use apply::{Installer, ServiceReadyFile};
 use detect::HostState;
 use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceManagerKind, ServiceSelector};
-use host_ops::Machine;
 use paths::InstallPaths;
 pub(crate) use paths::PACKAGED_BINARY_PATH;
-use plan::InstallPlan;
 
 pub(crate) use flags::AgentServiceCommand;
 pub(crate) use gateway::{GatewayServiceCommand, run as run_gateway};
@@ -84,12 +82,13 @@ pub(crate) async fn run(command: AgentServiceCommand, format: OutputFormat) -> a
 }
 
 async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_machine_and_paths(&args.selector)?;
-    let existing = read_text(&machine, &paths.config())?;
+    let installer = agent_installer(&args.selector)?;
+    let Installer { machine, paths } = &installer;
+    let existing = installer.read_config()?;
     egress::require_choice(&mut args, existing.as_deref())?;
-    let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
+    let settings = settings::merge_settings(paths, &args, existing.as_deref())?;
     if args.manager == Some(ServiceManagerKind::Launchd) {
-        return output::print(&launchd_instructions::instructions(&paths, &settings.text));
+        return output::print(&launchd_instructions::instructions(paths, &settings.text));
     }
     let token = args
         .site
@@ -98,54 +97,38 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         .filter(|token| !token.is_empty())
         .map(RegistrationToken::from);
     let token = token.map(|token| read_token(&token)).transpose()?;
-    let data_dir = settings.data_dir.clone();
-    let host = HostState::detect(&machine, &paths, &data_dir).await?;
+    let data_dir = &settings.data_dir;
+    let host = HostState::detect(machine, paths, data_dir).await?;
     warn_about_proxy_variable(&args, &settings.text);
-    if args.re_enroll && !is_agent_data_dir(&machine.resolve_path(&data_dir))? {
+    if args.re_enroll && !is_agent_data_dir(&machine.resolve_path(data_dir))? {
         let message = format!(
             "directory `{}` contains files that do not belong to an agent; empty the directory manually",
             data_dir.display()
         );
         return Err(CliError::new(Exit::Refused, message).into());
     }
-    let AgentInstallArgs {
-        no_start,
-        force,
-        re_enroll,
-        ..
-    } = args;
     let options = plan::InstallOptions {
         settings,
         token,
-        start: !no_start,
-        force,
-        re_enroll,
+        start: !args.no_start,
+        force: args.force,
+        re_enroll: args.re_enroll,
     };
-    let plan = plan::plan_install(&paths, &options, &host)?;
+    let plan = plan::plan_install(paths, &options, &host)?;
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let wait = args.wait;
-    let agent = host.agent;
-    let executor = PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait,
-        data_dir: &data_dir,
-        agent,
-    };
-    let ready = executor.apply(&plan).await?;
-    print_install_result(&paths, &plan, ready.as_ref(), format)
+    let ready = installer.apply(&plan, args.wait).await?;
+    print_install_result(paths, &plan.changes, ready.as_ref(), format)
 }
 
 fn print_install_result(
     paths: &InstallPaths,
-    plan: &InstallPlan,
+    changes: &[String],
     ready: Option<&ServiceReadyFile>,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let unit = paths.unit();
-    let changes = &plan.changes;
     let view = InstallOutput {
         unit: &unit,
         changes,
@@ -153,7 +136,9 @@ fn print_install_result(
         group: ready.map(|ready| ready.group.as_str()),
         ready: ready.is_some(),
     };
-    print_changes(changes);
+    if changes.is_empty() {
+        print_stderr("  no changes");
+    }
     let message = match ready {
         Some(ServiceReadyFile { id, group, .. }) => format!(
             "Agent {id} is running in group {group}.\n  Config file: {}\n  Logs: journalctl -u {unit}\n  Status (from an admin machine): warren groups status {group}",
@@ -165,44 +150,31 @@ fn print_install_result(
 }
 
 async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_machine_and_paths(&args.selector)?;
-    let settings = read_text(&machine, &paths.config())?.unwrap_or_default();
-    let data_dir = settings::data_dir(&paths, &settings)?;
-    let host = HostState::detect(&machine, &paths, &data_dir).await?;
+    let installer = agent_installer(&args.selector)?;
+    let Installer { machine, paths } = &installer;
+    let data_dir = installer.data_dir()?;
+    let host = HostState::detect(machine, paths, &data_dir).await?;
     let options = uninstall_plan::UninstallOptions {
         leave: args.leave,
         purge: args.purge,
         is_agent_data_dir: is_agent_data_dir(&machine.resolve_path(&data_dir))?,
-        data_dir: data_dir.clone(),
+        data_dir,
     };
-    let plan = uninstall_plan::plan_uninstall(&paths, &options, &host)?;
+    let plan = uninstall_plan::plan_uninstall(paths, &options, &host)?;
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let agent = host.agent.clone();
+    installer.apply(&plan, Duration::ZERO).await?;
+    let agent = host.agent.as_deref();
     let left = host.has_left || (args.leave && host.enrolled);
-    let wait = std::time::Duration::ZERO;
-    let data_dir = data_dir.as_path();
-    PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait,
-        data_dir,
-        agent: host.agent,
-    }
-    .apply(&plan)
-    .await?;
-    for change in &plan.changes {
-        print_stderr(format_args!("  changed: {change}"));
-    }
     let unit = paths.unit();
     let view = UninstallOutput {
         unit: &unit,
         changes: &plan.changes,
-        agent: agent.as_deref(),
+        agent,
         left,
     };
-    let message = match agent.as_deref().filter(|_| !left) {
+    let message = match agent.filter(|_| !left) {
         _ if plan.changes.is_empty() => format!("{unit} is not installed. No changes made."),
         Some(id) => format!(
             "Uninstalled. Agent {id} still belongs to its group. To remove it permanently, run `warren agents revoke {id}` from an admin machine."
@@ -212,35 +184,9 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     format.show_result(&view, message)
 }
 
-/// Returns the machine and the agent's paths. Except in a dry run, fails without root privileges or
-/// systemd.
-fn resolve_machine_and_paths(
-    selector: &ServiceSelector,
-) -> anyhow::Result<(Machine, InstallPaths)> {
+fn agent_installer(selector: &ServiceSelector) -> Result<Installer, CliError> {
     let paths = InstallPaths::agent(selector.instance.clone());
-    let machine = Machine::new(selector.root.clone(), paths.user());
-    if !selector.dry_run {
-        machine.check_prerequisites()?;
-    }
-    Ok((machine, paths))
-}
-
-fn print_changes(changes: &[String]) {
-    for change in changes {
-        print_stderr(format_args!("  changed: {change}"));
-    }
-    if changes.is_empty() {
-        print_stderr("  no changes");
-    }
-}
-
-fn read_text(machine: &Machine, path: &Path) -> anyhow::Result<Option<String>> {
-    let Some(file) = detect::read_file(&machine.resolve_path(path))? else {
-        return Ok(None);
-    };
-    String::from_utf8(file.content)
-        .map(Some)
-        .with_context(|| format!("`{}` is not valid UTF-8", path.display()))
+    Installer::new(paths, selector.root.clone(), selector.dry_run)
 }
 
 fn read_token(token: &RegistrationToken) -> anyhow::Result<String> {

@@ -1,6 +1,11 @@
 //! Applies an install or uninstall plan step by step.
 
-use std::{fs, io::ErrorKind, path::Path, time::Duration};
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Context;
 use serde::Deserialize;
@@ -10,8 +15,9 @@ use warren_agent::doctor::BbrSupport;
 use super::{
     describe, detect,
     host_ops::Machine,
-    paths::{InstallPaths, LEFT_GROUP_MARKER},
+    paths::InstallPaths,
     plan::{InstallPlan, InstallStep},
+    settings,
 };
 use crate::{
     exit::{CliError, Exit},
@@ -23,15 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// time.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Applies a plan to a machine.
+/// Inspects and changes one installation on a machine.
 #[derive(Debug)]
-pub(super) struct PlanExecutor<'a> {
-    pub(super) machine: &'a Machine,
-    pub(super) paths: &'a InstallPaths,
-    pub(super) wait: Duration,
-    pub(super) data_dir: &'a Path,
-    /// The agent's ID, if it is enrolled.
-    pub(super) agent: Option<String>,
+pub(super) struct Installer {
+    pub(super) machine: Machine,
+    pub(super) paths: InstallPaths,
 }
 
 /// The ready file of a running agent or gateway.
@@ -50,11 +52,42 @@ pub(super) struct ServiceReadyFile {
     pub(super) token: String,
 }
 
-impl PlanExecutor<'_> {
-    /// Applies each step in order. Returns the service's ready file if the plan waits for it.
+impl Installer {
+    /// Except in a dry run, fails without root privileges or systemd.
+    pub(super) fn new(
+        paths: InstallPaths,
+        root: Option<PathBuf>,
+        is_dry_run: bool,
+    ) -> Result<Self, CliError> {
+        let machine = Machine::new(root, paths.user());
+        if !is_dry_run {
+            machine.check_prerequisites()?;
+        }
+        Ok(Self { machine, paths })
+    }
+
+    /// Returns the text of the installed config file, if there is one.
+    pub(super) fn read_config(&self) -> anyhow::Result<Option<String>> {
+        let path = self.paths.config();
+        let Some(file) = detect::read_file(&self.machine.resolve_path(&path))? else {
+            return Ok(None);
+        };
+        String::from_utf8(file.content)
+            .map(Some)
+            .with_context(|| format!("`{}` is not valid UTF-8", path.display()))
+    }
+
+    /// Returns the data directory of the installed service.
+    pub(super) fn data_dir(&self) -> anyhow::Result<PathBuf> {
+        settings::data_dir(&self.paths, &self.read_config()?.unwrap_or_default())
+    }
+
+    /// Applies each step in order, and prints the changes. Returns the service's ready file if the
+    /// plan waits for it, which it does for up to `wait`.
     pub(super) async fn apply(
         &self,
         plan: &InstallPlan,
+        wait: Duration,
     ) -> anyhow::Result<Option<ServiceReadyFile>> {
         let count = plan.steps.len();
         let mut ready = None;
@@ -63,8 +96,10 @@ impl PlanExecutor<'_> {
             let line = describe::describe_step(step);
             print_stderr(format_args!("[{number}/{count}] {line}"));
             match step {
-                InstallStep::AwaitReady => ready = Some(self.await_ready().await?),
-                InstallStep::VerifyLeftGroup => self.verify_left_group().await?,
+                InstallStep::AwaitReady => ready = Some(self.await_ready(wait).await?),
+                InstallStep::VerifyLeftGroup { marker, agent } => {
+                    self.verify_left_group(marker, agent.as_deref()).await?
+                }
                 step => self.apply_step(step).await.with_context(|| {
                     format!("step {number} of {count} failed: {line} (fix the problem and rerun the command)")
                 })?,
@@ -76,11 +111,14 @@ impl PlanExecutor<'_> {
                 "note: BBR congestion control is not available, so packet loss will slow transfers; {advice}"
             ));
         }
+        for change in &plan.changes {
+            print_stderr(format_args!("  changed: {change}"));
+        }
         Ok(ready)
     }
 
     async fn apply_step(&self, step: &InstallStep) -> anyhow::Result<()> {
-        let machine = self.machine;
+        let machine = &self.machine;
         match step {
             InstallStep::CreateDir { path, mode, owner } => {
                 machine.create_dir(path, *mode, *owner).await
@@ -118,17 +156,17 @@ impl PlanExecutor<'_> {
                 }
                 result => result,
             },
-            InstallStep::AwaitReady | InstallStep::VerifyLeftGroup => {
+            InstallStep::AwaitReady | InstallStep::VerifyLeftGroup { .. } => {
                 unreachable!("wait steps are handled by the caller")
             }
         }
     }
 
     /// Waits for the service's ready file, printing log lines meanwhile.
-    async fn await_ready(&self) -> anyhow::Result<ServiceReadyFile> {
+    async fn await_ready(&self, wait: Duration) -> anyhow::Result<ServiceReadyFile> {
         let unit = self.paths.unit();
         let path = self.machine.resolve_path(&self.paths.ready_file());
-        let deadline = Instant::now() + self.wait;
+        let deadline = Instant::now() + wait;
         let mut message = String::new();
         let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
         loop {
@@ -150,7 +188,7 @@ impl PlanExecutor<'_> {
             if Instant::now() > deadline {
                 let message = format!(
                     "{unit} is installed but not ready after {}s; the service will keep retrying (see `systemctl status {unit}`)",
-                    self.wait.as_secs_f64()
+                    wait.as_secs_f64()
                 );
                 return Err(CliError::unreachable(self.append_log_tail(message).await).into());
             }
@@ -172,13 +210,9 @@ impl PlanExecutor<'_> {
     }
 
     /// Checks that the agent left its group. If it did not, restarts the agent and fails.
-    async fn verify_left_group(&self) -> anyhow::Result<()> {
-        let left = detect::read_file(
-            &self
-                .machine
-                .resolve_path(&self.data_dir.join(LEFT_GROUP_MARKER)),
-        )?;
-        if let (Some(left), Some(agent)) = (left, &self.agent)
+    async fn verify_left_group(&self, marker: &Path, agent: Option<&str>) -> anyhow::Result<()> {
+        let left = detect::read_file(&self.machine.resolve_path(marker))?;
+        if let (Some(left), Some(agent)) = (left, agent)
             && left.content.trim_ascii() == agent.as_bytes()
         {
             return Ok(());

@@ -64,7 +64,9 @@ pub(super) fn describe_step(step: &InstallStep) -> String {
         InstallStep::RemoveIfEmpty(path) => format!("remove {} if it is empty", path.display()),
         InstallStep::Run(words) => format!("run {}", words.join(" ")),
         InstallStep::AwaitReady => "wait for the service to become ready".to_owned(),
-        InstallStep::VerifyLeftGroup => "verify that the agent has left its group".to_owned(),
+        InstallStep::VerifyLeftGroup { .. } => {
+            "verify that the agent has left its group".to_owned()
+        }
     }
 }
 

@@ -17,13 +17,11 @@ use warren_net::text_file;
 use zeroize::Zeroizing;
 
 use super::{
-    apply::{PlanExecutor, ServiceReadyFile},
+    apply::{Installer, ServiceReadyFile},
     describe,
     detect::HostState,
-    host_ops::Machine,
-    is_agent_data_dir,
     paths::InstallPaths,
-    plan, print_changes, read_text,
+    plan,
     settings::{
         self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header,
         parse_mapping,
@@ -147,15 +145,16 @@ pub(crate) async fn run(
 }
 
 async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_machine_and_paths(&args.mode)?;
-    let existing = read_text(&machine, &paths.config())?;
+    let installer = Installer::new(InstallPaths::gateway(), args.mode.root, args.mode.dry_run)?;
+    let Installer { machine, paths } = &installer;
+    let existing = installer.read_config()?;
     let file = args
         .config
         .as_deref()
         .map(settings::read_config)
         .transpose()?;
     let settings = merge_settings(
-        &paths,
+        paths,
         &gateway_overrides(&args.settings)?,
         file.as_ref(),
         existing.as_deref(),
@@ -163,30 +162,20 @@ async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Resu
     let config =
         GatewayConfig::parse("gateway configuration", &settings.text, &Default::default())?;
     doctor::print_warnings(&config);
-    let data_dir = settings.data_dir.clone();
-    let host = HostState::detect(&machine, &paths, &data_dir).await?;
-    let start = !args.no_start;
-    let force = args.force;
+    let host = HostState::detect(machine, paths, &settings.data_dir).await?;
     let options = plan::InstallOptions {
         settings,
         token: None,
-        start,
-        force,
+        start: !args.no_start,
+        force: args.force,
         re_enroll: false,
     };
-    let plan = plan::plan_install(&paths, &options, &host)?;
+    let plan = plan::plan_install(paths, &options, &host)?;
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let executor = PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait: args.wait,
-        data_dir: &data_dir,
-        agent: None,
-    };
-    let ready = executor.apply(&plan).await?;
-    print_install_result(&paths, &plan.changes, ready.as_ref(), format)
+    let ready = installer.apply(&plan, args.wait).await?;
+    print_install_result(paths, &plan.changes, ready.as_ref(), format)
 }
 
 fn print_install_result(
@@ -196,7 +185,9 @@ fn print_install_result(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let unit = paths.unit();
-    print_changes(changes);
+    if changes.is_empty() {
+        print_stderr("  no changes");
+    }
     let ready_field = |read: fn(&ServiceReadyFile) -> &str| ready.map(read);
     let url = ready_field(|ready| &ready.url);
     let ca = ready_field(|ready| &ready.ca);
@@ -224,36 +215,15 @@ fn print_install_result(
 }
 
 async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (machine, paths) = resolve_machine_and_paths(&args.mode)?;
-    let data_dir = settings::data_dir(
-        &paths,
-        &read_text(&machine, &paths.config())?.unwrap_or_default(),
-    )?;
-    let host = HostState::detect(&machine, &paths, &data_dir).await?;
-    let options = UninstallOptions {
-        leave: false,
-        purge: false,
-        is_agent_data_dir: is_agent_data_dir(&machine.resolve_path(&data_dir))?,
-        data_dir: data_dir.clone(),
-    };
-    let plan = plan_uninstall(&paths, &options, &host)?;
+    let installer = Installer::new(InstallPaths::gateway(), args.mode.root, args.mode.dry_run)?;
+    let Installer { machine, paths } = &installer;
+    let data_dir = installer.data_dir()?;
+    let host = HostState::detect(machine, paths, &data_dir).await?;
+    let plan = plan_uninstall(paths, &UninstallOptions::default(), &host)?;
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let wait = Duration::ZERO;
-    let data_dir = data_dir.as_path();
-    PlanExecutor {
-        machine: &machine,
-        paths: &paths,
-        wait,
-        data_dir,
-        agent: None,
-    }
-    .apply(&plan)
-    .await?;
-    for change in &plan.changes {
-        print_stderr(format_args!("  changed: {change}"));
-    }
+    installer.apply(&plan, Duration::ZERO).await?;
     let unit = paths.unit();
     let text = match plan.changes.is_empty() {
         true => format!("{unit} is not installed. No changes made."),
@@ -269,15 +239,6 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
         ..Default::default()
     };
     format.show_result(&view, text)
-}
-
-fn resolve_machine_and_paths(mode: &InstallMode) -> anyhow::Result<(Machine, InstallPaths)> {
-    let paths = InstallPaths::gateway();
-    let machine = Machine::new(mode.root.clone(), paths.user());
-    if !mode.dry_run {
-        machine.check_prerequisites()?;
-    }
-    Ok((machine, paths))
 }
 
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.

@@ -45,7 +45,10 @@ pub(super) enum InstallStep {
     AwaitReady,
     /// Checks that the stopped agent has left its group. If not, restarts the agent and aborts the
     /// plan.
-    VerifyLeftGroup,
+    VerifyLeftGroup {
+        marker: PathBuf,
+        agent: Option<String>,
+    },
 }
 
 /// The steps to apply, and a description of each resulting change.

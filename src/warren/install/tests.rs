@@ -116,7 +116,7 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
             | InstallStep::RemoveDirAll(_)
             | InstallStep::RemoveIfEmpty(_)
             | InstallStep::Run(_)
-            | InstallStep::VerifyLeftGroup => {}
+            | InstallStep::VerifyLeftGroup { .. } => {}
             InstallStep::AwaitReady => {
                 (host.active, host.ready, host.enrolled) = (true, true, true)
             }

@@ -6,13 +6,13 @@ use warren_agent::LEAVE_REQUEST_FILE;
 
 use super::{
     detect::HostState,
-    paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, STATE_DIR},
+    paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, STATE_DIR},
     plan::{InstallPlan, InstallStep, command_step, systemctl},
 };
 use crate::exit::{CliError, Exit};
 
 /// What the user asked `uninstall` to do.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct UninstallOptions {
     pub(super) leave: bool,
     pub(super) purge: bool,
@@ -40,7 +40,10 @@ pub(super) fn plan_uninstall(
             options.data_dir.join(LEAVE_REQUEST_FILE),
         ));
         plan.steps.push(systemctl(&["stop", &unit]));
-        plan.steps.push(InstallStep::VerifyLeftGroup);
+        plan.steps.push(InstallStep::VerifyLeftGroup {
+            marker: options.data_dir.join(LEFT_GROUP_MARKER),
+            agent: host.agent.clone(),
+        });
         plan.changes
             .push("removed the agent from its group".to_owned());
     }
