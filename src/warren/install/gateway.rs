@@ -22,10 +22,7 @@ use super::{
     detect::HostState,
     paths::InstallPaths,
     plan,
-    settings::{
-        self, MergedSettings, absolute, absolute_header_path, diff_settings, file_header,
-        parse_mapping,
-    },
+    settings::{self, MergedSettings, absolute, parse_mapping},
     uninstall_plan::{UninstallOptions, plan_uninstall},
 };
 use crate::{
@@ -261,11 +258,7 @@ pub(super) fn merge_settings(
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let mut flags = overrides.keys.clone();
     flags.add(json!({"otlp.headers": overrides.otlp_headers.flags}));
-    let mut incoming = Value::from(
-        file.map(|(name, text)| parse_mapping(name, text))
-            .transpose()?
-            .unwrap_or_default(),
-    );
+    let mut incoming = settings::parse_incoming(file)?;
     flags.apply_to(&mut incoming);
     make_paths_absolute(&mut incoming);
     let secret_copies = copy_hidden_secrets(paths, &mut incoming)?;
@@ -276,35 +269,14 @@ pub(super) fn merge_settings(
         return Err(CliError::usage(message).into());
     }
     let merged = merge_sections(old.clone(), incoming);
-    let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
-        .context("failed to serialize the configuration")?;
+    let yaml = settings::to_yaml(&merged)?;
     let checked =
         GatewayConfig::parse("gateway configuration", &yaml, &GatewayOverrides::default())
-            .map_err(|error| {
-                let flag_paths: Vec<_> = flags.0.into_keys().collect();
-                settings::locate_errors(error, file, &origin, existing, &flag_paths)
-            })?;
-    let (changes, conflicts) = if old.is_empty() {
-        Default::default()
-    } else {
-        diff_settings(&old, &merged)
-    };
-    let text = match existing {
-        // Nothing changed, so keep the user's comments and formatting.
-        Some(existing) if old == merged => existing.to_owned(),
-        _ => format!(
-            "{}{yaml}",
-            file_header("gateway", super::paths::RELOAD_NOTE)
-        ),
-    };
+            .map_err(|error| settings::locate_errors(error, file, &origin, existing, flags))?;
+    let settings = MergedSettings::new("gateway", existing, &old, &merged, checked.data_dir)?;
     Ok(MergedSettings {
-        text,
-        changes,
-        conflicts,
-        data_dir: checked.data_dir,
-        ca: None,
-        site_key: None,
         secret_copies,
+        ..settings
     })
 }
 
@@ -339,23 +311,13 @@ fn make_paths_absolute(settings: &mut Value) {
         "/caller_key",
         "/store_password_file",
         "/operator_key_file",
-        "/otlp/ca",
         "/acme/ca",
     ];
-    for path in paths {
-        if let Some(Value::String(path)) = settings.pointer_mut(path) {
-            *path = absolute(Path::new(path)).display().to_string();
-        }
-    }
+    settings::make_paths_absolute(settings, &paths);
     if let Some(Value::String(store)) = settings.pointer_mut("/store")
         && let Some(path) = store.strip_prefix("sqlite:")
     {
         *store = format!("sqlite:{}", absolute(Path::new(path)).display());
-    }
-    if let Some(Value::Array(headers)) = settings.pointer_mut("/otlp/headers") {
-        for header in headers {
-            *header = header.as_str().map(absolute_header_path).into();
-        }
     }
 }
 

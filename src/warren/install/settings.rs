@@ -47,6 +47,38 @@ pub(super) struct MergedSettings {
     pub(super) secret_copies: Vec<(PathBuf, Zeroizing<String>)>,
 }
 
+impl MergedSettings {
+    /// Renders and describes the change from `old`, the settings in the `existing` file, to
+    /// `merged`. `role` is `agent` or `gateway`.
+    pub(super) fn new(
+        role: &str,
+        existing: Option<&str>,
+        old: &Map<String, Value>,
+        merged: &Map<String, Value>,
+        data_dir: PathBuf,
+    ) -> anyhow::Result<Self> {
+        let (changes, conflicts) = if old.is_empty() {
+            Default::default()
+        } else {
+            diff_settings(old, merged)
+        };
+        let text = match existing {
+            // Nothing changed, so keep the user's comments and formatting.
+            Some(existing) if old == merged => existing.to_owned(),
+            _ => format!("{}{}", file_header(role), to_yaml(merged)?),
+        };
+        Ok(Self {
+            text,
+            changes,
+            conflicts,
+            data_dir,
+            ca: None,
+            site_key: None,
+            secret_copies: Vec::new(),
+        })
+    }
+}
+
 /// Merges the flags and the `--config` file into the existing settings, and validates the result.
 pub(super) fn merge_settings(
     paths: &InstallPaths,
@@ -56,12 +88,11 @@ pub(super) fn merge_settings(
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let file = args.config.as_deref().map(read_config).transpose()?;
-    let mut incoming = file
-        .as_ref()
-        .map(|(name, text)| parse_mapping(name, text))
-        .transpose()?
-        .unwrap_or_default();
-    make_paths_absolute(&mut incoming);
+    let mut incoming = parse_incoming(file.as_ref())?;
+    make_paths_absolute(
+        &mut incoming,
+        &["/extra_ca", "/site_key", "/proxy/password_file"],
+    );
     let flags = installed_flags(args);
     let mut incoming = apply_flags(incoming, &flags, &old);
     let ca = load_ca(paths, args, &old, &mut incoming)?;
@@ -82,9 +113,8 @@ pub(super) fn merge_settings(
         ..ConfigOverrides::default()
     }
     .with(json!({"ca": args.site.ca.as_ref().filter(|_| ca.is_some())}));
-    let flag_paths: Vec<_> = flags.0.into_keys().collect();
     let checked = validate(&merged, originals)?
-        .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, &flag_paths))?;
+        .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, flags))?;
     if args
         .site
         .token
@@ -96,28 +126,11 @@ pub(super) fn merge_settings(
             format!("@{}", paths.token().display()).into(),
         );
     }
-    let (changes, conflicts) = if old.is_empty() {
-        Default::default()
-    } else {
-        diff_settings(&old, &merged)
-    };
-    let text = match existing {
-        // Nothing changed, so keep the user's comments and formatting.
-        Some(existing) if old == merged => existing.to_owned(),
-        _ => {
-            let yaml = serde_saphyr::to_string(&Value::Object(merged))
-                .context("failed to serialize the configuration")?;
-            format!("{}{yaml}", file_header("agent", RELOAD_NOTE))
-        }
-    };
+    let settings = MergedSettings::new("agent", existing, &old, &merged, checked.data_dir)?;
     Ok(MergedSettings {
-        text,
-        changes,
-        conflicts,
-        data_dir: checked.data_dir,
         ca,
         site_key,
-        secret_copies: Vec::new(),
+        ..settings
     })
 }
 
@@ -129,6 +142,18 @@ pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
     Ok((name, text))
 }
 
+/// Returns the settings in the `--config` file, as an object.
+pub(super) fn parse_incoming(file: Option<&(String, String)>) -> anyhow::Result<Value> {
+    match file {
+        Some((name, text)) => Ok(parse_mapping(name, text)?.into()),
+        None => Ok(json!({})),
+    }
+}
+
+pub(super) fn to_yaml(settings: &Map<String, Value>) -> anyhow::Result<String> {
+    serde_saphyr::to_string(settings).context("failed to serialize the configuration")
+}
+
 /// Traces errors in the merged configuration back to a flag, the `--config` file or the installed
 /// file.
 pub(super) fn locate_errors(
@@ -136,23 +161,24 @@ pub(super) fn locate_errors(
     incoming: Option<&(String, String)>,
     installed_name: &str,
     installed_text: Option<&str>,
-    flag_paths: &[String],
+    flags: KeyOverrides,
 ) -> ConfigError {
     let incoming = incoming.map(|(name, text)| (name.as_str(), text.as_str()));
     let files: Vec<_> = incoming
         .into_iter()
         .chain(installed_text.map(|text| (installed_name, text)))
         .collect();
-    error.with_line_numbers_in(&files, flag_paths)
+    let flag_paths: Vec<_> = flags.0.into_keys().collect();
+    error.with_line_numbers_in(&files, &flag_paths)
 }
 
-/// Returns the comment at the top of a generated config file. `role` is `agent` or `gateway`.
-pub(super) fn file_header(role: &str, reload_note: &str) -> String {
+/// Returns the comment at the top of a generated config file.
+fn file_header(role: &str) -> String {
     format!(
         "\
 # Warren {role} configuration. See docs/reference/configuration.md for all settings.
 # You can edit this file: `warren {role} install` changes only the settings that you pass to it.
-# {reload_note}.
+# {RELOAD_NOTE}.
 "
     )
 }
@@ -180,23 +206,22 @@ fn installed_flags(args: &AgentInstallArgs) -> KeyOverrides {
 }
 
 fn apply_flags(
-    mut incoming: Map<String, Value>,
+    mut incoming: Value,
     flags: &KeyOverrides,
     old: &Map<String, Value>,
 ) -> Map<String, Value> {
     // A flag changes one key of a section, and keeps the others.
     for (section, _) in flags.0.keys().filter_map(|key| key.split_once('.')) {
-        incoming
-            .entry(section)
-            .or_insert_with(|| json!(old.get(section)));
+        if incoming.get(section).is_none() {
+            incoming[section] = json!(old.get(section));
+        }
     }
-    let mut incoming = Value::from(incoming);
     flags.apply_to(&mut incoming);
     incoming.as_object().cloned().unwrap_or_default()
 }
 
 /// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.
-pub(super) fn absolute_header_path(text: &str) -> String {
+fn absolute_header_path(text: &str) -> String {
     let file = text
         .split_once('=')
         .and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
@@ -204,34 +229,27 @@ pub(super) fn absolute_header_path(text: &str) -> String {
     file.map_or_else(|| text.to_owned(), rewrite)
 }
 
-/// Makes paths absolute, because the service has a different working directory.
-fn make_paths_absolute(incoming: &mut Map<String, Value>) {
-    let resolve = |path: &str| absolute(Path::new(path)).display().to_string();
-    let change = |value: &mut Value, is_header: bool| {
-        if let Value::String(text) = value {
-            *text = if is_header {
-                absolute_header_path(text)
-            } else {
-                resolve(text)
-            };
+/// Makes the paths at the JSON pointers `keys` and in the `otlp` section absolute, because the
+/// service has a different working directory.
+pub(super) fn make_paths_absolute(settings: &mut Value, keys: &[&str]) {
+    for key in keys.iter().chain(&["/otlp/ca"]) {
+        rewrite_strings(settings.pointer_mut(key), |path| {
+            absolute(Path::new(path)).display().to_string()
+        });
+    }
+    rewrite_strings(settings.pointer_mut("/otlp/headers"), absolute_header_path);
+}
+
+/// Rewrites a string, or each string in a list.
+fn rewrite_strings(value: Option<&mut Value>, rewrite: fn(&str) -> String) {
+    match value {
+        Some(Value::String(text)) => *text = rewrite(text),
+        Some(Value::Array(items)) => {
+            for item in items {
+                rewrite_strings(Some(item), rewrite);
+            }
         }
-    };
-    let path_keys = [
-        ("extra_ca", "", false),
-        ("site_key", "", false),
-        ("proxy", "/password_file", false),
-        ("otlp", "/ca", false),
-        ("otlp", "/headers", true),
-    ];
-    for (key, inner, is_header) in path_keys {
-        match incoming
-            .get_mut(key)
-            .and_then(|value| value.pointer_mut(inner))
-        {
-            Some(Value::Array(items)) => items.iter_mut().for_each(|item| change(item, is_header)),
-            Some(single) => change(single, is_header),
-            None => {}
-        }
+        _ => {}
     }
 }
 
@@ -285,8 +303,7 @@ fn validate(
     settings: &Map<String, Value>,
     originals: ConfigOverrides,
 ) -> anyhow::Result<Result<AgentConfig, ConfigError>> {
-    let yaml =
-        serde_saphyr::to_string(settings).context("failed to serialize the configuration")?;
+    let yaml = to_yaml(settings)?;
     let temp_file = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
     fs::write(temp_file.path(), yaml).context("failed to write a temporary file")?;
     let read = AgentConfig::load(Some(temp_file.path()), originals);
@@ -298,10 +315,7 @@ fn validate(
 }
 
 /// Returns descriptions of all changed keys, and of the subset that overwrites an existing value.
-pub(super) fn diff_settings(
-    old: &Map<String, Value>,
-    new: &Map<String, Value>,
-) -> (Vec<String>, Vec<String>) {
+fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<String>, Vec<String>) {
     let display_value = |key: &str, value: Option<&Value>| match value {
         None => "(unset)".to_owned(),
         // The value may contain a password.
