@@ -257,7 +257,7 @@ impl Machine {
     pub(super) async fn run(&self, argv: &[impl AsRef<str>]) -> anyhow::Result<()> {
         let (program, args) = argv.split_first().context("empty command")?;
         let mut command = Command::new(program.as_ref());
-        ensure_success(output(command.args(args.iter().map(AsRef::as_ref))).await?)
+        run_to_success(command.args(args.iter().map(AsRef::as_ref))).await
     }
 
     /// Creates an empty file as the service user rather than as root. That user controls the
@@ -270,7 +270,7 @@ impl Machine {
             .arg(self.resolve_path(path))
             .uid(ids.uid)
             .gid(ids.gid);
-        ensure_success(output(&mut command).await?)
+        run_to_success(&mut command).await
     }
 
     async fn output(&self, argv: &[&str]) -> anyhow::Result<Output> {
@@ -331,16 +331,14 @@ impl Machine {
     pub(super) async fn back_up(&self, path: &Path, dir: &Path) -> anyhow::Result<()> {
         self.create_dir(dir, 0o700, FileOwner::Root).await?;
         let dir = self.resolve_path(dir);
-        ensure_success(
-            output(
-                Command::new("cp")
-                    .args(["-a", "--"])
-                    .arg(self.resolve_path(path))
-                    .arg(&dir),
-            )
-            .await?,
-        )?;
-        ensure_success(output(Command::new("sync").arg("-f").arg(&dir)).await?)
+        run_to_success(
+            Command::new("cp")
+                .args(["-a", "--"])
+                .arg(self.resolve_path(path))
+                .arg(&dir),
+        )
+        .await?;
+        run_to_success(Command::new("sync").arg("-f").arg(&dir)).await
     }
 
     /// Removes a file. Succeeds if it does not exist.
@@ -394,7 +392,8 @@ async fn output(command: &mut Command) -> anyhow::Result<Output> {
         .with_context(|| format!("failed to run {}", command.as_std().get_program().display()))
 }
 
-fn ensure_success(result: Output) -> anyhow::Result<()> {
+async fn run_to_success(command: &mut Command) -> anyhow::Result<()> {
+    let result = output(command).await?;
     if result.status.success() {
         return Ok(());
     }

@@ -59,6 +59,12 @@ pub(super) struct InstallPlan {
 }
 
 impl InstallPlan {
+    /// Adds a step that runs a command.
+    pub(super) fn run(&mut self, argv: &[&str]) {
+        let argv = argv.iter().map(ToString::to_string).collect();
+        self.steps.push(InstallStep::Run(argv));
+    }
+
     /// Adds a step that saves a copy of `path`, which a later step replaces or deletes.
     pub(super) fn back_up(&mut self, path: &Path, host: &HostState) {
         self.steps.push(InstallStep::BackUp {
@@ -104,13 +110,7 @@ pub(super) fn plan_install(
     plan_config_files(paths, options, host, &mut plan);
     if needs_copy && !host.binary_is_current {
         let content = FileContent::Copy(host.current_exe.clone());
-        let path = program.clone();
-        plan.steps.push(InstallStep::Write {
-            path,
-            mode: 0o755,
-            owner: FileOwner::Root,
-            content,
-        });
+        plan_write(host, &mut plan, &program, 0o755, FileOwner::Root, content);
         plan.changes
             .push(format!("installed binary {}", program.display()));
     }
@@ -118,14 +118,14 @@ pub(super) fn plan_install(
     plan_units(paths, options, host, &program, &mut plan);
     let has_unit_changed = plan.steps.len() > before_units || host.needs_daemon_reload;
     if has_unit_changed {
-        plan.steps.push(systemctl(&["daemon-reload"]));
+        plan.run(&["systemctl", "daemon-reload"]);
     }
     let needs_restart = plan.steps.len() > steps_before_config;
     if shadows_packaged_unit(paths, host) {
         // The existing enablement symlink points to the removed unit.
-        plan.steps.push(systemctl(&["reenable", &paths.unit()]));
+        plan.run(&["systemctl", "reenable", &paths.unit()]);
     } else if !host.enabled {
-        plan.steps.push(systemctl(&["enable", &paths.unit()]));
+        plan.run(&["systemctl", "enable", &paths.unit()]);
         plan.changes.push(format!("enabled {}", paths.unit()));
     }
     // An agent that is ready is already enrolled and needs no token.
@@ -150,7 +150,7 @@ pub(super) fn plan_install(
                 (false, true) => ("restart", "restarted"),
                 (false, false) => ("restart", "started"),
             };
-            plan.steps.push(systemctl(&[command, &paths.unit()]));
+            plan.run(&["systemctl", command, &paths.unit()]);
             plan.changes.push(format!("{action} {}", paths.unit()));
         }
         plan.steps.push(InstallStep::AwaitReady);
@@ -171,7 +171,7 @@ fn plan_discard_identity(
 ) -> HostState {
     let dir = &options.settings.data_dir;
     if host.active {
-        plan.steps.push(systemctl(&["stop", &paths.unit()]));
+        plan.run(&["systemctl", "stop", &paths.unit()]);
     }
     plan.changes.push(match &host.agent {
         Some(id) => format!(
@@ -359,10 +359,7 @@ fn plan_user(paths: &InstallPaths, host: &HostState, plan: &mut InstallPlan) {
             systemd_unit::render_sysusers(paths),
         );
     if wrote || host.service_ids.is_none() {
-        plan.steps.push(command_step(&[
-            "systemd-sysusers",
-            &file.display().to_string(),
-        ]));
+        plan.run(&["systemd-sysusers", &file.display().to_string()]);
         plan.changes.push(format!("created user {}", paths.user()));
     }
 }
@@ -554,17 +551,4 @@ fn plan_write(
         content,
     });
     true
-}
-
-pub(super) fn systemctl(args: &[&str]) -> InstallStep {
-    InstallStep::Run(
-        std::iter::once("systemctl")
-            .chain(args.iter().copied())
-            .map(str::to_owned)
-            .collect(),
-    )
-}
-
-pub(super) fn command_step(argv: &[&str]) -> InstallStep {
-    InstallStep::Run(argv.iter().map(|word| (*word).to_owned()).collect())
 }

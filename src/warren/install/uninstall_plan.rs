@@ -7,7 +7,7 @@ use warren_agent::LEAVE_REQUEST_FILE;
 use super::{
     detect::HostState,
     paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, STATE_DIR},
-    plan::{InstallPlan, InstallStep, command_step, systemctl},
+    plan::{InstallPlan, InstallStep},
 };
 use crate::exit::{CliError, Exit};
 
@@ -39,7 +39,7 @@ pub(super) fn plan_uninstall(
         plan.steps.push(InstallStep::Touch(
             options.data_dir.join(LEAVE_REQUEST_FILE),
         ));
-        plan.steps.push(systemctl(&["stop", &unit]));
+        plan.run(&["systemctl", "stop", &unit]);
         plan.steps.push(InstallStep::VerifyLeftGroup {
             marker: options.data_dir.join(LEFT_GROUP_MARKER),
             agent: host.agent.clone(),
@@ -48,11 +48,11 @@ pub(super) fn plan_uninstall(
             .push("removed the agent from its group".to_owned());
     }
     if own_unit || host.enabled || host.active {
-        plan.steps.push(systemctl(&["disable", "--now", &unit]));
+        plan.run(&["systemctl", "disable", "--now", &unit]);
         plan.changes.push(format!("stopped and disabled {unit}"));
     }
     if host.failed {
-        plan.steps.push(systemctl(&["reset-failed", &unit]));
+        plan.run(&["systemctl", "reset-failed", &unit]);
     }
     let before_units = plan.steps.len();
     let drop_in = paths.drop_in_file();
@@ -68,7 +68,7 @@ pub(super) fn plan_uninstall(
             .push(format!("removed unit {}", paths.unit_file().display()));
     }
     if plan.steps.len() > before_units {
-        plan.steps.push(systemctl(&["daemon-reload"]));
+        plan.run(&["systemctl", "daemon-reload"]);
     }
     // The token is no longer needed and could be abused.
     if host.files.contains_key(&paths.token()) {
@@ -127,7 +127,7 @@ fn plan_purge(
     // No other service uses an instance's user.
     if (is_last || paths.instance.is_some()) && host.files.contains_key(&paths.sysusers_file()) {
         if host.service_ids.is_some() && !host.is_login_account {
-            plan.steps.push(command_step(&["userdel", &paths.user()]));
+            plan.run(&["userdel", &paths.user()]);
             plan.changes.push(format!("removed user {}", paths.user()));
         }
         plan.steps.push(InstallStep::Remove(paths.sysusers_file()));
