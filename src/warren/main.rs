@@ -29,6 +29,7 @@ mod commands;
 mod demo;
 mod exit;
 mod exit_mapping;
+mod files;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
 mod output;

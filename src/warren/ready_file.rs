@@ -13,15 +13,15 @@ use serde::Serialize;
 use tokio::time::sleep;
 use warren_identity::owner_only_file::is_disk_unwritable;
 
+use crate::files::if_exists;
+
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes the ready file if it exists, such as a stale one from a previous run.
 pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
-            .with_context(|| format!("failed to remove stale ready file `{}`", path.display())),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(path))
+        .with_context(|| format!("failed to remove stale ready file `{}`", path.display()))?;
+    Ok(())
 }
 
 /// Atomically writes `contents` as one line of JSON.

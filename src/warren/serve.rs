@@ -1,10 +1,7 @@
 //! Runs a gateway or an agent as a process, with its configuration, logging, metrics, ready file
 //! and signal handling.
 
-use std::{
-    net::SocketAddr,
-    path::{Path, PathBuf},
-};
+use std::{net::SocketAddr, path::Path};
 
 use tokio::sync::watch;
 use warren_core::{net::trusted_proxies::TrustedProxies, status::ConditionSet};
@@ -45,11 +42,6 @@ fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
         }
         result => result,
     }
-}
-
-/// Makes a path absolute, so that processes with a different working directory can use it.
-fn absolute(path: PathBuf) -> PathBuf {
-    std::path::absolute(&path).unwrap_or(path)
 }
 
 /// Starts the metrics server if `address` is set. Returns the bound address and a guard that stops

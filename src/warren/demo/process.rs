@@ -18,7 +18,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::ready_file;
+use crate::{files::if_exists, ready_file};
 
 #[cfg_attr(unix, path = "process/unix.rs")]
 #[cfg_attr(windows, path = "process/windows.rs")]
@@ -114,11 +114,11 @@ impl ChildProcesses {
     pub(super) async fn wait_ready<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
         let context = || format!("failed to read the ready file for {name}");
         loop {
-            match fs::read(self.file_path(name, "ready")) {
-                Ok(text) => return serde_json::from_slice(&text).with_context(context),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => sleep(POLL_INTERVAL).await,
-                Err(error) => return Err(error).with_context(context),
+            let read = if_exists(fs::read(self.file_path(name, "ready")));
+            if let Some(text) = read.with_context(context)? {
+                return serde_json::from_slice(&text).with_context(context);
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     exit::{CliError, Exit},
+    files::if_exists,
     output::print_stderr,
 };
 
@@ -131,8 +132,14 @@ impl Installer {
             } => machine.write_file(path, *mode, *owner, content).await,
             InstallStep::Touch(path) => machine.touch_as_service_user(path).await,
             InstallStep::BackUp { path, to } => machine.back_up(path, to).await,
-            InstallStep::Remove(path) => Ok(machine.remove_file(path)?),
-            InstallStep::RemoveDirAll(path) => Ok(machine.remove_dir_all(path)?),
+            InstallStep::Remove(path) => {
+                if_exists(fs::remove_file(machine.resolve_path(path)))?;
+                Ok(())
+            }
+            InstallStep::RemoveDirAll(path) => {
+                if_exists(fs::remove_dir_all(machine.resolve_path(path)))?;
+                Ok(())
+            }
             InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {
                 Err(error)
                     if matches!(

@@ -21,6 +21,7 @@ use super::{
         PACKAGED_UNIT_DIRS, UNIT_DIR,
     },
 };
+use crate::files::if_exists;
 
 /// The contents, mode and owner of a small file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -189,12 +190,10 @@ impl HostState {
 /// Returns whether any other Warren unit is installed.
 fn other_units_exist(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<bool> {
     let dir = machine.resolve_path(Path::new(UNIT_DIR));
-    let entries = match fs::read_dir(&dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => {
-            return Err(error).with_context(|| format!("failed to read `{}`", dir.display()));
-        }
+    let entries = if_exists(fs::read_dir(&dir))
+        .with_context(|| format!("failed to read `{}`", dir.display()))?;
+    let Some(entries) = entries else {
+        return Ok(false);
     };
     let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let other = |name: String| {
@@ -211,14 +210,12 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     const MAX_FILE_BYTES: u64 = 1 << 20;
     let context = || format!("failed to read `{}`", path.display());
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
-    let file = match fs::OpenOptions::new()
+    let opened = fs::OpenOptions::new()
         .read(true)
         .custom_flags(nonblocking)
-        .open(path)
-    {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(context),
+        .open(path);
+    let Some(file) = if_exists(opened).with_context(context)? else {
+        return Ok(None);
     };
     let metadata = file.metadata().with_context(context)?;
     let mut content = Vec::new();
@@ -242,11 +239,8 @@ pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
 
 /// Returns whether any of `files` is newer than `runtime_dir`, which systemd creates at each start.
 fn changed_since_service_start(files: &[PathBuf], runtime_dir: &Path) -> io::Result<bool> {
-    let changed = |path: &Path| match fs::metadata(path).and_then(|metadata| metadata.modified()) {
-        Ok(time) => Ok(Some(time)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    };
+    let changed =
+        |path: &Path| if_exists(fs::metadata(path).and_then(|metadata| metadata.modified()));
     let Some(start) = changed(runtime_dir)? else {
         return Ok(false);
     };

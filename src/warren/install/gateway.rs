@@ -22,12 +22,13 @@ use super::{
     detect::HostState,
     paths::InstallPaths,
     plan,
-    settings::{self, MergedSettings, absolute, parse_mapping},
+    settings::{self, MergedSettings, parse_mapping},
     uninstall_plan::{UninstallOptions, plan_uninstall},
 };
 use crate::{
     cli::value_parsers::parse_timeout,
     exit::CliError,
+    files::absolute,
     output::{self, OutputFormat, print_stderr},
     serve::{GatewaySettings, gateway_overrides},
 };
@@ -317,7 +318,7 @@ fn make_paths_absolute(settings: &mut Value) {
     if let Some(Value::String(store)) = settings.pointer_mut("/store")
         && let Some(path) = store.strip_prefix("sqlite:")
     {
-        *store = format!("sqlite:{}", absolute(Path::new(path)).display());
+        *store = format!("sqlite:{}", absolute(path).display());
     }
 }
 

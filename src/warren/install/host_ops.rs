@@ -341,15 +341,6 @@ impl Machine {
         run_to_success(Command::new("sync").arg("-f").arg(&dir)).await
     }
 
-    /// Removes a file. Succeeds if it does not exist.
-    pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
-        ignore_not_found(fs::remove_file(self.resolve_path(path)))
-    }
-
-    pub(super) fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        ignore_not_found(fs::remove_dir_all(self.resolve_path(path)))
-    }
-
     /// Sets a file's owner and mode. It takes an open file, because another process could replace a
     /// path.
     async fn set_owner_and_mode(
@@ -403,13 +394,6 @@ async fn run_to_success(command: &mut Command) -> anyhow::Result<()> {
         result.status,
         text.trim()
     ))
-}
-
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
 
 #[cfg(test)]

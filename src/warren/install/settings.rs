@@ -19,7 +19,7 @@ use super::{
     flags::AgentInstallArgs,
     paths::{InstallPaths, RELOAD_NOTE},
 };
-use crate::exit::CliError;
+use crate::{exit::CliError, files::absolute};
 
 /// The settings that the service will run with.
 #[derive(Debug)]
@@ -225,7 +225,7 @@ fn absolute_header_path(text: &str) -> String {
     let file = text
         .split_once('=')
         .and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
-    let rewrite = |(name, path)| format!("{name}=@{}", absolute(Path::new(path)).display());
+    let rewrite = |(name, path)| format!("{name}=@{}", absolute(path).display());
     file.map_or_else(|| text.to_owned(), rewrite)
 }
 
@@ -234,7 +234,7 @@ fn absolute_header_path(text: &str) -> String {
 pub(super) fn make_paths_absolute(settings: &mut Value, keys: &[&str]) {
     for key in keys.iter().chain(&["/otlp/ca"]) {
         rewrite_strings(settings.pointer_mut(key), |path| {
-            absolute(Path::new(path)).display().to_string()
+            absolute(path).display().to_string()
         });
     }
     rewrite_strings(settings.pointer_mut("/otlp/headers"), absolute_header_path);
@@ -354,8 +354,4 @@ pub(super) fn parse_mapping(origin: &str, text: &str) -> anyhow::Result<Map<Stri
         ))
         .into()),
     }
-}
-
-pub(super) fn absolute(path: &Path) -> PathBuf {
-    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

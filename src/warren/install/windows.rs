@@ -7,10 +7,7 @@
 //! | `step` | Describes and applies installation steps |
 //! | `manager` | Calls the Service Control Manager |
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde::Serialize;
@@ -18,6 +15,7 @@ use warren_agent::{LEAVE_REQUEST_FILE, RegistrationToken};
 
 use crate::{
     exit::CliError,
+    files::if_exists,
     output::{self, OutputFormat, print_stderr},
 };
 
@@ -248,9 +246,6 @@ fn print_dry_run(steps: &[WindowsStep], paths: &InstallPaths) -> anyhow::Result<
 }
 
 fn read_text(path: &Path) -> anyhow::Result<Option<String>> {
-    match warren_net::text_file::read(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("failed to read `{}`", path.display())),
-    }
+    if_exists(warren_net::text_file::read(path))
+        .with_context(|| format!("failed to read `{}`", path.display()))
 }

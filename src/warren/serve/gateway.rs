@@ -13,13 +13,14 @@ use warren_gateway::{
 };
 
 use super::{
-    GatewayArgs, GatewaySettings, absolute,
+    GatewayArgs, GatewaySettings,
     data_dir_lock::DataDirLock,
     hot_restart::{self, HotRestart, Server},
     remove_ready_file, start_metrics_server,
 };
 use crate::{
     exit::CliError,
+    files::absolute,
     output::{self, OutputFormat},
     ready_file, runtime,
     serve::process_limits,

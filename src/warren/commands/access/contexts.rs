@@ -1,17 +1,16 @@
 //! `warren context`: manages saved gateway connections.
 
-use std::path::{self, Path};
-
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::commands::ApiCommand;
 use crate::{
     client::{
         ConnectionArgs,
         context_file::{self, ContextFile, SavedContext},
     },
+    commands::ApiCommand,
     exit::CliError,
+    files::absolute,
     output::{OutputFormat, TableRow, print_stderr},
 };
 
@@ -99,12 +98,11 @@ fn upsert_context(
         )));
     }
     // Later commands may run in another directory.
-    let absolute = |path: &Path| path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let token = flags
         .token
         .as_ref()
         .map(|token| match token.strip_prefix('@') {
-            Some(file) => format!("@{}", absolute(Path::new(file)).display()),
+            Some(file) => format!("@{}", absolute(file).display()),
             None => token.clone(),
         });
     let token = token.or(old.token);

@@ -2,7 +2,7 @@
 
 use std::{
     io::{IsTerminal, stdin},
-    path::{self, PathBuf},
+    path::PathBuf,
 };
 
 use anyhow::Context as _;
@@ -19,6 +19,7 @@ use crate::{
         resolve_token,
     },
     exit::CliError,
+    files::absolute,
     output::{OutputFormat, print_stderr},
     serve::nonempty_env_var,
 };
@@ -199,10 +200,7 @@ fn select_context(
         ));
     };
     // Later commands may run in another directory.
-    let ca = args
-        .ca
-        .as_ref()
-        .map(|ca| path::absolute(ca).unwrap_or_else(|_| ca.clone()));
+    let ca = args.ca.as_ref().map(absolute);
     Ok((
         name,
         SavedContext {

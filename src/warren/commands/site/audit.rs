@@ -16,6 +16,7 @@ use super::DataDirArg;
 use crate::{
     cli::value_parsers::parse_since,
     exit::CliError,
+    files::if_exists,
     output::{self, OutputFormat, print_stderr},
 };
 
@@ -121,7 +122,7 @@ fn parse_event(prefix: &str) -> Result<String, String> {
 fn open_copies(file: AuditFile, dir: &Path) -> io::Result<Vec<File>> {
     let opened = file.paths(dir).into_iter().map(File::open);
     opened
-        .filter(|result| !matches!(result, Err(error) if error.kind() == io::ErrorKind::NotFound))
+        .filter_map(|result| if_exists(result).transpose())
         .collect()
 }
 

@@ -1,7 +1,7 @@
 //! Describes and applies installation steps on Windows. Every step is idempotent.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     exit::{CliError, Exit},
+    files::if_exists,
     output::print_stderr,
 };
 
@@ -133,12 +134,15 @@ impl WindowsStepExecutor<'_> {
             ),
             WindowsStep::Register => manager::register(paths),
             WindowsStep::Start => {
-                ignore_not_found(fs::remove_file(paths.ready_file()))?;
+                if_exists(fs::remove_file(paths.ready_file()))?;
                 manager::start(paths)
             }
             WindowsStep::VerifyLeftGroup { marker, id } => self.verify_left_group(marker, id),
             WindowsStep::Unregister => manager::unregister(paths),
-            WindowsStep::Remove(path) => Ok(ignore_not_found(fs::remove_file(path))?),
+            WindowsStep::Remove(path) => {
+                if_exists(fs::remove_file(path))?;
+                Ok(())
+            }
             WindowsStep::Rename { from, to } => Ok(fs::rename(from, to)?),
             WindowsStep::AwaitReady => unreachable!("wait steps are handled by the caller"),
         }
@@ -172,12 +176,9 @@ impl WindowsStepExecutor<'_> {
         let service = self.paths.service();
         let deadline = Instant::now() + self.wait;
         loop {
-            match fs::read(self.paths.ready_file()) {
-                Ok(text) => {
-                    return serde_json::from_slice(&text).context("failed to parse the ready file");
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error).context("failed to read the ready file"),
+            let ready = if_exists(fs::read(self.paths.ready_file()));
+            if let Some(text) = ready.context("failed to read the ready file")? {
+                return serde_json::from_slice(&text).context("failed to parse the ready file");
             }
             if let Some(exit) = manager::permanent_exit_code(&manager::status(self.paths)?) {
                 return Err(
@@ -217,12 +218,5 @@ impl WindowsStepExecutor<'_> {
             .map(|line| format!("\n  {line}"))
             .collect();
         format!("{message}; last lines of {}:{lines}", log.display())
-    }
-}
-
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
     }
 }

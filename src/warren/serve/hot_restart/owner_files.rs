@@ -21,6 +21,8 @@ use tokio::task::spawn_blocking;
 use warren_core::message_formatting::error_chain;
 use warren_identity::{owner_only_file::write_private, permissions};
 
+use crate::files::if_exists;
+
 const RESULT_FILE: &str = "upgrade.json";
 
 /// Marks this process as the one that carries out hot restarts, until it is dropped.
@@ -66,17 +68,14 @@ impl OwnerMark {
     /// Returns the process that has the mark, unless there is none or it is in a PID namespace that
     /// is not visible.
     pub(super) fn find_holder(data_dir: &Path, role: &str) -> io::Result<Option<Pid>> {
-        match open_untrusted(&mark_path(data_dir, role)) {
-            Ok(file) => {
-                let holder = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?
-                    .and_then(|lock| lock.pid);
-                // A lock that belongs to no single process is reported as -1, which `kill` takes to
-                // mean all of them.
-                Ok(holder.filter(|pid| pid.as_raw_pid() > 0))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let Some(file) = if_exists(open_untrusted(&mark_path(data_dir, role)))? else {
+            return Ok(None);
+        };
+        let holder =
+            fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?.and_then(|lock| lock.pid);
+        // A lock that belongs to no single process is reported as -1, which `kill` takes to
+        // mean all of them.
+        Ok(holder.filter(|pid| pid.as_raw_pid() > 0))
     }
 }
 
