@@ -55,6 +55,10 @@ impl CliError {
         Self::new(Exit::Failed, message)
     }
 
+    pub(crate) fn refused(message: impl fmt::Display) -> Self {
+        Self::new(Exit::Refused, message)
+    }
+
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
         Self::new(Exit::Unreachable, message)
     }

@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn outermost_classified_cause_sets_exit_code() {
-        let inner = CliError::new(Exit::Refused, "no");
+        let inner = CliError::refused("no");
         let outer = CliError::unreachable("gone").with_source(inner);
         assert_eq!(
             exit_code_of(&anyhow::Error::new(outer).context("while asking")),

@@ -23,7 +23,7 @@ use serde::Serialize;
 use warren_agent::RegistrationToken;
 
 use crate::{
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{self, OutputFormat, print_stderr},
 };
 
@@ -105,7 +105,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
             "directory `{}` contains files that do not belong to an agent; empty the directory manually",
             data_dir.display()
         );
-        return Err(CliError::new(Exit::Refused, message).into());
+        return Err(CliError::refused(message).into());
     }
     let options = plan::InstallOptions {
         settings,

@@ -16,7 +16,7 @@ use warren_net::{
 use warren_tunnel::dial::{DialTls, dial_grpc};
 
 use super::ConnectionConfig;
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 
 /// Names the proxy, or is `none`. It overrides the conventional variables, including `NO_PROXY`.
 const PROXY_VARIABLE: &str = "WARREN_PROXY";
@@ -104,7 +104,7 @@ impl GatewayDialer {
                 status: 401 | 403,
                 body,
                 ..
-            } => CliError::new(Exit::Refused, body),
+            } => CliError::refused(body),
             DialError::Proxy(_) => {
                 let variable = self
                     .proxy
@@ -220,6 +220,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::exit::Exit;
 
     async fn connect_failure(port: u16, dir: &std::path::Path) -> (Exit, String) {
         let ca = dir.join("ca.pem");

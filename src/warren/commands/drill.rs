@@ -181,7 +181,7 @@ fn select_agents<'a>(
                 status.members.len(),
                 status.group
             );
-            return Err(CliError::new(Exit::Refused, message));
+            return Err(CliError::refused(message));
         }
         return Ok(members);
     }
@@ -250,7 +250,7 @@ impl Drill<'_> {
             load.finish().await;
             let message =
                 format!("test sessions failed before any agent was taken out of service: {reason}");
-            return Err(CliError::new(Exit::Refused, message).into());
+            return Err(CliError::refused(message).into());
         }
         if self.signals.drain.is_cancelled() {
             load.finish().await;

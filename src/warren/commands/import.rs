@@ -17,7 +17,7 @@ use self::{
     source::Finding,
 };
 use crate::{
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{OutputFormat, TextPage, View, print_stderr},
 };
 
@@ -100,7 +100,7 @@ pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()>
             "`{}` already exists; pass --force or choose another --dir",
             path.display()
         );
-        return Err(CliError::new(Exit::Refused, message).into());
+        return Err(CliError::refused(message).into());
     }
     fs::create_dir_all(&args.dir)
         .with_context(|| format!("failed to create `{}`", args.dir.display()))?;

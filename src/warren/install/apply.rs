@@ -204,7 +204,7 @@ impl Installer {
                 let lines = self.machine.journal_since_start(&unit).await;
                 if let Some(hint) = permanent_failure_hint(&lines) {
                     let message = format!("{unit} is installed but cannot connect: {hint}");
-                    return Err(CliError::new(Exit::Refused, message).into());
+                    return Err(CliError::refused(message).into());
                 }
                 let newest = lines.last().cloned().unwrap_or_default();
                 if !newest.is_empty() && newest != message {
@@ -228,7 +228,7 @@ impl Installer {
         let message = "the agent could not leave its group and is being restarted";
         let message = self.append_log_tail(message.to_owned()).await;
         self.machine.run(&["systemctl", "start", &unit]).await?;
-        Err(CliError::new(Exit::Refused, message).into())
+        Err(CliError::refused(message).into())
     }
 
     async fn append_log_tail(&self, message: String) -> String {

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use warren_agent::RegistrationToken;
 use warren_core::id::GroupId;
 
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 
 /// The part of an agent's `agent.json` that the installer needs.
 #[derive(Debug, Deserialize)]
@@ -38,7 +38,7 @@ pub(super) fn check_token_group(
                 "the installed agent belongs to group {own}, but the token is for group {wanted}; \
                  {SECOND_AGENT_ADVICE}; to replace the installed agent, {replace}"
             );
-            Err(CliError::new(Exit::Refused, message))
+            Err(CliError::refused(message))
         }
         _ => Ok(()),
     }
@@ -56,7 +56,7 @@ pub(super) fn site_key_conflict() -> CliError {
         "a different site key is already installed, and only it can decrypt the group's secrets; \
          {SECOND_AGENT_ADVICE}; to back up and replace the key, add --force"
     );
-    CliError::new(Exit::Refused, message)
+    CliError::refused(message)
 }
 
 /// Returns the current time in a form that can name a backup, such as `20300131T235959.123Z`.

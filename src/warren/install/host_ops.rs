@@ -13,7 +13,7 @@ use anyhow::Context;
 use rustix::fs::OFlags;
 use tokio::{process::Command, time::timeout};
 
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 
 /// Timeout for any command. The slowest one stops an agent, which includes its drain.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
@@ -170,7 +170,7 @@ impl Machine {
         if rustix::process::geteuid().as_raw() != self.root_uid() {
             let message =
                 "this command must be run as root; use sudo, or preview the changes with --dry-run";
-            return Err(CliError::new(Exit::Refused, message));
+            return Err(CliError::refused(message));
         }
         if !self.has_systemd() {
             let message = "systemd is not running on this machine; configure your service manager to run \

@@ -13,7 +13,7 @@ use super::{
     settings::MergedSettings,
     systemd_unit,
 };
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum InstallStep {
@@ -240,10 +240,9 @@ fn check_preconditions(
         return Err(site_key_conflict());
     }
     let refused = |message: String| {
-        Err(CliError::new(
-            Exit::Refused,
-            format!("{message}; use --force to install anyway"),
-        ))
+        Err(CliError::refused(format!(
+            "{message}; use --force to install anyway"
+        )))
     };
     if host.is_login_account {
         return refused(format!(

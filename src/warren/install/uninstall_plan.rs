@@ -9,7 +9,7 @@ use super::{
     paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, STATE_DIR},
     plan::{InstallPlan, InstallStep},
 };
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 
 /// What the user asked `uninstall` to do.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ pub(super) fn plan_uninstall(
             let message = format!(
                 "{unit} is not running, so the agent cannot leave its group; start the service, or omit --leave and revoke the agent instead"
             );
-            return Err(CliError::new(Exit::Refused, message));
+            return Err(CliError::refused(message));
         }
         plan.steps.push(InstallStep::Touch(
             options.data_dir.join(LEAVE_REQUEST_FILE),
@@ -94,7 +94,7 @@ fn plan_purge(
                 "`{}` contains files that do not belong to an agent; remove the directory manually, then uninstall without --purge",
                 options.data_dir.display()
             );
-            return Err(CliError::new(Exit::Refused, message));
+            return Err(CliError::refused(message));
         }
         plan.back_up(&options.data_dir, host);
         plan.steps

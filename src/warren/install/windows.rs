@@ -91,7 +91,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
             "an agent is already installed with different settings ({}); use --force to install anyway",
             settings.conflicts.join("; ")
         );
-        return Err(CliError::new(crate::exit::Exit::Refused, message).into());
+        return Err(CliError::refused(message).into());
     }
     let mut steps = vec![
         WindowsStep::Stop,

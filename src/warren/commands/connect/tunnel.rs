@@ -284,9 +284,7 @@ impl ClientTunnel {
         let settled = timeout(RECONNECT_WAIT_TIMEOUT, settled).await;
         match settled.ok().and_then(Result::ok).as_deref() {
             Some(ClientTunnelState::Up(tunnel)) => Ok(tunnel.clone()),
-            Some(ClientTunnelState::Rejected { message, .. }) => {
-                Err(CliError::new(Exit::Refused, message))
-            }
+            Some(ClientTunnelState::Rejected { message, .. }) => Err(CliError::refused(message)),
             _ => Err(CliError::unreachable(
                 "the gateway is currently unreachable",
             )),

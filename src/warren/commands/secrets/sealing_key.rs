@@ -13,7 +13,7 @@ use warren_identity::SitePublicKey;
 use crate::{
     client::site_key_pins::{PinStatus, SiteKeyPin, SiteKeyPins},
     commands::site::site_key::{parse_site_key, read_key_file},
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{confirm, print_stderr},
 };
 
@@ -50,10 +50,7 @@ pub(super) fn verify_group_id(group: &str, returned: &str) -> Result<GroupId, Cl
         .ok()
         .filter(|id| requested.is_none_or(|requested| requested == *id));
     id.ok_or_else(|| {
-        CliError::new(
-            Exit::Refused,
-            format!("the gateway returned a wrong ID for group {group}"),
-        )
+        CliError::refused(format!("the gateway returned a wrong ID for group {group}"))
     })
 }
 
@@ -76,7 +73,7 @@ pub(super) fn confirm_reported_key(
                  {fingerprint}); if you expect this, run `warren site-key show FILE` at the site and pass the \
                  public key with --site-key"
             );
-            return Err(CliError::new(Exit::Refused, message).into());
+            return Err(CliError::refused(message).into());
         }
         PinStatus::Unconfirmed => {
             print_stderr(format_args!(
@@ -140,7 +137,7 @@ fn unanimous_site_key(reported: &[v1::AgentSiteKey]) -> anyhow::Result<SitePubli
         let keys = reported.iter().map(describe).collect::<Vec<_>>().join(", ");
         let message =
             format!("the agents have different site keys ({keys}); choose one with --site-key");
-        return Err(CliError::new(Exit::Refused, message).into());
+        return Err(CliError::refused(message).into());
     }
     if first.public_key.is_empty() {
         let message = "no connected agent has loaded a site key; set `site_key` in each agent's config file and \

@@ -6,7 +6,7 @@ use clap::Args;
 use warren_agent::{StoppedAgent, config::DEFAULT_DATA_DIR};
 
 use crate::{
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{OutputFormat, confirm, print_stderr},
     views::RecoveryView,
 };
@@ -46,7 +46,7 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
         return format.show(&view);
     }
     if let Some(reason) = refusal_reason(&agent, reachable.len()).filter(|_| !args.force) {
-        return Err(CliError::new(Exit::Refused, reason).into());
+        return Err(CliError::refused(reason).into());
     }
     for line in view.warning() {
         print_stderr(line);

@@ -151,7 +151,7 @@ fn manager() -> anyhow::Result<ServiceManager> {
 
 fn explain_error(error: Error) -> anyhow::Error {
     if os_error_code(&error) == Some(ERROR_ACCESS_DENIED) {
-        return CliError::new(Exit::Refused, "this command must be run as administrator").into();
+        return CliError::refused("this command must be run as administrator").into();
     }
     error.into()
 }

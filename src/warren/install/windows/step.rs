@@ -17,11 +17,7 @@ use super::{
     manager,
     paths::{BINARY_PATH, InstallPaths},
 };
-use crate::{
-    exit::{CliError, Exit},
-    files::if_exists,
-    output::print_stderr,
-};
+use crate::{exit::CliError, files::if_exists, output::print_stderr};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -205,7 +201,7 @@ impl WindowsStepExecutor<'_> {
             "the agent could not leave its group and is being restarted".to_owned(),
         );
         manager::start(self.paths)?;
-        Err(CliError::new(Exit::Refused, message).into())
+        Err(CliError::refused(message).into())
     }
 
     fn append_log_tail(&self, message: String) -> String {

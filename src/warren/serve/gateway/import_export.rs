@@ -16,7 +16,7 @@ use warren_identity::{owner_only_file, permissions};
 use warren_net::text_file;
 
 use crate::{
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{OutputFormat, print_stderr},
 };
 
@@ -37,7 +37,7 @@ pub(super) async fn export(
 ) -> anyhow::Result<()> {
     if file != Path::new(STDIO_PATH) && file.symlink_metadata().is_ok() {
         let message = format!("`{}` already exists; export to a new file", file.display());
-        return Err(CliError::new(Exit::Refused, message).into());
+        return Err(CliError::refused(message).into());
     }
     let store = Store::open_existing(location).await?;
     let contents = store.export().await?;
