@@ -8,6 +8,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::Args;
 use tokio::time::{sleep, timeout};
 use warren_api::time;
@@ -44,6 +45,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// time.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const INTERRUPTED: &str = "drill interrupted";
 
 #[derive(Debug, Args)]
 #[command(
@@ -154,11 +156,10 @@ pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result
     }
     result?;
     if was_stopped {
-        return Err(interrupted_error().into());
+        bail!(INTERRUPTED);
     }
     if !report.passed() {
-        let message = "drill failed: clients were affected, or an agent did not return to service";
-        return Err(CliError::new(Exit::Failed, message).into());
+        bail!("drill failed: clients were affected, or an agent did not return to service");
     }
     Ok(())
 }
@@ -236,10 +237,6 @@ async fn agent_status(api: &AdminClient, agent: &str) -> anyhow::Result<AgentSta
     .status())
 }
 
-fn interrupted_error() -> CliError {
-    CliError::new(Exit::Failed, "drill interrupted")
-}
-
 impl Drill<'_> {
     async fn drill_agent(&self, member: &v1::GroupMember) -> anyhow::Result<AgentDrillReport> {
         let load = DrillLoad::start(&self.tunnel, &self.targets, self.args.rate);
@@ -254,7 +251,7 @@ impl Drill<'_> {
         }
         if self.signals.drain.is_cancelled() {
             load.finish().await;
-            return Err(interrupted_error().into());
+            bail!(INTERRUPTED);
         }
         let action = if self.args.disconnect {
             "Disconnecting"

@@ -1,5 +1,6 @@
 //! `warren resources`: manages and tests resources.
 
+use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::v1;
 use warren_core::{
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{
     client::with_deadline,
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{OutputFormat, PaginationArgs, print, print_stderr},
     views::no_auth_warning,
 };
@@ -423,9 +424,7 @@ pub(crate) async fn run(
             let response = with_deadline(resources.test(request)).await?;
             format.show(&response)?;
             match test_failure(&response.results) {
-                Some(message) => {
-                    Err(CliError::new(Exit::Failed, format!("{message} `{name}`")).into())
-                }
+                Some(message) => bail!("{message} `{name}`"),
                 None => Ok(()),
             }
         }

@@ -2,14 +2,12 @@
 
 use std::path::PathBuf;
 
+use anyhow::Context;
 use clap::Args;
 use warren_identity::CaFingerprint;
 use warren_net::text_file;
 
-use crate::{
-    exit::{CliError, Exit},
-    output,
-};
+use crate::output;
 
 /// Run this on the gateway's machine. It also works in container images that have no shell.
 #[derive(Debug, Args)]
@@ -36,20 +34,11 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
             path.display()
         )
     };
-    let pem = text_file::read(&path)
-        .map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
+    let pem = text_file::read(&path).with_context(missing)?;
     if !args.fingerprint {
         return output::print(&pem);
     }
-    let invalid = || {
-        CliError::new(
-            Exit::Failed,
-            format!("no certificate found in `{}`", path.display()),
-        )
-    };
-    output::print(
-        &CaFingerprint::of_first(&pem)
-            .ok_or_else(invalid)?
-            .to_string(),
-    )
+    let fingerprint = CaFingerprint::of_first(&pem)
+        .with_context(|| format!("no certificate found in `{}`", path.display()))?;
+    output::print(&fingerprint.to_string())
 }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use tokio::time::{sleep, timeout};
 use warren_api::v1;
 
 use crate::{
     client::{AdminClient, with_deadline},
-    exit::{CliError, Exit},
+    exit::Exit,
     output::print_stderr,
 };
 
@@ -62,10 +63,9 @@ pub(super) async fn until_drained(
         let reason = reported
             .map(|pending| format!(" ({pending})"))
             .unwrap_or_default();
-        let message = format!(
+        bail!(
             "timed out waiting for agent {name} to drain{reason}; the agent will continue draining"
-        );
-        Err(CliError::new(Exit::Failed, message).into())
+        )
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::Args;
 use futures_util::future::try_join_all;
 use tokio::{
@@ -11,11 +11,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{
-    cli::value_parsers::parse_timeout,
-    exit::{CliError, Exit},
-    output,
-};
+use crate::{cli::value_parsers::parse_timeout, exit::CliError, output};
 
 mod setup_file;
 mod unserved;
@@ -103,7 +99,7 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
     if args.resources {
         let unserved = unserved::find(&fetch_metrics(&args.metrics).await?);
         if !unserved.is_empty() {
-            return Err(CliError::new(Exit::Failed, unserved.join("\n")).into());
+            bail!(unserved.join("\n"));
         }
     }
     report.extend(try_join_all(args.connect.iter().map(String::as_str).map(open_session)).await?);
@@ -133,19 +129,15 @@ async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
 
 /// Connects to a resource's port. The gateway refuses or resets a session that does not reach its
 /// target.
-async fn open_session(address: &str) -> Result<String, CliError> {
-    let failed = || {
-        CliError::new(
-            Exit::Failed,
-            format!("failed to open a session to {address}"),
-        )
-    };
+async fn open_session(address: &str) -> anyhow::Result<String> {
+    let failed = || format!("failed to open a session to {address}");
     let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address))
         .await
-        .map_err(|_| failed())?;
-    let mut stream = connected.map_err(|error| failed().with_source(error))?;
+        .ok()
+        .with_context(failed)?;
+    let mut stream = connected.with_context(failed)?;
     match timeout(SESSION_OBSERVATION, stream.read(&mut [0; 1])).await {
-        Ok(Err(error)) => Err(failed().with_source(error)),
+        Ok(Err(error)) => Err(error).with_context(failed),
         Ok(Ok(_)) | Err(_) => Ok(format!("{address}: session opened\n")),
     }
 }
@@ -167,12 +159,8 @@ async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
     })?;
     match status {
         200 => Ok(body.to_owned()),
-        503 => Err(CliError::new(Exit::Failed, body.trim_end()).into()),
-        other => Err(CliError::new(
-            Exit::Failed,
-            format!("http://{address}{path} returned status {other}"),
-        )
-        .into()),
+        503 => bail!("{}", body.trim_end()),
+        other => bail!("http://{address}{path} returned status {other}"),
     }
 }
 
@@ -212,6 +200,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        exit::Exit,
         exit_mapping::exit_code_of,
         telemetry::{Telemetry, metrics_server::MetricsServer},
     };

@@ -23,10 +23,7 @@ use warren_net::{
     tls::{self, CertVerification, TargetTlsError},
 };
 
-use crate::{
-    exit::{CliError, Exit},
-    output::{OutputFormat, TextPage, View, print_stderr},
-};
+use crate::output::{OutputFormat, TextPage, View, print_stderr};
 
 /// Timeout for the checks of one name.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,9 +84,10 @@ pub(super) async fn run(args: &GatewayDoctorArgs, format: OutputFormat) -> anyho
     let has_failed = checks.iter().any(|check| check.error.is_some());
     format.show(&GatewayDoctorReport { checks })?;
     if has_failed {
-        let message = "callers cannot use every name of the gateway; check public_url, \
-                       advertised_host, their DNS records and the public certificate";
-        return Err(CliError::new(Exit::Failed, message).into());
+        bail!(
+            "callers cannot use every name of the gateway; check public_url, \
+             advertised_host, their DNS records and the public certificate"
+        );
     }
     Ok(())
 }
