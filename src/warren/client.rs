@@ -11,7 +11,7 @@ use tonic::{
 use warren_api::v1;
 use warren_tunnel::dial::GatewayChannel;
 
-use crate::exit::CliError;
+use crate::exit::{CliError, OrUsage};
 
 mod connection_args;
 pub(crate) mod context_file;
@@ -89,9 +89,7 @@ impl AdminClient {
         // The connector handles TLS. An https URI would make tonic require its own TLS
         // configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", config.authority()))
-            .map_err(|error| {
-                CliError::usage(format!("invalid gateway URL `{}`", config.api)).with_source(error)
-            })?
+            .or_usage(format!("invalid gateway URL `{}`", config.api))?
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true);
         let channel = endpoint

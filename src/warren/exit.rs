@@ -72,3 +72,14 @@ impl CliError {
         self
     }
 }
+
+/// Like [`anyhow::Context`], for a failure that is a usage or configuration error.
+pub(crate) trait OrUsage<T> {
+    fn or_usage(self, message: impl fmt::Display) -> Result<T, CliError>;
+}
+
+impl<T, E: Error + Send + Sync + 'static> OrUsage<T> for Result<T, E> {
+    fn or_usage(self, message: impl fmt::Display) -> Result<T, CliError> {
+        self.map_err(|error| CliError::usage(message).with_source(error))
+    }
+}

@@ -16,7 +16,10 @@ use warren_agent::LogBuffer;
 use warren_core::{group::timing::Timing, settings::log_format::LogFormat};
 use warren_gateway::{GroupMetrics, metrics::BUCKETS_SECONDS};
 
-use crate::{exit::CliError, output::supports_color};
+use crate::{
+    exit::{CliError, OrUsage},
+    output::supports_color,
+};
 use log_buffer_layer::LogBufferFilter;
 
 mod log_buffer_layer;
@@ -61,8 +64,6 @@ impl Telemetry {
         data_dir: &Path,
         buffer: Option<LogBuffer>,
     ) -> Result<Self, CliError> {
-        let already_initialized =
-            |error| CliError::usage("logging is already initialized").with_source(error);
         let base = parse_filter(filter)?;
         let (buffer, buffer_filter) = buffer
             .map(|buffer| log_buffer_layer::build_layer(buffer, filter))
@@ -81,7 +82,7 @@ impl Telemetry {
             .with(layer)
             .with(buffer)
             .try_init()
-            .map_err(already_initialized)?;
+            .or_usage("logging is already initialized")?;
         if *Timing::current() != Timing::DEFAULT {
             tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
         }
@@ -107,7 +108,7 @@ impl Telemetry {
         let filter = parse_filter(filter)?;
         self.filter
             .reload(filter)
-            .map_err(|error| CliError::usage("failed to change the log filter").with_source(error))
+            .or_usage("failed to change the log filter")
     }
 
     /// Adds a gateway's group metrics to every scrape. Only the first call has an effect.
@@ -197,7 +198,7 @@ fn recorder_builder() -> PrometheusBuilder {
 fn install_recorder() -> Result<PrometheusHandle, CliError> {
     let handle = recorder_builder()
         .install_recorder()
-        .map_err(|error| CliError::usage("metrics are already initialized").with_source(error))?;
+        .or_usage("metrics are already initialized")?;
     metrics_catalog::describe_all();
     tokio::spawn(aggregate_histograms(handle.clone()));
     Ok(handle)

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs, io,
+    env, fs,
     path::{Path, PathBuf},
 };
 
@@ -15,7 +15,10 @@ use warren_core::settings::config_reader::{
 use warren_identity::owner_only_file;
 use warren_net::text_file;
 
-use crate::exit::CliError;
+use crate::{
+    exit::{CliError, OrUsage},
+    files::if_exists,
+};
 
 /// The contents of the context file. It may contain tokens, so only its owner can read it.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
@@ -42,13 +45,9 @@ pub(crate) struct SavedContext {
 impl ContextFile {
     /// Reads the file. A missing file is treated as empty.
     pub(crate) fn load(path: &Path) -> anyhow::Result<Self> {
-        let text = match text_file::read(path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
-            Err(error) => {
-                let message = format!("failed to read context file `{}`", path.display());
-                return Err(CliError::usage(message).with_source(error).into());
-            }
+        let message = format!("failed to read context file `{}`", path.display());
+        let Some(text) = if_exists(text_file::read(path)).or_usage(message)? else {
+            return Ok(Self::default());
         };
         Ok(Self::parse(&path.display().to_string(), &text)?)
     }

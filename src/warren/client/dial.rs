@@ -16,7 +16,7 @@ use warren_net::{
 use warren_tunnel::dial::{DialTls, dial_grpc};
 
 use super::ConnectionConfig;
-use crate::exit::CliError;
+use crate::exit::{CliError, OrUsage};
 
 /// Names the proxy, or is `none`. It overrides the conventional variables, including `NO_PROXY`.
 const PROXY_VARIABLE: &str = "WARREN_PROXY";
@@ -40,9 +40,9 @@ pub(crate) struct GatewayDialer {
 impl GatewayDialer {
     /// Reads the CA certificate, or else the system trust store, and the proxy variables.
     pub(crate) fn new(config: &ConnectionConfig) -> Result<Self, CliError> {
-        let unusable = |error| CliError::usage("failed to configure TLS").with_source(error);
-        let trust = TrustStore::new(load_roots(config)?).map_err(unusable)?;
-        let mut tls = tls::agent_client_config(trust.clone(), None, &[]).map_err(unusable)?;
+        let unusable = "failed to configure TLS";
+        let trust = TrustStore::new(load_roots(config)?).or_usage(unusable)?;
+        let mut tls = tls::agent_client_config(trust.clone(), None, &[]).or_usage(unusable)?;
         Arc::make_mut(&mut tls)
             .dangerous()
             .set_certificate_verifier(match config.is_websocket {
@@ -168,21 +168,12 @@ impl GatewayDialer {
 
 fn load_roots(config: &ConnectionConfig) -> Result<rustls::RootCertStore, CliError> {
     let Some(path) = &config.ca else {
-        return tls::native_roots().map_err(|error| {
-            CliError::usage(
-                "failed to load the system trust store (pass --ca FILE or set WARREN_CA)",
-            )
-            .with_source(error)
-        });
+        return tls::native_roots()
+            .or_usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)");
     };
-    let unreadable = || {
-        CliError::usage(format!(
-            "failed to load CA certificate `{}`",
-            path.display()
-        ))
-    };
-    let pem = text_file::read(path).map_err(|error| unreadable().with_source(error))?;
-    tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))
+    let unreadable = format!("failed to load CA certificate `{}`", path.display());
+    let pem = text_file::read(path).or_usage(&unreadable)?;
+    tls::roots_from_pem(&pem).or_usage(&unreadable)
 }
 
 /// Returns the proxy for this gateway and the variable that names it. The rules are the same as an

@@ -6,14 +6,14 @@
 //! user also manages. The group's ID is used only to detect a changed key under another spelling.
 //! The gateway's address is not considered.
 
-use std::{collections::BTreeMap, fs, io, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_identity::owner_only_file;
 use warren_net::text_file;
 
-use crate::{client::context_file, exit::CliError};
+use crate::{client::context_file, exit::OrUsage, files::if_exists};
 
 /// The site keys that the user has confirmed, keyed by the group name or ID that the user typed.
 #[derive(Debug)]
@@ -47,18 +47,10 @@ impl SiteKeyPin {
 impl SiteKeyPins {
     pub(crate) fn load() -> anyhow::Result<Self> {
         let path = context_file::path()?.with_file_name("site-keys.yaml");
-        let read_error = || {
-            CliError::usage(format!(
-                "failed to read pinned site keys from `{}`",
-                path.display()
-            ))
-        };
-        let groups = match text_file::read(&path) {
-            Ok(text) => {
-                serde_saphyr::from_str(&text).map_err(|error| read_error().with_source(error))?
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => return Err(read_error().with_source(error).into()),
+        let unreadable = format!("failed to read pinned site keys from `{}`", path.display());
+        let groups = match if_exists(text_file::read(&path)).or_usage(&unreadable)? {
+            Some(text) => serde_saphyr::from_str(&text).or_usage(&unreadable)?,
+            None => BTreeMap::new(),
         };
         Ok(Self { path, groups })
     }

@@ -17,7 +17,7 @@ use self::{
     source::Finding,
 };
 use crate::{
-    exit::CliError,
+    exit::{CliError, OrUsage},
     output::{OutputFormat, TextPage, View, print_stderr},
 };
 
@@ -84,8 +84,7 @@ struct ImportOutput<'a> {
 pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()> {
     let ImportCommand::Workato(args) = &args.subcommand;
     let origin = args.file.display().to_string();
-    let unreadable = || CliError::usage(format!("failed to read `{origin}`"));
-    let text = read_text(&args.file).map_err(|error| unreadable().with_source(error))?;
+    let text = read_text(&args.file).or_usage(format!("failed to read `{origin}`"))?;
     let plan = workato::translate(&origin, &text, args.agent_os)?;
     let output = ImportOutput::new(&plan, args);
     let files = [

@@ -19,7 +19,7 @@ use self::policy_flags::PolicyFlags;
 use super::ApiCommand;
 use crate::{
     client::{AdminClient, with_deadline},
-    exit::CliError,
+    exit::{CliError, OrUsage},
     output::OutputFormat,
 };
 
@@ -143,10 +143,10 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
     let mut secret = Zeroizing::new(Vec::new());
     match from.filter(|path| *path != Path::new("-")) {
         Some(path) => {
-            let unreadable = || CliError::usage(format!("failed to read `{}`", path.display()));
-            let file = fs::File::open(path).map_err(|error| unreadable().with_source(error))?;
+            let unreadable = format!("failed to read `{}`", path.display());
+            let file = fs::File::open(path).or_usage(&unreadable)?;
             let read = file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut secret);
-            read.map_err(|error| unreadable().with_source(error))?;
+            read.or_usage(&unreadable)?;
         }
         None => {
             if from.is_none() && stdin().is_terminal() {
@@ -166,8 +166,7 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
         let message = format!("the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes");
         return Err(CliError::usage(message).into());
     }
-    *secret = decode_secret(std::mem::take(&mut *secret))
-        .map_err(|error| CliError::usage("invalid secret").with_source(error))?;
+    *secret = decode_secret(std::mem::take(&mut *secret)).or_usage("invalid secret")?;
     while secret
         .last()
         .is_some_and(|byte| matches!(byte, b'\n' | b'\r'))

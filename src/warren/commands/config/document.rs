@@ -13,24 +13,21 @@ use warren_core::{
 };
 use warren_net::text_file;
 
-use crate::exit::CliError;
+use crate::exit::{CliError, OrUsage};
 
 /// Maximum size of a document, in bytes. The gateway has the same limit.
 const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reads a file, or stdin if `path` is `-`.
-pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
+pub(crate) fn read(path: &Path) -> Result<String, CliError> {
     let source: Box<dyn Read> = if path == Path::new("-") {
         Box::new(stdin())
     } else {
-        let unreadable = || CliError::usage(format!("failed to read `{}`", path.display()));
-        Box::new(fs::File::open(path).map_err(|error| unreadable().with_source(error))?)
+        let unreadable = format!("failed to read `{}`", path.display());
+        Box::new(fs::File::open(path).or_usage(unreadable)?)
     };
-    text_file::read_limited(source, MAX_DOCUMENT_BYTES).map_err(|error| {
-        CliError::usage(format!("failed to read {}", display_name(path)))
-            .with_source(error)
-            .into()
-    })
+    text_file::read_limited(source, MAX_DOCUMENT_BYTES)
+        .or_usage(format!("failed to read {}", display_name(path)))
 }
 
 /// Returns the file's name for use in messages.

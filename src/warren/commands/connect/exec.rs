@@ -8,7 +8,7 @@ use warren_core::config::{LoginProtocol, Protocol};
 use self::sigterm::SigtermListener;
 use super::LocalEndpoint;
 use crate::{
-    exit::{ChildExitCode, CliError},
+    exit::{ChildExitCode, OrUsage},
     output::print_stderr,
     signals::survive_interrupts,
 };
@@ -47,9 +47,7 @@ pub(super) async fn run(
     // The terminal also sends Ctrl-C to the child.
     survive_interrupts()?;
     let child = command.kill_on_drop(true).spawn();
-    let mut child = child.map_err(|error| {
-        CliError::usage(format!("failed to run `{program}`")).with_source(error)
-    })?;
+    let mut child = child.or_usage(format!("failed to run `{program}`"))?;
     let mut terminate = SigtermListener::listen()?;
     let status = loop {
         tokio::select! {

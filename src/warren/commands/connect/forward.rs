@@ -23,7 +23,10 @@ use super::tunnel::{
     AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure,
     report_lost_session,
 };
-use crate::{exit::CliError, output::print_stderr};
+use crate::{
+    exit::{CliError, OrUsage},
+    output::print_stderr,
+};
 
 /// The range of local ports that are derived from a resource's name.
 const STABLE_PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
@@ -55,17 +58,12 @@ pub(super) async fn listen_and_forward(
     // needs it.
     let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
     let (listeners, local_addr) = match listen {
-        Some(address) => bind_with_both_loopbacks(address).await.map_err(|error| {
-            CliError::usage(format!(
-                "failed to listen on {address} (choose another address with --listen)"
-            ))
-            .with_source(error)
-        })?,
+        Some(address) => bind_with_both_loopbacks(address).await.or_usage(format!(
+            "failed to listen on {address} (choose another address with --listen)"
+        ))?,
         None => bind_default_port(&endpoint.resource, preferred_port)
             .await
-            .map_err(|error| {
-                CliError::usage("failed to find a free local port").with_source(error)
-            })?,
+            .or_usage("failed to find a free local port")?,
     };
     let port = Arc::new(ForwardedPort {
         tunnel: tunnel.clone(),

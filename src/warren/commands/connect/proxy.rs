@@ -11,7 +11,7 @@ use warren_tunnel::{OpenResult, ResetReason, splice::splice};
 
 use super::tunnel::{ClientTunnel, client_rejection, describe_open_error, report_lost_session};
 use crate::{
-    exit::{CliError, Exit},
+    exit::{CliError, Exit, OrUsage},
     output::print_stderr,
 };
 
@@ -19,14 +19,9 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<SocketAddr, CliError> {
-    let bind_error = |error| {
-        CliError::usage(format!(
-            "failed to listen on {address} (choose another address with --proxy)"
-        ))
-        .with_source(error)
-    };
-    let listener = warren_net::listen::bind(address).map_err(bind_error)?;
-    let local_addr = listener.local_addr().map_err(bind_error)?;
+    let failed = format!("failed to listen on {address} (choose another address with --proxy)");
+    let listener = warren_net::listen::bind(address).or_usage(&failed)?;
+    let local_addr = listener.local_addr().or_usage(&failed)?;
     let client = tunnel.clone();
     tunnel.spawn_listener(async move {
         loop {

@@ -13,7 +13,7 @@ use warren_core::{
 };
 use warren_net::text_file;
 
-use crate::exit::CliError;
+use crate::exit::{CliError, OrUsage};
 
 #[derive(Debug, Args)]
 pub(super) struct PolicyFlags {
@@ -120,16 +120,11 @@ fn validate_policy(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
 }
 
 fn read_server_ca(path: &Path) -> Result<String, CliError> {
-    let unusable = || {
-        CliError::usage(format!(
-            "failed to read CA certificates from `{}`",
-            path.display()
-        ))
-    };
-    let pem = text_file::read(path).map_err(|error| unusable().with_source(error))?;
+    let unusable = format!("failed to read CA certificates from `{}`", path.display());
+    let pem = text_file::read(path).or_usage(&unusable)?;
     if ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates {
-        return Err(unusable().with_source(PolicyError::ServerCa));
+        return Err(PolicyError::ServerCa).or_usage(unusable);
     }
-    warren_identity::tls::roots_from_pem(&pem).map_err(|error| unusable().with_source(error))?;
+    warren_identity::tls::roots_from_pem(&pem).or_usage(&unusable)?;
     Ok(pem)
 }

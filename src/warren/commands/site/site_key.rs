@@ -9,7 +9,7 @@ use warren_net::text_file;
 use zeroize::Zeroizing;
 
 use crate::{
-    exit::CliError,
+    exit::{CliError, OrUsage},
     output::{OutputFormat, print, print_stderr},
 };
 
@@ -80,14 +80,14 @@ pub(crate) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, CliError> 
     }
     text_file::read(path)
         .map(Zeroizing::new)
-        .map_err(|error| key_file_error(path).with_source(error))
+        .or_usage(unreadable_message(path))
 }
 
 /// Parses the `text` of the key file at `path`.
 pub(crate) fn parse_site_key(path: &Path, text: &str) -> Result<SiteKey, CliError> {
-    SiteKey::from_text(text).map_err(|error| key_file_error(path).with_source(error))
+    SiteKey::from_text(text).or_usage(unreadable_message(path))
 }
 
-fn key_file_error(path: &Path) -> CliError {
-    CliError::usage(format!("failed to read site key file `{}`", path.display()))
+fn unreadable_message(path: &Path) -> String {
+    format!("failed to read site key file `{}`", path.display())
 }

@@ -16,7 +16,7 @@ use warren_identity::{owner_only_file, permissions};
 use warren_net::text_file;
 
 use crate::{
-    exit::CliError,
+    exit::{CliError, OrUsage},
     output::{OutputFormat, print_stderr},
 };
 
@@ -98,12 +98,7 @@ fn read_input(file: &Path) -> anyhow::Result<String> {
         return text_file::read_limited(io::stdin().lock(), u64::MAX)
             .context("failed to read stdin");
     }
-    let read = text_file::read(file);
-    read.map_err(|error| {
-        CliError::usage(format_args!("failed to read `{}`", file.display()))
-            .with_source(error)
-            .into()
-    })
+    Ok(text_file::read(file).or_usage(format!("failed to read `{}`", file.display()))?)
 }
 
 impl TransferSummary {

@@ -13,7 +13,7 @@ use warren_net::{
     tls::{CertVerification, TlsFailure, client_config},
 };
 
-use crate::exit::CliError;
+use crate::exit::{CliError, OrUsage};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one export request, so that a hung collector is treated as unreachable.
@@ -29,13 +29,13 @@ pub(super) fn lazy_channel(
 ) -> Result<Channel, CliError> {
     // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
     let endpoint = Endpoint::from_shared(format!("http://{}", collector.target()))
-        .map_err(|error| config_error(collector, "invalid address").with_source(error))?
+        .or_usage(error_message(collector, "invalid address"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(REQUEST_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .user_agent(concat!("warren/", env!("CARGO_PKG_VERSION")))
-        .map_err(|error| config_error(collector, "invalid user agent").with_source(error))?;
+        .or_usage(error_message(collector, "invalid user agent"))?;
     if !collector.is_tls() {
         return Ok(endpoint.connect_lazy());
     }
@@ -59,22 +59,21 @@ impl CollectorTlsConnector {
     /// Trusts the CA certificates in the file `ca`, or else the system's roots.
     pub(super) fn new(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Self, CliError> {
         let verification = match ca {
-            Some(path) => CertVerification::Roots(text_file::read(path).map_err(|error| {
-                config_error(collector, &format!("failed to read `{}`", path.display()))
-                    .with_source(error)
-            })?),
+            Some(path) => CertVerification::Roots(text_file::read(path).or_usage(
+                error_message(collector, &format!("failed to read `{}`", path.display())),
+            )?),
             None => CertVerification::SystemRoots,
         };
         let config = client_config(&verification, Some("h2")).map_err(|_| {
-            config_error(
+            CliError::usage(error_message(
                 collector,
                 "failed to load CA certificates: expected at least one in PEM format",
-            )
+            ))
         })?;
         let target = collector.target().clone();
         Ok(Self {
             name: ServerName::try_from(target.host().to_owned())
-                .map_err(|error| config_error(collector, "invalid host name").with_source(error))?,
+                .or_usage(error_message(collector, "invalid host name"))?,
             tls: TlsConnector::from(Arc::new(config)),
             target,
         })
@@ -95,6 +94,6 @@ impl CollectorTlsConnector {
     }
 }
 
-fn config_error(collector: &CollectorUrl, what: &str) -> CliError {
-    CliError::usage(format!("cannot export traces to {collector}: {what}"))
+fn error_message(collector: &CollectorUrl, what: &str) -> String {
+    format!("cannot export traces to {collector}: {what}")
 }
