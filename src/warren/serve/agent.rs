@@ -11,13 +11,13 @@ use warren_agent::{
     UplinkStatus,
 };
 use warren_core::{status::ConditionKind, trace::OtlpHeaderOverrides};
-use warren_net::{conditions::ProcessConditions, dial::proxy_env};
+use warren_net::{conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes};
 
 use super::{
     AgentArgs, SiteArgs,
     data_dir_lock::DataDirLock,
     hot_restart::{self, HotRestart, Server},
-    nonempty_env_var, remove_ready_file, start_metrics_server,
+    nonempty_env_var, remove_ready_file,
 };
 use crate::{
     output, ready_file, runtime,
@@ -25,8 +25,9 @@ use crate::{
     signals::ShutdownSignals,
     telemetry::{
         Telemetry,
+        metrics_server::{MetricsServer, MetricsState},
         otlp::{self, OtlpResource},
-        status_page::StatusSource,
+        status_page::{self, StatusSource},
     },
 };
 
@@ -116,14 +117,18 @@ async fn serve(
     let conditions = ProcessConditions::default();
     conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     let site = StatusSource::default();
-    let (metrics, _metrics_guard) = start_metrics_server(
-        config.metrics,
-        &telemetry,
-        conditions.subscribe(),
-        Some(site.clone()),
-        None,
-        restart.status(),
-    )?;
+    let metrics_state = MetricsState {
+        telemetry: telemetry.clone(),
+        conditions: conditions.subscribe(),
+        probes: ReadinessProbes::default(),
+        restart: restart.status(),
+    };
+    let pages = status_page::router(site.clone());
+    let metrics_server = config
+        .metrics
+        .map(|address| MetricsServer::start(address, metrics_state.clone(), pages, None))
+        .transpose()?;
+    let metrics = metrics_server.as_ref().map(|server| server.address);
     config.metrics_bound = metrics;
     config.update_obstacle = restart.update_obstacle();
     if !is_successor {
@@ -139,11 +144,9 @@ async fn serve(
     #[cfg(target_os = "linux")]
     let _diagnostics_task = crate::telemetry::metrics_server::diagnostics::serve(
         &config.data_dir,
-        telemetry.clone(),
-        conditions.subscribe(),
+        metrics_state,
         site.clone(),
         logs.clone(),
-        restart.status(),
     )?;
     // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold
     // up a boot.

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
+use axum::Router;
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::watch;
@@ -11,12 +12,13 @@ use warren_gateway::{
     Gateway, GatewayConfig, GatewayInfo,
     config::{GatewayOverrides, StoreLocation},
 };
+use warren_net::drain::ReadinessProbes;
 
 use super::{
     GatewayArgs, GatewaySettings,
     data_dir_lock::DataDirLock,
     hot_restart::{self, HotRestart, Server},
-    remove_ready_file, start_metrics_server,
+    remove_ready_file,
 };
 use crate::{
     exit::CliError,
@@ -27,6 +29,7 @@ use crate::{
     signals::ShutdownSignals,
     telemetry::{
         Telemetry,
+        metrics_server::{MetricsServer, MetricsState},
         otlp::{self, OtlpResource},
     },
 };
@@ -109,14 +112,19 @@ async fn serve(
         ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)])
     };
     let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
-    let (metrics, metrics_guard) = start_metrics_server(
-        config.metrics,
-        &telemetry,
-        conditions_rx,
-        None,
-        Some(config.trusted_proxies.clone()),
-        restart.status(),
-    )?;
+    let probes = ReadinessProbes::default();
+    let metrics_state = MetricsState {
+        telemetry: telemetry.clone(),
+        conditions: conditions_rx,
+        probes: probes.clone(),
+        restart: restart.status(),
+    };
+    let proxies = Some(config.trusted_proxies.clone());
+    let metrics_server = config
+        .metrics
+        .map(|address| MetricsServer::start(address, metrics_state, Router::new(), proxies))
+        .transpose()?;
+    let metrics = metrics_server.as_ref().map(|server| server.address);
     if generation.is_none() {
         // Lock first, so that no migration changes the store under a gateway that is still
         // draining.
@@ -136,10 +144,7 @@ async fn serve(
         () = signals.drain.cancelled() => return Ok(()),
     };
     telemetry.set_group_metrics(gateway.group_metrics());
-    let probes = metrics_guard
-        .as_ref()
-        .map(|guard| guard.readiness_probes.clone());
-    let gateway = gateway.with_readiness_probes(probes.unwrap_or_default());
+    let gateway = gateway.with_readiness_probes(probes);
     let server = Server::Gateway(gateway.handover());
     restart.wait_for_release().await?;
     restart.take_over(&server).await?;

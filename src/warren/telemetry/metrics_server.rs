@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use anyhow::Context;
 use axum::{
     Extension, Router,
     extract::State,
@@ -17,9 +18,9 @@ use hyper_util::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::watch,
-    task::JoinHandle,
     time::timeout,
 };
+use tokio_util::task::AbortOnDropHandle;
 use warren_core::{net::trusted_proxies::TrustedProxies, status::ConditionSet};
 use warren_gateway::skip_proxy_header;
 use warren_net::{
@@ -27,12 +28,8 @@ use warren_net::{
 };
 
 use crate::{
-    exit::{CliError, Exit},
     serve::hot_restart::RestartStatus,
-    telemetry::{
-        Telemetry, metrics_catalog,
-        status_page::{self, ClientAddr, StatusSource},
-    },
+    telemetry::{Telemetry, metrics_catalog, status_page::ClientAddr},
 };
 
 #[cfg(target_os = "linux")]
@@ -46,131 +43,103 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections are closed after this long, and scrapers reconnect.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
 
-/// The metrics server, bound but not yet serving.
-#[derive(Debug)]
-pub(crate) struct MetricsServer {
-    listener: Listener,
-    pub(crate) address: SocketAddr,
-    /// The load balancers whose health checks may start with a PROXY header. `None` on an agent.
-    pub(crate) trusted_proxies: Option<TrustedProxies>,
+/// What `/metrics` and `/readyz` report on. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct MetricsState {
+    pub(crate) telemetry: Telemetry,
+    pub(crate) conditions: watch::Receiver<ConditionSet>,
+    /// The successful requests for `/readyz`.
+    pub(crate) probes: ReadinessProbes,
     pub(crate) restart: RestartStatus,
 }
 
+/// The metrics server, which stops when this is dropped.
+#[derive(Debug)]
+pub(crate) struct MetricsServer {
+    pub(crate) address: SocketAddr,
+    _accept_task: AbortOnDropHandle<()>,
+}
+
 impl MetricsServer {
-    pub(crate) fn bind(address: SocketAddr) -> Result<Self, CliError> {
-        let bind_error = || {
-            CliError::new(
-                Exit::Failed,
-                format!("failed to listen on metrics address {address}"),
-            )
-        };
-        let listener = Listener::bind("metrics", address, |_| Ok(()))
-            .map_err(|error| bind_error().with_source(error))?;
-        let address = listener
-            .local_addr()
-            .map_err(|error| bind_error().with_source(error))?;
-        Ok(Self {
+    /// Serves the endpoints, and `pages` beside them. `trusted_proxies` are the load balancers whose
+    /// health checks may start with a PROXY header, and is `None` on an agent.
+    pub(crate) fn start(
+        address: SocketAddr,
+        state: MetricsState,
+        pages: Router,
+        trusted_proxies: Option<TrustedProxies>,
+    ) -> anyhow::Result<Self> {
+        let failed = || format!("failed to listen on metrics address {address}");
+        let listener = Listener::bind("metrics", address, |_| Ok(())).with_context(failed)?;
+        let address = listener.local_addr().with_context(failed)?;
+        let restart = state.restart.clone();
+        let router = router(state).merge(pages);
+        let accepting = accept_loop(
             listener,
+            router,
+            trusted_proxies.map(Arc::new),
+            restart.clone(),
+        );
+        Ok(Self {
             address,
-            trusted_proxies: None,
-            restart: RestartStatus::default(),
+            _accept_task: spawn_while_in_charge(restart, accepting),
         })
     }
+}
 
-    /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's
-    /// status page.
-    pub(crate) fn serve(
-        self,
-        telemetry: Telemetry,
-        conditions: watch::Receiver<ConditionSet>,
-        site: Option<StatusSource>,
-    ) -> MetricsServerGuard {
-        let pages = site.map(status_page::router).unwrap_or_default();
-        let readiness_probes = ReadinessProbes::default();
-        let Self {
-            listener,
-            trusted_proxies,
-            restart,
-            ..
-        } = self;
-        let router = router(
-            telemetry,
+#[cfg(test)]
+impl MetricsServer {
+    pub(crate) fn for_test(address: &str, conditions: watch::Receiver<ConditionSet>) -> Self {
+        let state = MetricsState {
+            telemetry: Telemetry::detached(),
             conditions,
-            readiness_probes.clone(),
-            restart.clone(),
-        )
-        .merge(pages);
-        let accept_task = tokio::spawn(async move {
-            restart.wait_until_in_charge().await;
-            tokio::select! {
-                () = accept_loop(listener, router, trusted_proxies.map(Arc::new), &restart) => {}
-                () = restart.wait_until_replaced() => {}
-            }
-        });
-        MetricsServerGuard {
-            accept_task,
-            readiness_probes,
-        }
+            probes: ReadinessProbes::default(),
+            restart: RestartStatus::default(),
+        };
+        Self::start(address.parse().unwrap(), state, Router::new(), None).unwrap()
     }
 }
 
-/// Stops the metrics server when dropped.
-#[derive(Debug)]
-pub(crate) struct MetricsServerGuard {
-    accept_task: JoinHandle<()>,
-    /// The successful requests for `/readyz`.
-    pub(crate) readiness_probes: ReadinessProbes,
-}
-
-impl Drop for MetricsServerGuard {
-    fn drop(&mut self) {
-        self.accept_task.abort();
-    }
-}
-
-fn router(
-    telemetry: Telemetry,
-    conditions: watch::Receiver<ConditionSet>,
-    probes: ReadinessProbes,
+/// Runs `task` from when this process has taken over until a successor replaces it.
+fn spawn_while_in_charge(
     restart: RestartStatus,
-) -> Router {
+    task: impl Future<Output = ()> + Send + 'static,
+) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        restart.wait_until_in_charge().await;
+        tokio::select! {
+            () = task => {}
+            () = restart.wait_until_replaced() => {}
+        }
+    }))
+}
+
+fn router(state: MetricsState) -> Router {
     Router::new()
         .route("/livez", get(async || "alive\n"))
-        .route(
-            "/readyz",
-            get(readyz).with_state((conditions.clone(), probes)),
-        )
-        .route(
-            "/metrics",
-            get(metrics).with_state((telemetry, conditions, restart)),
-        )
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics))
+        .with_state(state)
 }
 
-async fn readyz(
-    State((conditions, probes)): State<(watch::Receiver<ConditionSet>, ReadinessProbes)>,
-) -> impl IntoResponse {
-    let conditions = conditions.borrow().without_symptoms();
+async fn readyz(State(state): State<MetricsState>) -> impl IntoResponse {
+    let conditions = state.conditions.borrow().without_symptoms();
     if !conditions.is_ready() {
         return (
             StatusCode::SERVICE_UNAVAILABLE,
             conditions.to_readiness_text(),
         );
     }
-    probes.record_success();
+    state.probes.record_success();
     (StatusCode::OK, conditions.to_readiness_text())
 }
 
-async fn metrics(
-    State((telemetry, conditions, restart)): State<(
-        Telemetry,
-        watch::Receiver<ConditionSet>,
-        RestartStatus,
-    )>,
-) -> impl IntoResponse {
-    metrics_catalog::record_conditions(&conditions.borrow().without_symptoms());
-    let predecessors = restart.fetch_predecessor_metrics().await;
+async fn metrics(State(state): State<MetricsState>) -> impl IntoResponse {
+    metrics_catalog::record_conditions(&state.conditions.borrow().without_symptoms());
+    let predecessors = state.restart.fetch_predecessor_metrics().await;
     metrics_catalog::record_lingering_processes(predecessors.len());
-    let text = telemetry
+    let text = state
+        .telemetry
         .scrape(move |own| lingering::add_session_metrics(own, &predecessors))
         .await;
     text.map(|text| ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text))
@@ -181,7 +150,7 @@ async fn accept_loop(
     listener: Listener,
     router: Router,
     trusted_proxies: Option<Arc<TrustedProxies>>,
-    restart: &RestartStatus,
+    restart: RestartStatus,
 ) {
     let connections = Pool::for_sockets(MAX_CONNECTIONS);
     loop {
@@ -255,10 +224,9 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_do_not_block_a_probe() {
-        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let address = server.address;
         let (_sender, readiness) = watch::channel(ConditionSet::default());
-        let _guard = server.serve(Telemetry::detached(), readiness, None);
+        let server = MetricsServer::for_test("127.0.0.1:0", readiness);
+        let address = server.address;
         let mut idle = Vec::new();
         for _ in 0..MAX_CONNECTIONS + 10 {
             idle.push(TcpStream::connect(address).await.unwrap());
@@ -271,13 +239,12 @@ mod tests {
 
     #[tokio::test]
     async fn readyz_reports_not_ready_reasons() {
-        let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let address = server.address;
         let (sender, readiness) = watch::channel(ConditionSet::from_iter([Condition::new(
             ConditionKind::NoTunnel,
             "",
         )]));
-        let guard = server.serve(Telemetry::detached(), readiness, None);
+        let server = MetricsServer::for_test("127.0.0.1:0", readiness);
+        let address = server.address;
         let response = http_get(address, "/readyz").await;
         assert!(
             response.starts_with("HTTP/1.1 503") && response.contains("not ready: no tunnel"),
@@ -304,6 +271,5 @@ mod tests {
                 .await
                 .starts_with("HTTP/1.1 404")
         );
-        drop(guard);
     }
 }

@@ -199,11 +199,7 @@ mod tests {
     use warren_core::status::{Condition, ConditionKind, ConditionSet};
 
     use super::*;
-    use crate::{
-        exit::Exit,
-        exit_mapping::exit_code_of,
-        telemetry::{Telemetry, metrics_server::MetricsServer},
-    };
+    use crate::{exit::Exit, exit_mapping::exit_code_of, telemetry::metrics_server::MetricsServer};
 
     async fn probe(metrics: String, live: bool) -> Result<(), (Exit, String)> {
         let probed = run(ProbeArgs {
@@ -220,13 +216,12 @@ mod tests {
 
     #[tokio::test]
     async fn not_ready_reason_is_printed() {
-        let observer = MetricsServer::bind("0.0.0.0:0".parse().unwrap()).unwrap();
-        let address = observer.address.to_string();
         let (sender, readiness) = watch::channel(ConditionSet::from_iter([Condition::new(
             ConditionKind::ShuttingDown,
             "",
         )]));
-        let _serving = observer.serve(Telemetry::detached(), readiness, None);
+        let server = MetricsServer::for_test("0.0.0.0:0", readiness);
+        let address = server.address.to_string();
         let not_ready = probe(address.clone(), false).await.unwrap_err();
         assert!(
             not_ready.0 == Exit::Failed && not_ready.1.starts_with("not ready: shutting down"),

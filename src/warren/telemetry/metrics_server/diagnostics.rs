@@ -3,20 +3,13 @@
 use std::{path::Path, time::Duration};
 
 use axum::{Json, Router, http::StatusCode, routing::get};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_agent::{LogBuffer, doctor::DiagnosticsSocket};
-use warren_core::status::ConditionSet;
-use warren_net::{drain::ReadinessProbes, listen::accept_with_retry};
+use warren_net::listen::accept_with_retry;
 
-use super::{router, serve_connection};
-use crate::{
-    serve::hot_restart::RestartStatus,
-    telemetry::{Telemetry, status_page::StatusSource},
-};
+use super::{MetricsState, router, serve_connection, spawn_while_in_charge};
+use crate::{serve::hot_restart::RestartStatus, telemetry::status_page::StatusSource};
 
 /// How often to try to bind the socket, which a predecessor closes only after the handover.
 const BIND_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,11 +19,9 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves the diagnostics socket while this process is in charge, until the result is dropped.
 pub(crate) fn serve(
     data_dir: &Path,
-    telemetry: Telemetry,
-    conditions: watch::Receiver<ConditionSet>,
+    state: MetricsState,
     site: StatusSource,
     logs: LogBuffer,
-    restart: RestartStatus,
 ) -> std::io::Result<AbortOnDropHandle<()>> {
     let socket = DiagnosticsSocket::of(data_dir)?;
     let status = move || async move {
@@ -38,24 +29,15 @@ pub(crate) fn serve(
         status.ok_or(StatusCode::SERVICE_UNAVAILABLE)
     };
     let log = move || async move { logs.lines_after(0, usize::MAX).0.join("\n") };
-    let router = router(
-        telemetry,
-        conditions,
-        ReadinessProbes::default(),
-        restart.clone(),
-    )
-    .route("/group", get(status))
-    .route("/log", get(log));
-    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-        restart.wait_until_in_charge().await;
-        tokio::select! {
-            () = accept_loop(socket, router, &restart) => {}
-            () = restart.wait_until_replaced() => {}
-        }
-    })))
+    let restart = state.restart.clone();
+    let router = router(state)
+        .route("/group", get(status))
+        .route("/log", get(log));
+    let accepting = accept_loop(socket, router, restart.clone());
+    Ok(spawn_while_in_charge(restart, accepting))
 }
 
-async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: &RestartStatus) {
+async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: RestartStatus) {
     let listener = loop {
         match socket.bind() {
             Ok(listener) => break listener,
@@ -65,7 +47,7 @@ async fn accept_loop(socket: DiagnosticsSocket, router: Router, restart: &Restar
     loop {
         let (stream, _) = accept_with_retry(|| listener.accept()).await;
         if socket.is_trusted(&stream) {
-            let serving = serve_connection(stream, router.clone(), restart);
+            let serving = serve_connection(stream, router.clone(), &restart);
             let _ = timeout(CONNECTION_TIMEOUT, serving).await;
         }
     }
