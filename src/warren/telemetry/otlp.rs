@@ -6,11 +6,11 @@
 //! ```
 //! A session never waits for the collector. Dropped spans are counted.
 
-use std::{error::Error, fmt, time::Duration};
+use std::{error::Error, time::Duration};
 
 use ::metrics::Counter;
-use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio::{sync::mpsc, time::Instant};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_core::trace::{OtlpConfig, Span, SpanSink, Tracer};
 
 use crate::{exit::CliError, telemetry::metrics_catalog};
@@ -24,7 +24,6 @@ mod outage;
 pub(crate) use encode::OtlpResource;
 
 use client::CollectorClient;
-use headers::CollectorHeaders;
 
 /// Capacity of the export queue.
 const MAX_QUEUED_SPANS: usize = 4_096;
@@ -77,7 +76,7 @@ pub(crate) fn init(otlp: &OtlpConfig) -> Result<(Tracer, Option<SpanExporter>), 
     }
     tracing::info!(%collector, sample_ratio = %otlp.sample_ratio, "trace export enabled");
     // Only warn: the header's file may appear later, and sessions do not depend on it.
-    for error in CollectorHeaders::new(otlp.headers.clone()).read_errors() {
+    for error in client.headers.read_errors() {
         tracing::warn!(%collector, error = &error as &dyn Error, "failed to read OTLP header, pausing trace export");
     }
     if otlp.sends_headers_unencrypted() {
@@ -107,61 +106,42 @@ pub(crate) struct SpanExporter {
 
 impl SpanExporter {
     /// Starts exporting in the background, until the returned handle is shut down or dropped.
-    pub(crate) fn start(self, resource: OtlpResource) -> ExporterHandle {
+    pub(crate) fn start(mut self, resource: OtlpResource) -> ExporterHandle {
+        self.client.resource = resource;
         let closing = CancellationToken::new();
-        let task = tokio::spawn(export_loop(
-            self.queue,
-            self.client.with_resource(resource),
-            closing.clone(),
-        ));
+        let task = AbortOnDropHandle::new(tokio::spawn(self.run(closing.clone())));
         ExporterHandle { closing, task }
     }
-}
 
-impl fmt::Debug for SpanExporter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SpanExporter").finish_non_exhaustive()
+    async fn run(mut self, closing: CancellationToken) {
+        loop {
+            let batch = next_batch(&mut self.queue, &closing).await;
+            if batch.is_empty() {
+                return;
+            }
+            self.client.export_with_retry(&batch, &closing).await;
+        }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct ExporterHandle {
     closing: CancellationToken,
-    task: JoinHandle<()>,
+    task: AbortOnDropHandle<()>,
 }
 
 impl ExporterHandle {
     /// Flushes the remaining spans. Gives up after [`FLUSH_TIMEOUT`] or when `stop` is canceled.
-    pub(crate) async fn shutdown(mut self, stop: &CancellationToken) {
+    pub(crate) async fn shutdown(self, stop: &CancellationToken) {
         self.closing.cancel();
         tokio::select! {
-            flushed = tokio::time::timeout(FLUSH_TIMEOUT, &mut self.task) => {
+            flushed = tokio::time::timeout(FLUSH_TIMEOUT, self.task) => {
                 if flushed.is_err() {
                     tracing::warn!("timed out flushing spans during shutdown");
                 }
             }
             () = stop.cancelled() => {}
         }
-    }
-}
-
-impl Drop for ExporterHandle {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn export_loop(
-    mut queue: mpsc::Receiver<Span>,
-    mut client: CollectorClient,
-    closing: CancellationToken,
-) {
-    loop {
-        let batch = next_batch(&mut queue, &closing).await;
-        if batch.is_empty() {
-            return;
-        }
-        client.export_with_retry(&batch, &closing).await;
     }
 }
 

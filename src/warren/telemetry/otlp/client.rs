@@ -18,7 +18,7 @@ use warren_core::{
 use super::{
     ExportResult, OtlpResource, connect, encode,
     headers::CollectorHeaders,
-    outage::{OutageEvent, OutageTracker, is_retryable_status},
+    outage::{Outage, OutageTracker, is_retryable_status},
 };
 use crate::exit::CliError;
 
@@ -60,9 +60,10 @@ impl ExportError {
 pub(super) struct CollectorClient {
     collector: CollectorUrl,
     client: TraceServiceClient<Channel>,
-    headers: CollectorHeaders,
+    pub(super) headers: CollectorHeaders,
     sample: SampleRatio,
-    resource: OtlpResource,
+    /// The OpenTelemetry resource that describes this process.
+    pub(super) resource: OtlpResource,
     outage: OutageTracker,
 }
 
@@ -78,11 +79,6 @@ impl CollectorClient {
         })
     }
 
-    /// Sets the OpenTelemetry resource that describes this process.
-    pub(super) fn with_resource(self, resource: OtlpResource) -> Self {
-        Self { resource, ..self }
-    }
-
     /// Exports `spans`, retrying transient errors for up to [`RETRY_TIMEOUT`], and updates the
     /// metrics. Does not retry during shutdown.
     pub(super) async fn export_with_retry(&mut self, spans: &[Span], closing: &CancellationToken) {
@@ -93,7 +89,7 @@ impl CollectorClient {
                 Ok(response) => return self.record_response(spans.len(), response),
                 Err(error) => error,
             };
-            if let Some(OutageEvent::Started) = self.outage.record_failure(Instant::now()) {
+            if self.outage.record_failure(Instant::now()) {
                 let collector = &self.collector;
                 tracing::warn!(%collector, error = &error as &dyn Error, "trace export failed; further errors will not be logged until an export succeeds");
             }
@@ -136,11 +132,9 @@ impl CollectorClient {
                 "collector rejected spans"
             );
         }
-        if let Some(OutageEvent::Ended { duration, dropped }) =
-            self.outage.record_success(Instant::now())
-        {
+        if let Some(Outage { since, dropped }) = self.outage.record_success() {
             let collector = &self.collector;
-            let seconds = duration.as_secs();
+            let seconds = since.elapsed().as_secs();
             tracing::info!(%collector, outage_seconds = seconds, dropped_spans = dropped, "trace export recovered");
         }
     }

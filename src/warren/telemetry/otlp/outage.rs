@@ -1,58 +1,42 @@
 //! Tracks collector outages so that only their start and end are logged, and classifies export
 //! errors.
 
-use std::{
-    error::Error,
-    time::{Duration, Instant},
-};
+use std::{error::Error, time::Instant};
 
 use tonic::{Code, Status};
 
 /// Tracks whether the collector is down, so that each outage is logged only once.
 #[derive(Debug, Default)]
-pub(super) enum OutageTracker {
-    #[default]
-    Healthy,
-    Down {
-        since: Instant,
-        dropped: u64,
-    },
-}
+pub(super) struct OutageTracker(Option<Outage>);
 
-/// A change that should be logged.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum OutageEvent {
-    Started,
-    Ended { duration: Duration, dropped: u64 },
+pub(super) struct Outage {
+    pub(super) since: Instant,
+    /// Number of spans that were dropped meanwhile.
+    pub(super) dropped: u64,
 }
 
 impl OutageTracker {
-    pub(super) fn record_failure(&mut self, now: Instant) -> Option<OutageEvent> {
-        if matches!(self, Self::Down { .. }) {
-            return None;
-        }
-        *self = Self::Down {
+    /// Returns whether this failure starts an outage.
+    pub(super) fn record_failure(&mut self, now: Instant) -> bool {
+        let is_new = self.0.is_none();
+        self.0.get_or_insert(Outage {
             since: now,
             dropped: 0,
-        };
-        Some(OutageEvent::Started)
+        });
+        is_new
     }
 
     /// Counts spans that were dropped during the outage.
     pub(super) fn record_dropped(&mut self, spans: u64) {
-        if let Self::Down { dropped, .. } = self {
-            *dropped += spans;
+        if let Some(outage) = &mut self.0 {
+            outage.dropped += spans;
         }
     }
 
-    pub(super) fn record_success(&mut self, now: Instant) -> Option<OutageEvent> {
-        match std::mem::take(self) {
-            Self::Healthy => None,
-            Self::Down { since, dropped } => Some(OutageEvent::Ended {
-                duration: now - since,
-                dropped,
-            }),
-        }
+    /// Returns the outage that this success ends, if there was one.
+    pub(super) fn record_success(&mut self) -> Option<Outage> {
+        self.0.take()
     }
 }
 
@@ -74,6 +58,8 @@ pub(super) fn is_retryable_status(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -81,25 +67,21 @@ mod tests {
         let mut tracker = OutageTracker::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(tracker.record_success(at(0)), None);
-        assert_eq!(tracker.record_failure(at(1)), Some(OutageEvent::Started));
-        assert_eq!(tracker.record_failure(at(2)), None);
+        assert_eq!(tracker.record_success(), None);
+        assert!(tracker.record_failure(at(1)));
+        assert!(!tracker.record_failure(at(2)));
         tracker.record_dropped(512);
         tracker.record_dropped(3);
-        assert_eq!(tracker.record_failure(at(3)), None);
+        assert!(!tracker.record_failure(at(3)));
         assert_eq!(
-            tracker.record_success(at(61)),
-            Some(OutageEvent::Ended {
-                duration: Duration::from_secs(60),
+            tracker.record_success(),
+            Some(Outage {
+                since: at(1),
                 dropped: 515
             })
         );
-        assert_eq!(tracker.record_success(at(62)), None);
-        assert_eq!(
-            tracker.record_failure(at(63)),
-            Some(OutageEvent::Started),
-            "a new outage is reported"
-        );
+        assert_eq!(tracker.record_success(), None);
+        assert!(tracker.record_failure(at(63)), "a new outage is reported");
     }
 
     #[test]
