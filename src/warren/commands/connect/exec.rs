@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, net::SocketAddr, process::ExitStatus};
 use tokio::process::Command;
 use warren_core::config::{LoginProtocol, Protocol};
 
-use self::sigterm::SigtermListener;
 use super::LocalEndpoint;
 use crate::{
     exit::{ChildExitCode, OrUsage},
@@ -13,6 +12,7 @@ use crate::{
     signals::survive_interrupts,
 };
 
+#[cfg(unix)]
 mod sigterm;
 
 /// For each environment variable, the value that each resource needs it to have.
@@ -48,13 +48,10 @@ pub(super) async fn run(
     survive_interrupts()?;
     let child = command.kill_on_drop(true).spawn();
     let mut child = child.or_usage(format!("failed to run `{program}`"))?;
-    let mut terminate = SigtermListener::listen()?;
-    let status = loop {
-        tokio::select! {
-            status = child.wait() => break status?,
-            () = terminate.next() => sigterm::forward_to(&child),
-        }
-    };
+    #[cfg(unix)]
+    let status = sigterm::forward_until_exit(&mut child).await?;
+    #[cfg(not(unix))]
+    let status = child.wait().await?;
     if status.success() {
         Ok(())
     } else {

@@ -1,30 +1,26 @@
 //! Forwards SIGTERM to the child process.
 
-#[cfg(unix)]
+use std::{io, process::ExitStatus};
+
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::Child;
+use tokio::{
+    process::Child,
+    signal::unix::{SignalKind, signal},
+};
 
-#[cfg(unix)]
-pub(super) struct SigtermListener(tokio::signal::unix::Signal);
-
-#[cfg(unix)]
-impl SigtermListener {
-    pub(super) fn listen() -> anyhow::Result<Self> {
-        Ok(Self(tokio::signal::unix::signal(
-            tokio::signal::unix::SignalKind::terminate(),
-        )?))
-    }
-
-    pub(super) async fn next(&mut self) {
-        if self.0.recv().await.is_none() {
-            std::future::pending::<()>().await;
+/// Waits for the child to exit, and passes each SIGTERM on to it meanwhile.
+pub(super) async fn forward_until_exit(child: &mut Child) -> io::Result<ExitStatus> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    loop {
+        tokio::select! {
+            status = child.wait() => return status,
+            Some(()) = terminate.recv() => forward_to(child),
         }
     }
 }
 
 /// Sends SIGTERM to the child, unless it has already exited.
-#[cfg(unix)]
-pub(super) fn forward_to(child: &Child) {
+fn forward_to(child: &Child) {
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())
@@ -33,22 +29,3 @@ pub(super) fn forward_to(child: &Child) {
         let _ = kill_process(pid, Signal::TERM);
     }
 }
-
-/// A stand-in for Windows, which has no SIGTERM.
-#[cfg(not(unix))]
-pub(super) struct SigtermListener;
-
-#[cfg(not(unix))]
-impl SigtermListener {
-    #[expect(clippy::unnecessary_wraps, reason = "as on Unix")]
-    pub(super) fn listen() -> anyhow::Result<Self> {
-        Ok(Self)
-    }
-
-    pub(super) async fn next(&mut self) {
-        std::future::pending().await
-    }
-}
-
-#[cfg(not(unix))]
-pub(super) fn forward_to(_: &Child) {}
