@@ -8,11 +8,12 @@ use std::{
 use anyhow::Context;
 use tokio::time::sleep;
 use warren_api::v1;
+use warren_gateway::store::clock::now_ms;
 
 use super::{
     cluster::{AGENTS, DemoCluster, DemoEndpoint, GROUP, POLL_INTERVAL, has_leader},
     load::{self, BackgroundLoad, LoadClient},
-    report::{FailoverReport, SessionCounts, unix_now_ms},
+    report::{FailoverReport, SessionCounts},
     sample_services::SampleServices,
     session_stats::{AgentKill, SessionStats},
 };
@@ -81,7 +82,7 @@ pub(super) async fn run(
     wait_for_attempts(demo, &stats, stats.open_attempts(), CONNECTIONS_PER_PHASE).await;
 
     display.begin_step(&format!("Restarting {victim}"));
-    let restarted_ms = unix_now_ms();
+    let restarted_ms = now_ms();
     demo.restart_agent(&victim)?;
     let returned_ms =
         wait_for_session_on(demo, &stats, &victim_id, restarted_ms).await? - restarted_ms;

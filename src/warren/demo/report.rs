@@ -1,9 +1,6 @@
 //! The result of the demo's failover test, as JSON or a text summary.
 
-use std::{
-    collections::BTreeMap,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
@@ -54,14 +51,6 @@ impl FailoverReport {
             .map(|failure| format!("  {failure}"));
         std::iter::once(totals).chain(failures).collect()
     }
-}
-
-/// Returns the current Unix time in milliseconds.
-pub(super) fn unix_now_ms() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ use std::{collections::BTreeMap, time::Instant};
 
 use parking_lot::Mutex;
 use warren_api::{time, v1};
+use warren_gateway::store::clock::now_ms;
 
-use super::{report::unix_now_ms, sample_clients::SessionFailure};
+use super::sample_clients::SessionFailure;
 use crate::views::ceil_millis;
 
 /// Session counts and failures, shared by all client tasks.
@@ -78,7 +79,7 @@ impl SessionStats {
 
     /// Records a session that failed to open or, if `was_open`, was interrupted.
     pub(super) fn record_failure(&self, started: Instant, cause: SessionFailure, was_open: bool) {
-        let started_ms = unix_now_ms().saturating_sub(ceil_millis(started.elapsed()));
+        let started_ms = now_ms().saturating_sub(ceil_millis(started.elapsed()));
         self.0.lock().failures.push(FailedSession {
             started,
             started_ms,
@@ -249,7 +250,7 @@ mod tests {
     fn only_sessions_on_killed_agent_count_as_cut() {
         let stats = SessionStats::default();
         let started = Instant::now();
-        let now = unix_now_ms();
+        let now = now_ms();
         // The first client's address was previously used by another client.
         stats.add_gateway_records(vec![
             session(9, 10, "b", now - 60_000),

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use jiff::Timestamp;
 use serde::Serialize;
 use warren_api::{
     enum_names::{ApiEnum, label},
     time, v1,
 };
+use warren_gateway::store::clock::now_s;
 
 use super::status::{GroupCounts, UNHEALTHY_STATES, rank_groups};
 use crate::{
@@ -103,8 +103,7 @@ async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
     let resources = with_deadline(api.resources().list(request))
         .await?
         .resources;
-    let since_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
-    let since_time = time::from_seconds(since_s.saturating_sub(FAILED_WINDOW.as_secs()));
+    let since_time = time::from_seconds(now_s().saturating_sub(FAILED_WINDOW.as_secs()));
     let request = v1::ListSessionsRequest {
         failed: true,
         page_size: MAX_FAILED_SESSIONS,

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use jiff::Timestamp;
 use tokio::time::sleep;
 use warren_api::{time, v1};
+use warren_gateway::store::clock::now_ms;
 
 use super::paginate;
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Tolerated clock skew. Each gateway timestamps sessions with its own clock.
-const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_ALLOWANCE_MS: u64 = 60_000;
 
 /// Prints a line whenever a session opens or closes. Returns only on an error.
 pub(super) async fn run(
@@ -24,7 +24,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     // The last printed outcome of each session, by ID.
     let mut printed: BTreeMap<String, String> = BTreeMap::new();
-    let started = Timestamp::now();
+    let earliest_ms = now_ms().saturating_sub(CLOCK_SKEW_ALLOWANCE_MS);
     if format.is_table() {
         print(&format_row(
             v1::Session::COLUMNS.iter().map(ToString::to_string),
@@ -37,8 +37,7 @@ pub(super) async fn run(
             ..request.clone()
         };
         let open = paginate::list_all(&mut sessions, open).await?;
-        let since =
-            time::to_millis(request.since_time).max(unix_millis(started - CLOCK_SKEW_ALLOWANCE));
+        let since = time::to_millis(request.since_time).max(earliest_ms);
         let all = v1::ListSessionsRequest {
             include_closed: true,
             since_time: time::from_millis(since),
@@ -60,10 +59,6 @@ pub(super) async fn run(
         printed.retain(|id, _| current.iter().any(|session| session.id == *id));
         sleep(POLL_INTERVAL).await;
     }
-}
-
-fn unix_millis(at: Timestamp) -> u64 {
-    at.as_millisecond().try_into().unwrap_or_default()
 }
 
 fn format_row(cells: impl Iterator<Item = String>) -> String {

@@ -3,14 +3,13 @@
 use std::{
     io::{self, Write},
     path::Path,
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::Context;
 use serde::Serialize;
 use warren_gateway::{
     config::StoreLocation,
-    store::{RowCounts, Store, StoreExport},
+    store::{RowCounts, Store, StoreExport, clock::now_s},
 };
 use warren_identity::{owner_only_file, permissions};
 use warren_net::text_file;
@@ -42,11 +41,7 @@ pub(super) async fn export(
     let store = Store::open_existing(location).await?;
     let contents = store.export().await?;
     store.close().await;
-    let now_s = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs();
-    let text = contents.to_text(now_s);
+    let text = contents.to_text(now_s());
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Exported", "from");
     if file == Path::new(STDIO_PATH) {

@@ -10,8 +10,9 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tokio::time::sleep;
+use warren_gateway::store::clock::now_ms;
 
-use super::owner_files::{OwnerMark, Upgrade, UpgradeResult, now_ms};
+use super::owner_files::{OwnerMark, Upgrade, UpgradeResult};
 use crate::{exit::CliError, output::OutputFormat};
 
 /// Longer than the timeouts of the running process together, and shorter than systemd's for a

@@ -22,6 +22,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use warren_core::{message_formatting::error_chain, release::rollout::UpdateState};
+use warren_gateway::store::clock::now_ms;
 use warren_net::{
     handover::Generation,
     listener::{self, Sharing},
@@ -33,7 +34,7 @@ use super::{
     launcher::INSTALLED_BINARY,
     new_process::DETACH,
     notify_service_manager,
-    owner_files::{OwnerMark, Upgrade, UpgradeResult, now_ms},
+    owner_files::{OwnerMark, Upgrade, UpgradeResult},
     predecessors::serve_successors,
 };
 use crate::{
