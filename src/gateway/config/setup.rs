@@ -100,6 +100,15 @@ pub enum SetupError {
     Store(#[from] StoreError),
 }
 
+/// Returns the conversion of a failure to `action` the file at `path`.
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SetupError {
+    move |source| SetupError::Io {
+        action,
+        path: path.to_owned(),
+        source,
+    }
+}
+
 fn incomplete_rotation_message(stage: RotationStage, behind: usize) -> String {
     let locked_out = match stage {
         RotationStage::Distributing => {
@@ -144,11 +153,7 @@ impl GatewayState {
         let store = Store::open_with_cache(&config.store, &config.store_cache()).await?;
         let path = config.data_dir.join(REVOCATION_JOURNAL_FILE);
         let opened = store.revocations().journal().open_file(&path).await;
-        opened.map_err(|source| SetupError::Io {
-            action: "read",
-            path,
-            source,
-        })?;
+        opened.map_err(io_error("read", &path))?;
         with_cached_reads(Box::pin(Self::load(store, config, now))).await
     }
 
@@ -261,17 +266,10 @@ async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<Gateway
     let corrupt = |_| SetupError::CorruptSetting {
         key: GATEWAY_ID_KEY,
     };
-    let failed = |action| {
-        move |source| SetupError::Io {
-            action,
-            path: path.to_owned(),
-            source,
-        }
-    };
     match fs::read_to_string(path) {
         Ok(stored) => return stored.trim().parse().map_err(corrupt),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(failed("read")(error)),
+        Err(error) => return Err(io_error("read", path)(error)),
     }
     let mut id = GatewayId::from_random(rand::rng().random());
     if !store.is_shared() {
@@ -285,7 +283,7 @@ async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<Gateway
     owner_only_file::create_private(path, format!("{id}\n").as_bytes())
         .map_err(SetupError::SaveGatewayId)?;
     fs::read_to_string(path)
-        .map_err(failed("read"))?
+        .map_err(io_error("read", path))?
         .trim()
         .parse()
         .map_err(corrupt)
@@ -306,15 +304,8 @@ fn load_operator_key(
 }
 
 fn create_data_dir(path: &Path) -> Result<(), SetupError> {
-    let failed = |action| {
-        move |source| SetupError::Io {
-            action,
-            path: path.to_owned(),
-            source,
-        }
-    };
-    permissions::create_private_dir(path).map_err(failed("create directory"))?;
-    let metadata = fs::metadata(path).map_err(failed("read the permissions of"))?;
+    permissions::create_private_dir(path).map_err(io_error("create directory", path))?;
+    let metadata = fs::metadata(path).map_err(io_error("read the permissions of", path))?;
     if let Some(mode) =
         permissions::insecure_mode(&metadata).filter(|_| !permissions::is_fs_group_dir(&metadata))
     {
@@ -327,20 +318,14 @@ fn create_data_dir(path: &Path) -> Result<(), SetupError> {
 
 /// Atomically writes a world-readable file, unless it already contains `text`.
 fn write_public_file(path: &Path, text: &str) -> Result<(), SetupError> {
-    let failed = |action| {
-        move |source| SetupError::Io {
-            action,
-            path: path.to_owned(),
-            source,
-        }
-    };
     if fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());
     }
     let temp_path = path.with_extension("pem.new");
-    fs::write(&temp_path, text).map_err(failed("write"))?;
-    permissions::make_world_readable(&temp_path).map_err(failed("set the permissions of"))?;
-    fs::rename(&temp_path, path).map_err(failed("replace"))
+    fs::write(&temp_path, text).map_err(io_error("write", path))?;
+    permissions::make_world_readable(&temp_path)
+        .map_err(io_error("set the permissions of", path))?;
+    fs::rename(&temp_path, path).map_err(io_error("replace", path))
 }
 
 fn server_names(public_url: &PublicUrl, aliases: &[Alias], listen: SocketAddr) -> Vec<String> {

@@ -15,7 +15,7 @@ use warren_store::{
     clock::now_s,
 };
 
-use super::{SetupError, ca_rotation::LOCAL_ADMIN_ACTOR};
+use super::{SetupError, ca_rotation::LOCAL_ADMIN_ACTOR, io_error};
 use crate::config::GatewayConfig;
 
 /// Name of the file in the data directory that holds the token of the user [`ADMIN_NAME`].
@@ -38,11 +38,7 @@ pub(super) async fn create_initial_admin(
         }
         // Another gateway on the same store created the user first, so this token is not valid.
         Err(StoreError::AlreadyExists { .. }) => {
-            fs::remove_file(token_path).map_err(|source| SetupError::Io {
-                action: "remove",
-                path: token_path.to_owned(),
-                source,
-            })?;
+            fs::remove_file(token_path).map_err(io_error("remove", token_path))?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -52,11 +48,7 @@ pub(super) async fn create_initial_admin(
 /// Gives the user `admin` the token in `path`, unless a user has it already or it was revoked. The
 /// previous token stops working.
 pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), SetupError> {
-    let text = text_file::read(path).map_err(|source| SetupError::Io {
-        action: "read admin token file",
-        path: path.to_owned(),
-        source,
-    })?;
+    let text = text_file::read(path).map_err(io_error("read admin token file", path))?;
     let token = text.trim();
     let is_valid = token
         .strip_prefix(bearer_secret::PREFIX)
