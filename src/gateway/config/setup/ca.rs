@@ -44,7 +44,7 @@ const MAX_CROSS_CERTIFICATES: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredCa {
     #[serde(flatten)]
-    pub(super) root: StoredRoot,
+    pub(super) root: SealedCa,
     /// The CA's version number, which each rotation step increments. An agent trusts the root
     /// certificates of the generation that issued its certificate.
     #[serde(default = "initial_generation")]
@@ -61,15 +61,9 @@ pub(super) struct StoredCa {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoredRoot {
-    pub(super) sealed_key: String,
-    pub(super) certificate_pem: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NextRoot {
     #[serde(flatten)]
-    pub(super) root: StoredRoot,
+    pub(super) root: SealedCa,
     /// Whether this root already signs agent certificates.
     pub(super) signs: bool,
 }
@@ -79,7 +73,7 @@ const fn initial_generation() -> u64 {
 }
 
 impl StoredCa {
-    pub(super) fn new(root: StoredRoot) -> Self {
+    pub(super) fn new(root: SealedCa) -> Self {
         let (cross_certificates, former_roots) = Default::default();
         Self {
             root,
@@ -99,7 +93,7 @@ impl StoredCa {
     }
 
     /// Starts a rotation by adding the next root. Returns `None` if one is already in progress.
-    pub(super) fn begin_rotation(self, new_root: StoredRoot) -> Option<Self> {
+    pub(super) fn begin_rotation(self, new_root: SealedCa) -> Option<Self> {
         let next = Some(NextRoot {
             root: new_root,
             signs: false,
@@ -130,12 +124,9 @@ impl StoredCa {
     pub(super) fn finish_rotation(self, operator_key: &OperatorKey) -> Result<Self, SetupError> {
         let root = self.next.ok_or(SetupError::NoRotation)?.root;
         let mut cross_certificates = self.cross_certificates;
-        cross_certificates.insert(
-            0,
-            self.root
-                .decrypt(operator_key)?
-                .cross_sign(&root.decrypt(operator_key)?)?,
-        );
+        let old = CertificateAuthority::import(&self.root, operator_key)?;
+        let new = CertificateAuthority::import(&root, operator_key)?;
+        cross_certificates.insert(0, old.cross_sign(&new)?);
         cross_certificates.truncate(MAX_CROSS_CERTIFICATES);
         let roots = std::iter::once(self.root.certificate_pem).chain(self.former_roots);
         let former_roots = roots.take(MAX_CROSS_CERTIFICATES).collect();
@@ -146,39 +137,6 @@ impl StoredCa {
             cross_certificates,
             former_roots,
         })
-    }
-}
-
-impl StoredRoot {
-    pub(super) fn generate(
-        operator_key: &OperatorKey,
-        now: SystemTime,
-    ) -> Result<Self, SetupError> {
-        let SealedCa {
-            sealed_key,
-            certificate_pem,
-        } = CertificateAuthority::generate(now)?.export(operator_key)?;
-        Ok(Self {
-            sealed_key,
-            certificate_pem,
-        })
-    }
-
-    pub(super) fn decrypt(
-        &self,
-        operator_key: &OperatorKey,
-    ) -> Result<CertificateAuthority, SetupError> {
-        let Self {
-            sealed_key,
-            certificate_pem,
-        } = self.clone();
-        Ok(CertificateAuthority::import(
-            &SealedCa {
-                sealed_key,
-                certificate_pem,
-            },
-            operator_key,
-        )?)
     }
 }
 
@@ -219,7 +177,8 @@ impl Ca {
             Some(text) => text,
             None => {
                 let generated =
-                    StoredCa::new(StoredRoot::generate(&operator_key, now)?).to_json()?;
+                    StoredCa::new(CertificateAuthority::generate(now)?.export(&operator_key)?)
+                        .to_json()?;
                 store
                     .settings()
                     .get_or_insert(CA_SETTING, &generated)
@@ -283,11 +242,11 @@ impl Ca {
 
 impl CaSnapshot {
     fn from_stored(stored: StoredCa, operator_key: &OperatorKey) -> Result<Self, SetupError> {
-        let mut agent_issuer = stored.root.decrypt(operator_key)?;
-        let mut gateway_issuer = stored.root.decrypt(operator_key)?;
+        let mut agent_issuer = CertificateAuthority::import(&stored.root, operator_key)?;
+        let mut gateway_issuer = CertificateAuthority::import(&stored.root, operator_key)?;
         if let Some(NextRoot { root, signs }) = &stored.next {
             if *signs {
-                agent_issuer = root.decrypt(operator_key)?;
+                agent_issuer = CertificateAuthority::import(root, operator_key)?;
                 agent_issuer.add_trusted_root(&stored.root.certificate_pem)?;
             } else {
                 agent_issuer.add_trusted_root(&root.certificate_pem)?;

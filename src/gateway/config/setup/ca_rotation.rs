@@ -4,11 +4,12 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_core::id::{AgentId, GroupId, Name};
+use warren_identity::CertificateAuthority;
 use warren_store::{AgentRecord, Store, audit_writer, clock::now_s};
 
 use super::{
     SetupError,
-    ca::{CA_SETTING, Ca, StoredCa, StoredRoot},
+    ca::{CA_SETTING, Ca, StoredCa},
     load_operator_key,
 };
 use crate::config::GatewayConfig;
@@ -138,8 +139,8 @@ async fn run_rotation_command(
             let operator = load_operator_key(&config.operator_key, true)?;
             // Verify the key first: no gateway could decrypt a new root encrypted with the wrong
             // one.
-            stored.root.decrypt(&operator)?;
-            let updated = StoredRoot::generate(&operator, SystemTime::now())?;
+            CertificateAuthority::import(&stored.root, &operator)?;
+            let updated = CertificateAuthority::generate(SystemTime::now())?.export(&operator)?;
             (
                 "ca.begin-rotation",
                 stored

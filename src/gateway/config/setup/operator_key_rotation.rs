@@ -5,12 +5,12 @@
 
 use std::path::Path;
 
-use warren_identity::{OperatorKey, TokenKey};
+use warren_identity::{CertificateAuthority, OperatorKey, SealedCa, TokenKey};
 use warren_store::{Store, audit_writer};
 
 use super::{
     SetupError, TOKEN_KEY_SETTING,
-    ca::{CA_SETTING, StoredCa, StoredRoot},
+    ca::{CA_SETTING, StoredCa},
     ca_rotation::LOCAL_ADMIN_ACTOR,
     load_operator_key,
 };
@@ -27,9 +27,11 @@ use crate::config::GatewayConfig;
 pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
     let key = load_operator_key(&config.operator_key, true)?;
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
-    let seal = |root: StoredRoot| {
-        let added = root.decrypt(&key)?.export(&new_key)?.sealed_key;
-        Ok(StoredRoot {
+    let seal = |root: SealedCa| {
+        let added = CertificateAuthority::import(&root, &key)?
+            .export(&new_key)?
+            .sealed_key;
+        Ok(SealedCa {
             sealed_key: append_ciphertext(&root.sealed_key, &new_key, &added),
             ..root
         })
@@ -59,9 +61,9 @@ pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<Str
 pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, SetupError> {
     let key = load_operator_key(&config.operator_key, true)?;
     let current_ciphertext = |sealed: &str| key.find_own_ciphertext(sealed).to_owned();
-    let keep = |root: StoredRoot| {
-        root.decrypt(&key)?;
-        Ok(StoredRoot {
+    let keep = |root: SealedCa| {
+        CertificateAuthority::import(&root, &key)?;
+        Ok(SealedCa {
             sealed_key: current_ciphertext(&root.sealed_key),
             ..root
         })
@@ -96,7 +98,7 @@ async fn update_secrets(
     config: &GatewayConfig,
     action: &str,
     key: &str,
-    change_root: impl Fn(StoredRoot) -> Result<StoredRoot, SetupError>,
+    change_root: impl Fn(SealedCa) -> Result<SealedCa, SetupError>,
     change_token_key: impl Fn(&str) -> Result<String, SetupError>,
 ) -> Result<(), SetupError> {
     let store = Store::open_existing(&config.store).await?;
