@@ -36,8 +36,7 @@ use admin_user::{TOKEN_FILE, create_initial_admin, set_admin_token};
 use ca::CA_SETTING;
 pub use ca::{Ca, CaSnapshot};
 pub use ca_rotation::{
-    PendingRotationAgent, RotationCommand, RotationStage, RotationStatus, advance_rotation,
-    rotate_ca,
+    RotationCommand, RotationStage, RotationStatus, advance_rotation, rotate_ca,
 };
 pub use caller_facing_certificate::{
     CallerCertificate, CallerCertificateError, CertificateProblem, check_certificate,

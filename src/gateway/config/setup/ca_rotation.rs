@@ -3,7 +3,6 @@
 use std::time::SystemTime;
 
 use tracing::info;
-use warren_core::id::{AgentId, GroupId, Name};
 use warren_identity::CertificateAuthority;
 use warren_store::{AgentRecord, Store, audit_writer, clock::now_s};
 
@@ -46,19 +45,9 @@ pub enum RotationStage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RotationStatus {
     pub stage: RotationStage,
-    /// Agents that have not completed this stage yet.
-    pub pending_agents: Vec<PendingRotationAgent>,
-}
-
-/// An agent that still uses a valid certificate from an earlier stage.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PendingRotationAgent {
-    pub agent: AgentId,
-    pub name: Name,
-    pub group: GroupId,
-    /// When the certificate expires, in Unix seconds. After that, the rotation stops waiting for
-    /// the agent.
-    pub certificate_expires_s: u64,
+    /// Agents that still use a valid certificate from an earlier stage. The rotation stops waiting
+    /// for an agent when its certificate expires.
+    pub pending_agents: Vec<AgentRecord>,
 }
 
 impl RotationStatus {
@@ -74,24 +63,16 @@ impl RotationStatus {
             Some(_) => RotationStage::Distributing,
         };
         let now_s = now_s();
-        let is_pending = |agent: &&AgentRecord| {
+        let is_pending = |agent: &AgentRecord| {
             agent.is_admitted()
                 && agent.not_after_s > now_s
                 && agent.ca_generation < stored.generation
         };
-        let agents = store.agents().list().await?;
-        let pending_agents = agents
-            .iter()
-            .filter(is_pending)
-            .map(|agent| PendingRotationAgent {
-                agent: agent.id,
-                name: agent.name.clone(),
-                group: agent.group,
-                certificate_expires_s: agent.not_after_s,
-            });
+        let mut pending_agents = store.agents().list().await?;
+        pending_agents.retain(is_pending);
         Ok(Self {
             stage,
-            pending_agents: pending_agents.collect(),
+            pending_agents,
         })
     }
 }

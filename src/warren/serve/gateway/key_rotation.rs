@@ -3,12 +3,13 @@
 use serde::Serialize;
 use warren_gateway::{
     GatewayConfig,
-    setup::{self, PendingRotationAgent, RotationCommand, RotationStage, RotationStatus},
+    setup::{self, RotationCommand, RotationStage, RotationStatus},
+    store::AgentRecord,
 };
 
 use super::super::flags::{CaRotationStep, KeyRotationArgs};
 use crate::{
-    output::{OutputFormat, TextPage, View, print_stderr},
+    output::{OutputFormat, TextPage, View, cells, print_stderr},
     views::DisplayTime,
 };
 
@@ -89,11 +90,11 @@ impl From<RotationStatus> for CaRotationView {
                 ("signing", "run `--rotate-ca finish` to remove the old CA")
             }
         };
-        let to_view = |pending: PendingRotationAgent| PendingAgentView {
-            agent: pending.agent.to_string(),
+        let to_view = |pending: AgentRecord| PendingAgentView {
+            agent: pending.id.to_string(),
             name: pending.name.to_string(),
             group: pending.group.to_string(),
-            certificate_expire_time: DisplayTime::from_seconds(pending.certificate_expires_s),
+            certificate_expire_time: DisplayTime::from_seconds(pending.not_after_s),
         };
         Self {
             stage,
@@ -110,12 +111,7 @@ impl View for CaRotationView {
         if !self.pending_agents.is_empty() {
             let rows = self.pending_agents.iter().map(|pending| {
                 let expires = pending.certificate_expire_time.relative();
-                vec![
-                    pending.agent.clone(),
-                    pending.name.clone(),
-                    pending.group.clone(),
-                    expires,
-                ]
+                cells![pending.agent, pending.name, pending.group, expires]
             });
             page.table(
                 &["PENDING AGENT", "NAME", "GROUP", "CERTIFICATE EXPIRES"],
