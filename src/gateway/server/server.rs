@@ -139,7 +139,6 @@ pub struct GatewayInfo {
 /// A gateway that has opened its store and bound its ports, and is ready to [`run`](Self::run).
 #[derive(Debug)]
 pub struct Gateway {
-    config: Arc<GatewayConfig>,
     info: GatewayInfo,
     listener: Listener,
     server: Arc<MainListener>,
@@ -156,6 +155,7 @@ pub struct Gateway {
 /// Handles to the gateway's long-lived components, shared with its background tasks.
 #[derive(Debug, Clone)]
 struct GatewayComponents {
+    config: Arc<GatewayConfig>,
     /// This gateway's entry in the store, which peer gateways use to discover it.
     record: GatewayRecord,
     state: GatewayState,
@@ -173,9 +173,7 @@ struct GatewayComponents {
     callers: Callers,
     /// Buffer budget for sessions on agent and peer gateway tunnels.
     budget: Budget,
-    receivers: Receivers,
-    webhooks: WebhookSender,
-    api_threads: ApiThreads,
+    admin: AdminContext,
     readiness_probes: ReadinessProbes,
     shutdown: ShutdownTokens,
 }
@@ -298,11 +296,15 @@ impl Gateway {
             with_cached_reads(components.check_id_is_unique()).await?;
         }
         // Load the current state from the store before accepting any connection.
-        let mut store_sync = components.build_store_sync();
+        let mut store_sync = StoreSync::new(
+            store.clone(),
+            components.registry.clone(),
+            components.peers.clone(),
+        );
         with_cached_reads(Box::pin(store_sync.sync_once())).await?;
         with_cached_reads(Box::pin(components.control.load_all())).await?;
         components.ingress.load_dedicated_ports().await;
-        let acme = AcmeTask::new(&config, &components);
+        let acme = AcmeTask::new(&components);
         acme.load_at_startup().await;
         if store.is_shared() && !is_hot_restart {
             match store.gateways().heartbeat(&components.record).await {
@@ -311,13 +313,11 @@ impl Gateway {
                 Err(error) => return Err(error.into()),
             }
         }
-        let server =
-            components.build_main_listener(&config, &components.shutdown.close_main_port)?;
-        let connector = components.build_peer_connector(&config)?;
-        let handover = GatewayHandover::new(components.clone(), config.clone(), connector.dialer());
+        let server = components.build_main_listener(&components.shutdown.close_main_port)?;
+        let connector = components.build_peer_connector()?;
+        let handover = GatewayHandover::new(components.clone(), connector.dialer());
         let readiness = watch::Sender::new(false);
         Ok(Self {
-            config,
             info,
             listener,
             server,
@@ -385,7 +385,6 @@ impl Gateway {
 
     async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
         let Self {
-            config,
             info,
             listener,
             server,
@@ -398,7 +397,8 @@ impl Gateway {
             connector,
             readiness,
         } = self;
-        let shutdown = components.shutdown.clone();
+        let config = &components.config;
+        let shutdown = &components.shutdown;
         let listener_task = tokio::spawn(server.run(listener));
         let ingress = components.ingress.clone();
         let callers = components.callers.clone();
@@ -408,7 +408,7 @@ impl Gateway {
         let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
         let registry = &components.registry;
         let store = &components.state.store;
-        let admin = components.admin_context(&config);
+        let admin = components.admin.clone();
         let (applying, first_apply) = oneshot::channel();
         // After a hot restart, these are left to the successor.
         let owner_tasks = [
@@ -497,7 +497,7 @@ impl Gateway {
             .health()
             .gateway_conditions()
             .raise(ConditionKind::NotAccepting, "the gateway is shutting down");
-        let waiting = components.wait_for_load_balancers(config.shutdown_delay, drain_timeout);
+        let waiting = components.wait_for_load_balancers(drain_timeout);
         let drain_timeout = stop.run_until_cancelled(waiting).await.unwrap_or_default();
         readiness.send_replace(false);
         shutdown.drain.cancel();
@@ -594,7 +594,7 @@ impl GatewayCertificates {
 
 impl GatewayComponents {
     fn new(
-        config: &GatewayConfig,
+        config: &Arc<GatewayConfig>,
         state: GatewayState,
         certificates: GatewayCertificates,
         info: &GatewayInfo,
@@ -724,12 +724,24 @@ impl GatewayComponents {
             limits,
             drain.clone(),
         );
-        let webhooks = WebhookSender::new(
-            config.webhooks.clone(),
-            &state.token_key,
-            &info.url.to_string(),
-        );
+        let admin = AdminContext {
+            store: store.clone(),
+            registry: registry.clone(),
+            ingress: ingress.clone(),
+            control: control.clone(),
+            sessions: sessions.clone(),
+            peers: peers.clone(),
+            gateway: info.id,
+            ca: state.ca.clone(),
+            token_key: state.token_key.clone(),
+            config: config.clone(),
+            receivers: Receivers::new(config.notify.clone(), &record.url),
+            webhooks: WebhookSender::new(config.webhooks.clone(), &state.token_key, &record.url),
+            threads: api_threads,
+            drain: drain.clone(),
+        };
         Self {
+            config: config.clone(),
             record,
             state,
             certificate,
@@ -745,15 +757,13 @@ impl GatewayComponents {
             inbound_peers,
             callers,
             budget,
-            receivers: Receivers::new(config.notify.clone(), &info.url.to_string()),
-            webhooks,
-            api_threads,
+            admin,
             readiness_probes: ReadinessProbes::default(),
             shutdown,
         }
     }
 
-    fn build_peer_connector(&self, config: &GatewayConfig) -> Result<PeerConnector, TlsError> {
+    fn build_peer_connector(&self) -> Result<PeerConnector, TlsError> {
         let key = self.certificate.key.clone();
         let trust = self.state.trust.clone();
         let tls = tls::agent_client_config(trust, Some(key), &["http/1.1"])?;
@@ -763,17 +773,9 @@ impl GatewayComponents {
             tls,
             self.record.id,
             self.registry.generation(),
-            tunnel_config(config),
+            tunnel_config(&self.config),
             self.budget.clone(),
         ))
-    }
-
-    fn build_store_sync(&self) -> StoreSync {
-        StoreSync::new(
-            self.state.store.clone(),
-            self.registry.clone(),
-            self.peers.clone(),
-        )
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and
@@ -809,31 +811,8 @@ impl GatewayComponents {
         }
     }
 
-    fn admin_context(&self, config: &Arc<GatewayConfig>) -> AdminContext {
-        AdminContext {
-            store: self.state.store.clone(),
-            registry: self.registry.clone(),
-            ingress: self.ingress.clone(),
-            control: self.control.clone(),
-            sessions: self.sessions.clone(),
-            peers: self.peers.clone(),
-            gateway: self.record.id,
-            ca: self.state.ca.clone(),
-            token_key: self.state.token_key.clone(),
-            config: config.clone(),
-            receivers: self.receivers.clone(),
-            webhooks: self.webhooks.clone(),
-            threads: self.api_threads.clone(),
-            drain: self.shutdown.drain.clone(),
-        }
-    }
-
-    fn build_main_listener(
-        &self,
-        config: &Arc<GatewayConfig>,
-        stop: &CancellationToken,
-    ) -> Result<Arc<MainListener>, TlsError> {
-        let context = self.admin_context(config);
+    fn build_main_listener(&self, stop: &CancellationToken) -> Result<Arc<MainListener>, TlsError> {
+        let config = &self.config;
         let key = self.certificate.key.clone();
         let mut alpn = ALPN.to_vec();
         alpn.extend(config.acme.enabled.then_some(public_certificate::ACME_ALPN));
@@ -844,7 +823,7 @@ impl GatewayComponents {
             handshake_timeout: Duration::from_secs(5),
             allows_websocket_transport: config.websocket_transport,
         };
-        let router = warren_admin::routes(context).into_axum_router();
+        let router = warren_admin::routes(self.admin.clone()).into_axum_router();
         Ok(MainListener::new(
             tls,
             router,
@@ -858,14 +837,10 @@ impl GatewayComponents {
 
     /// Gives load balancers time to notice that `/readyz` fails, if they can turn to another
     /// gateway. Returns what is left of `drain_timeout`.
-    async fn wait_for_load_balancers(
-        &self,
-        shutdown_delay: Duration,
-        drain_timeout: Duration,
-    ) -> Duration {
+    async fn wait_for_load_balancers(&self, drain_timeout: Duration) -> Duration {
         let delay = self
             .readiness_probes
-            .shutdown_delay(shutdown_delay, drain_timeout);
+            .shutdown_delay(self.config.shutdown_delay, drain_timeout);
         if delay.is_zero()
             || self.peers.available().is_empty()
             || self.shutdown.handed_over.is_cancelled()

@@ -26,7 +26,7 @@ use warren_core::{
     status::ConditionKind,
 };
 use warren_gateway_config::{
-    config::{AcmeConfig, GatewayConfig},
+    config::AcmeConfig,
     setup::{CertificateProblem, check_certificate},
 };
 use warren_identity::{IdentityError, OperatorKey, SealError, SwappableKey, TlsError, Validity};
@@ -107,7 +107,8 @@ pub(super) struct AcmeTask {
 }
 
 impl AcmeTask {
-    pub(super) fn new(config: &GatewayConfig, components: &GatewayComponents) -> Self {
+    pub(super) fn new(components: &GatewayComponents) -> Self {
+        let config = &components.config;
         let names = config.caller_facing_names();
         Self {
             config: config.acme.clone(),

@@ -20,8 +20,8 @@ pub(super) async fn run_notifier(components: GatewayComponents) {
         store: components.state.store.clone(),
         gateway: components.record.id,
         peers: components.peers.clone(),
-        receivers: components.receivers.clone(),
-        sender: components.webhooks.clone(),
+        receivers: components.admin.receivers.clone(),
+        sender: components.admin.webhooks.clone(),
         gateway_alerts: Box::new(move || gateway_alerts(&components)),
     };
     task.run(stop).await;

@@ -16,7 +16,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing::{info, warn};
-use warren_gateway_config::config::GatewayConfig;
 use warren_net::{
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
     listen,
@@ -43,7 +42,6 @@ pub struct GatewayHandover(Arc<HandoverInner>);
 #[derive(Debug)]
 struct HandoverInner {
     components: GatewayComponents,
-    config: Arc<GatewayConfig>,
     dialer: PeerGatewayDialer,
     /// The loopback port and its server, between [`GatewayHandover::release`] and the end of the
     /// handover.
@@ -51,14 +49,9 @@ struct HandoverInner {
 }
 
 impl GatewayHandover {
-    pub(super) fn new(
-        components: GatewayComponents,
-        config: Arc<GatewayConfig>,
-        dialer: PeerGatewayDialer,
-    ) -> Self {
+    pub(super) fn new(components: GatewayComponents, dialer: PeerGatewayDialer) -> Self {
         Self(Arc::new(HandoverInner {
             components,
-            config,
             dialer,
             loopback: Mutex::default(),
         }))
@@ -76,14 +69,13 @@ impl GatewayHandover {
     pub fn release(&self) -> io::Result<ReleasedState> {
         let HandoverInner {
             components,
-            config,
             loopback,
             ..
         } = &*self.0;
         let listener = Listener::private(listen::bind((Ipv4Addr::LOCALHOST, 0).into())?)?;
         let port = listener.local_addr()?.port();
         let server = components
-            .build_main_listener(config, &components.shutdown.stop)
+            .build_main_listener(&components.shutdown.stop)
             .map_err(io::Error::other)?;
         *loopback.lock() = Some((listener, server));
         Ok(ReleasedState {
