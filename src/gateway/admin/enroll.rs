@@ -583,6 +583,7 @@ impl EnrollmentService {
         let authority = self.ca.current();
         let issue = |request: &AgentCsr| {
             authority
+                .agent_root()
                 .issue_agent(
                     request,
                     agent.group,

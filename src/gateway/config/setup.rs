@@ -18,7 +18,7 @@ use thiserror::Error;
 use tracing::warn;
 use warren_core::{id::GatewayId, net::destination::without_final_dot};
 use warren_identity::{
-    CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, TrustStore,
+    CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey,
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
 use warren_store::{Store, StoreError, with_cached_reads};
@@ -130,8 +130,6 @@ pub struct GatewayState {
     pub store: Store,
     pub ca: Ca,
     pub token_key: Arc<TokenKey>,
-    /// The CA certificates that verify agents.
-    pub trust: Arc<TrustStore>,
     /// Path of the PEM file with the CA certificates that clients should trust.
     pub ca_path: PathBuf,
     /// Path to which the initial admin token was written. An operator may have removed the file.
@@ -182,7 +180,6 @@ impl GatewayState {
         Ok(Self {
             gateway_id,
             store,
-            trust: ca.trust(),
             ca,
             token_key: Arc::new(tokens),
             ca_path,

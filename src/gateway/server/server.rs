@@ -765,7 +765,7 @@ impl GatewayComponents {
 
     fn build_peer_connector(&self) -> Result<PeerConnector, TlsError> {
         let key = self.certificate.key.clone();
-        let trust = self.state.trust.clone();
+        let trust = self.state.ca.trust();
         let tls = tls::agent_client_config(trust, Some(key), &["http/1.1"])?;
         Ok(PeerConnector::new(
             self.peers.clone(),
@@ -816,7 +816,7 @@ impl GatewayComponents {
         let key = self.certificate.key.clone();
         let mut alpn = ALPN.to_vec();
         alpn.extend(config.acme.enabled.then_some(public_certificate::ACME_ALPN));
-        let tls = tls::gateway_server_config(key, self.state.trust.clone(), &alpn)?;
+        let tls = tls::gateway_server_config(key, self.state.ca.trust(), &alpn)?;
         let tls = self.public_certificate.add_to(tls, &self.certificate);
         let limits = ListenerLimits {
             max_connections: config.limits.connections,

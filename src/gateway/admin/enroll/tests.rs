@@ -382,6 +382,7 @@ async fn late_renewal_needs_the_key_and_then_approval() {
             .context
             .ca
             .current()
+            .agent_root()
             .issue_agent(&parse(&own), group, agent, issued_at, day)
             .unwrap()
     };
@@ -465,6 +466,7 @@ async fn agent_of_a_forgotten_group_needs_approval_whenever_its_certificate_was_
             .with_attributes(format!("group=site-{number}"));
         let authority = gateway.context.ca.current();
         let issued = authority
+            .agent_root()
             .issue_agent(&request, group, agent, issued_at, 60 * minute)
             .unwrap();
         let request = RenewRequest {

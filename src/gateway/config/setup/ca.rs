@@ -26,9 +26,9 @@ use std::{
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
-use warren_core::id::{AgentId, GatewayId, GroupId};
+use warren_core::id::GatewayId;
 use warren_identity::{
-    AgentCsr, CaError, CertificateAuthority, IssuedCertificate, OperatorKey, PrivateKey, SealedCa,
+    CaError, CertificateAuthority, IssuedCertificate, OperatorKey, PrivateKey, SealedCa,
     TrustStore, tls,
 };
 use warren_store::Store;
@@ -276,21 +276,9 @@ impl CaSnapshot {
         self.distributing
     }
 
-    /// Issues an agent certificate.
-    ///
-    /// # Errors
-    ///
-    /// See [`CertificateAuthority::issue_agent`].
-    pub fn issue_agent(
-        &self,
-        request: &AgentCsr,
-        group: GroupId,
-        agent: AgentId,
-        now: SystemTime,
-        lifetime: Duration,
-    ) -> Result<IssuedCertificate, CaError> {
-        self.agent_issuer
-            .issue_agent(request, group, agent, now, lifetime)
+    /// Returns the root that signs agent certificates.
+    pub fn agent_root(&self) -> &CertificateAuthority {
+        &self.agent_issuer
     }
 
     /// Issues a gateway certificate and generates its private key.

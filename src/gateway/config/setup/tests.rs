@@ -215,6 +215,7 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
     let now = SystemTime::now();
     let day = Duration::from_secs(86_400);
     let issued = authority
+        .agent_root()
         .issue_agent(&request, record.group, agent, now, day)
         .unwrap();
     let expires_s = now_s() + day.as_secs();
