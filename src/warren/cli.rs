@@ -3,9 +3,10 @@
 use clap::{Args, Parser, Subcommand};
 
 use crate::{
+    client::ConnectionArgs,
     commands::{
         ApiCommand,
-        access::{ca, callers, contexts, locks, login, tokens, users, whoami},
+        access::{ca, callers, contexts, locks, login, tokens, users},
         agents, apply, config, connect, customers, drill, groups, import,
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
@@ -93,7 +94,7 @@ pub(crate) enum CliCommand {
     /// The token is not revoked.
     Logout(login::LogoutArgs),
     /// Show the current user, role and gateway
-    Whoami(whoami::WhoamiArgs),
+    Whoami(ConnectionArgs),
     /// Show an overview of the gateway, its groups and any problems
     ///
     /// Lists up to 15 groups, unhealthy groups first. An agent is online if it has a tunnel to any
@@ -129,7 +130,8 @@ pub(crate) enum CliCommand {
     /// Resources of a group without agents take effect when its first agent joins.
     Apply(apply::ApplyArgs),
     /// Translate another product's agent configuration
-    Import(import::ImportArgs),
+    #[command(subcommand)]
+    Import(import::ImportCommand),
     /// Inspect sessions and how they were routed
     Sessions(ApiCommand<sessions::SessionsCommand>),
     /// Suspend access to a resource, group or customer, or by a caller
@@ -155,7 +157,8 @@ pub(crate) enum CliCommand {
     /// Manage the encrypted credentials that agents use for targets
     Secrets(ApiCommand<secrets::SecretsCommand>),
     /// Create or inspect the key that encrypts a site's secrets
-    SiteKey(site_key::SiteKeyArgs),
+    #[command(subcommand)]
+    SiteKey(site_key::SiteKeyCommand),
     /// List and test webhook and email alert receivers
     Notifications(ApiCommand<notifications::NotificationsCommand>),
     /// Manage the webhooks that receive lifecycle events

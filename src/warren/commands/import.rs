@@ -31,14 +31,8 @@ mod workato;
 /// Maximum size of the file to import, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-#[derive(Debug, Args)]
-pub(crate) struct ImportArgs {
-    #[command(subcommand)]
-    subcommand: ImportCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum ImportCommand {
+pub(crate) enum ImportCommand {
     /// Translate the config.yml file of a Workato on-prem agent
     ///
     /// Writes a group config and an agent config file, prints the commands that create the
@@ -49,7 +43,7 @@ enum ImportCommand {
 }
 
 #[derive(Debug, Args)]
-struct WorkatoArgs {
+pub(crate) struct WorkatoArgs {
     /// The Workato agent's config.yml file
     file: PathBuf,
     /// Group to name in the printed commands
@@ -81,8 +75,8 @@ struct ImportOutput<'a> {
     notes: &'a [Finding],
 }
 
-pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let ImportCommand::Workato(args) = &args.subcommand;
+pub(crate) fn run(command: &ImportCommand, format: OutputFormat) -> anyhow::Result<()> {
+    let ImportCommand::Workato(args) = command;
     let origin = args.file.display().to_string();
     let text = read_text(&args.file).or_usage(format!("failed to read `{origin}`"))?;
     let plan = workato::translate(&origin, &text, args.agent_os)?;

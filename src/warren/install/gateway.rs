@@ -64,7 +64,7 @@ pub(crate) enum GatewayServiceCommand {
     #[command(after_help = "Example:\n  sudo warren gateway doctor")]
     Doctor(doctor::GatewayDoctorArgs),
     /// Stop and remove the gateway service, keeping its config file, keys and database
-    Uninstall(GatewayUninstallArgs),
+    Uninstall(InstallMode),
 }
 
 /// Flags of `warren gateway install`.
@@ -99,15 +99,8 @@ pub(crate) struct GatewayInstallArgs {
     mode: InstallMode,
 }
 
-/// Flags of `warren gateway uninstall`.
 #[derive(Debug, Args)]
-pub(crate) struct GatewayUninstallArgs {
-    #[command(flatten)]
-    mode: InstallMode,
-}
-
-#[derive(Debug, Args)]
-struct InstallMode {
+pub(crate) struct InstallMode {
     /// Print the planned changes without making them
     #[arg(long)]
     dry_run: bool,
@@ -212,13 +205,13 @@ fn print_install_result(
     format.show_result(&view, text)
 }
 
-async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let installer = Installer::new(InstallPaths::gateway(), args.mode.root, args.mode.dry_run)?;
+async fn uninstall(mode: InstallMode, format: OutputFormat) -> anyhow::Result<()> {
+    let installer = Installer::new(InstallPaths::gateway(), mode.root, mode.dry_run)?;
     let Installer { machine, paths } = &installer;
     let data_dir = installer.data_dir()?;
     let host = HostState::detect(machine, paths, &data_dir).await?;
     let plan = plan_uninstall(paths, &UninstallOptions::default(), &host)?;
-    if args.mode.dry_run {
+    if mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
     installer.apply(&plan, Duration::ZERO).await?;

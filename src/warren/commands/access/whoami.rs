@@ -1,6 +1,5 @@
 //! `warren whoami`: shows the user that the configured token belongs to.
 
-use clap::Args;
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
 
@@ -9,12 +8,6 @@ use crate::{
     output::{OutputFormat, TextPage, View},
     views::long_time,
 };
-
-#[derive(Debug, Args)]
-pub(crate) struct WhoamiArgs {
-    #[command(flatten)]
-    api: ConnectionArgs,
-}
 
 /// The user that a token authenticates, and the gateway that accepted it.
 #[derive(Debug, Serialize)]
@@ -25,8 +18,8 @@ pub(crate) struct CurrentUser {
     gateway_url: String,
 }
 
-pub(crate) async fn run(args: WhoamiArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let connection = args.api.connection_config()?;
+pub(crate) async fn run(args: ConnectionArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let connection = args.connection_config()?;
     let api = AdminClient::connect(&connection).await?;
     format.show(&CurrentUser::fetch(&api, &connection).await?)
 }

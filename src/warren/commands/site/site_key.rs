@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde::Serialize;
 use warren_identity::SiteKey;
 use warren_net::text_file;
@@ -13,14 +13,8 @@ use crate::{
     output::{OutputFormat, print, print_stderr},
 };
 
-#[derive(Debug, Args)]
-pub(crate) struct SiteKeyArgs {
-    #[command(subcommand)]
-    subcommand: SiteKeyCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum SiteKeyCommand {
+pub(crate) enum SiteKeyCommand {
     /// Generate and print a site key, which you then copy to every agent at the site
     #[command(
         after_help = "Example:\n  (umask 077; set -o noclobber; warren site-key new > site.key)"
@@ -41,9 +35,9 @@ struct SiteKeyOutput<'a> {
     fingerprint: String,
 }
 
-pub(crate) fn run(args: &SiteKeyArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) fn run(command: &SiteKeyCommand, format: OutputFormat) -> anyhow::Result<()> {
     let text;
-    let (key, text) = match &args.subcommand {
+    let (key, text) = match command {
         SiteKeyCommand::New => {
             text = SiteKey::generate();
             (SiteKey::from_text(&text)?, Some(text.as_str()))
