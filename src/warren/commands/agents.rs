@@ -327,17 +327,12 @@ impl AgentSelector {
             ..Default::default()
         };
         let response = with_deadline(api.agents().list(request)).await?;
-        let ids = matching_agent_ids(&response.agents, &self.agent);
-        let candidates: Vec<_> = response
-            .agents
-            .iter()
-            .filter(|agent| ids.contains(&agent.id))
-            .map(describe_candidate)
-            .collect();
-        match ids.as_slice() {
-            [id] => Ok(id.clone()),
+        let matching = matching_agents(&response.agents, &self.agent);
+        match matching[..] {
+            [agent] => Ok(agent.id.clone()),
             [] => anyhow::bail!("agent `{}` not found in group {group}", self.agent),
             _ => {
+                let candidates: Vec<_> = matching.into_iter().map(describe_candidate).collect();
                 let message = format!(
                     "group {group} has more than one agent named `{}`; specify one by ID: {}",
                     self.agent,
@@ -358,21 +353,13 @@ fn describe_candidate(agent: &v1::Agent) -> String {
     }
 }
 
-/// Returns the IDs of the agents whose name or ID is `text`. Revoked agents match only if no others
-/// do.
-fn matching_agent_ids(agents: &[v1::Agent], text: &str) -> Vec<String> {
-    let mut ids = Vec::new();
-    for revoked in [false, true] {
-        let is_match = |agent: &&v1::Agent| {
-            (agent.id == text || agent.name == text)
-                && (agent.status() == v1::AgentStatus::Revoked) == revoked
-        };
-        ids.extend(agents.iter().filter(is_match).map(|agent| agent.id.clone()));
-        if !ids.is_empty() {
-            break;
-        }
-    }
-    ids
+/// Returns the agents whose name or ID is `text`. Revoked agents match only if no others do.
+fn matching_agents<'a>(agents: &'a [v1::Agent], text: &str) -> Vec<&'a v1::Agent> {
+    let (revoked, others): (Vec<_>, Vec<_>) = agents
+        .iter()
+        .filter(|agent| agent.id == text || agent.name == text)
+        .partition(|agent| agent.status() == v1::AgentStatus::Revoked);
+    if others.is_empty() { revoked } else { others }
 }
 
 #[cfg(test)]
@@ -395,9 +382,13 @@ mod tests {
             agent("agt-2", "a", v1::AgentStatus::Active),
             agent("agt-3", "b", v1::AgentStatus::Revoked),
         ];
-        assert_eq!(matching_agent_ids(&agents, "a"), ["agt-2"]);
-        assert_eq!(matching_agent_ids(&agents, "agt-1"), ["agt-1"]);
-        assert_eq!(matching_agent_ids(&agents, "b"), ["agt-3"]);
-        assert!(matching_agent_ids(&agents, "c").is_empty());
+        let ids = |text| -> Vec<_> {
+            let matching = matching_agents(&agents, text);
+            matching.iter().map(|agent| agent.id.clone()).collect()
+        };
+        assert_eq!(ids("a"), ["agt-2"]);
+        assert_eq!(ids("agt-1"), ["agt-1"]);
+        assert_eq!(ids("b"), ["agt-3"]);
+        assert!(ids("c").is_empty());
     }
 }
