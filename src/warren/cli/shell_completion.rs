@@ -13,11 +13,7 @@ use tokio::time::timeout;
 use warren_api::{enum_names::ApiEnum, v1};
 
 use crate::{
-    client::{
-        AdminClient, ConnectionArgs,
-        context_file::{self, ContextFile},
-        with_deadline,
-    },
+    client::{AdminClient, ConnectionArgs, context_file::ContextFile, with_deadline},
     runtime,
 };
 
@@ -106,10 +102,7 @@ impl NameKind {
     fn candidates(self, prefix: &OsStr) -> Vec<CompletionCandidate> {
         let prefix = prefix.to_string_lossy();
         let named = if self == Self::Contexts {
-            let contexts = context_file::path()
-                .map_err(Into::into)
-                .and_then(|path| ContextFile::load(&path));
-            contexts.map(|file| {
+            ContextFile::load_default().map(|file| {
                 file.contexts
                     .into_iter()
                     .map(|(name, context)| (name, context.api))

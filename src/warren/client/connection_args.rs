@@ -15,7 +15,7 @@ use warren_net::text_file;
 
 use super::AdminClient;
 use crate::{
-    client::context_file::{self, ContextFile, SavedContext},
+    client::context_file::{ContextFile, SavedContext},
     exit::CliError,
 };
 
@@ -67,18 +67,13 @@ impl ConnectionArgs {
 
     /// Returns the gateway's URL, if one is configured.
     pub(crate) fn url(&self) -> anyhow::Result<Option<String>> {
-        let context = self.resolve(
-            |name| env::var(name).ok(),
-            || ContextFile::load(&context_file::path()?),
-        )?;
+        let context = self.resolve(|name| env::var(name).ok(), ContextFile::load_default)?;
         Ok(Some(context.api).filter(|api| !api.is_empty()))
     }
 
     pub(crate) fn connection_config(&self) -> anyhow::Result<ConnectionConfig> {
-        let SavedContext { api, token, ca } = self.resolve(
-            |name| env::var(name).ok(),
-            || ContextFile::load(&context_file::path()?),
-        )?;
+        let SavedContext { api, token, ca } =
+            self.resolve(|name| env::var(name).ok(), ContextFile::load_default)?;
         let missing =
             "no gateway configured; run `warren login`, pass --api URL, or set WARREN_API";
         let api = Some(api)
@@ -91,7 +86,7 @@ impl ConnectionArgs {
         })?;
         let mut config = ConnectionConfig::new(&api, &token, ca)?;
         if self.token.as_ref() != Some(&token) {
-            let current = || ContextFile::load(&context_file::path().ok()?).ok()?.current;
+            let current = || ContextFile::load_default().ok()?.current;
             config.token_context = self.context.clone().or_else(current);
         }
         Ok(config)
@@ -201,10 +196,7 @@ impl ConnectionConfig {
         let Some(name) = &self.token_context else {
             return reread_token_file(&self.token_source);
         };
-        let saved = ContextFile::load(&context_file::path().ok()?)
-            .ok()?
-            .contexts
-            .remove(name)?;
+        let saved = ContextFile::load_default().ok()?.contexts.remove(name)?;
         // Never send a saved token to a gateway other than the one it was saved for.
         let source = saved.token.filter(|_| saved.api == self.api)?;
         if source.starts_with('@') {

@@ -52,6 +52,11 @@ impl ContextFile {
         Ok(Self::parse(&path.display().to_string(), &text)?)
     }
 
+    /// Reads the file at its usual [`path`].
+    pub(crate) fn load_default() -> anyhow::Result<Self> {
+        Self::load(&path()?)
+    }
+
     fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
         let problems = ProblemCollector::default();
         let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
