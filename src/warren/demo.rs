@@ -150,7 +150,8 @@ async fn run_demo(
         let samples = SampleServices::start().await?;
         let (endpoints, report) = failover::run(&demo, &samples, args.sessions).await?;
         display.print_lines(&report.summary());
-        let has_passed = report.sessions.failed_open == 0 && report.unexpected_failures.is_empty();
+        let has_passed =
+            report.sessions.failed_open == 0 && report.sessions.unexpected_failures.is_empty();
         *is_ready = has_passed;
         let may_ask = !args.once && !args.json;
         let keeps_running =

@@ -57,11 +57,7 @@ impl<'a> DemoCluster<'a> {
         display: &'a ProgressOutput,
     ) -> anyhow::Result<Self> {
         display.begin_step("Starting a gateway");
-        processes.spawn(
-            GATEWAY,
-            "gateway",
-            &["--listen", "127.0.0.1:0"].map(String::from),
-        )?;
+        processes.spawn(GATEWAY, "gateway", &["--listen", "127.0.0.1:0"])?;
         let gateway: DemoGateway = processes.wait_ready(GATEWAY).await?;
         let api = connect(&gateway, display).await?;
         display.print_event(&format!("Started a gateway at {}", gateway.url));
@@ -193,12 +189,7 @@ impl<'a> DemoCluster<'a> {
         // A proxy from the environment could not reach a gateway on this machine's loopback
         // interface.
         let network = ["--peer-listen", "127.0.0.1:0", "--proxy", "none"];
-        let arguments: Vec<_> = identity
-            .iter()
-            .chain(&network)
-            .chain(extra)
-            .map(|&word| word.to_owned())
-            .collect();
+        let arguments = [&identity[..], &network, extra].concat();
         self.processes.spawn(name, "agent", &arguments)
     }
 

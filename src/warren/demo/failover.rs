@@ -13,7 +13,7 @@ use warren_gateway::store::clock::now_ms;
 use super::{
     cluster::{AGENTS, DemoCluster, DemoEndpoint, GROUP, POLL_INTERVAL, has_leader},
     load::{self, BackgroundLoad, LoadClient},
-    report::{FailoverReport, SessionCounts},
+    report::FailoverReport,
     sample_services::SampleServices,
     session_stats::{AgentKill, SessionStats},
 };
@@ -99,11 +99,7 @@ pub(super) async fn run(
         members: AGENTS.len(),
         leader: demo.agent_name(&status.leader),
         revision: status.revision,
-        sessions: SessionCounts {
-            opened: totals.opened,
-            failed_open: totals.failed_open,
-            cut_by_kill: totals.cut_by_kill,
-        },
+        sessions: totals,
         spread: stats
             .sessions_per_agent()
             .into_iter()
@@ -113,7 +109,6 @@ pub(super) async fn run(
         config_after_kill_ms: config_ms,
         returned_ms,
         killed: victim,
-        unexpected_failures: totals.unexpected_failures,
     };
     Ok((vec![web, echo], report))
 }

@@ -1,13 +1,11 @@
 //! Load generation for the demo: a fixed number of short sessions, or continuous background load.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use futures_util::{StreamExt, stream};
 use tokio::{task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -47,22 +45,12 @@ pub(super) struct BackgroundLoad {
 
 /// Runs `count` short sessions, [`CONCURRENT_CLIENTS`] at a time.
 pub(super) async fn run_sessions(client: &LoadClient, count: u32) {
-    let next = Arc::new(AtomicU32::new(0));
-    let mut tasks = JoinSet::new();
-    for _ in 0..CONCURRENT_CLIENTS {
-        let client = client.clone();
-        let next = next.clone();
-        tasks.spawn(async move {
-            loop {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= count {
-                    break;
-                }
-                client.run_short_session(number).await;
-            }
-        });
-    }
-    while tasks.join_next().await.is_some() {}
+    let run = |number| async move {
+        client.run_short_session(number).await;
+    };
+    stream::iter(0..count)
+        .for_each_concurrent(CONCURRENT_CLIENTS as usize, run)
+        .await;
 }
 
 impl BackgroundLoad {

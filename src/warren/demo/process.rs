@@ -60,12 +60,7 @@ impl ChildProcesses {
     }
 
     /// Starts `warren ROLE ARGUMENTS` and returns its process ID.
-    pub(super) fn spawn(
-        &self,
-        name: &str,
-        role: &str,
-        arguments: &[String],
-    ) -> anyhow::Result<u32> {
+    pub(super) fn spawn(&self, name: &str, role: &str, arguments: &[&str]) -> anyhow::Result<u32> {
         let log = self.file_path(name, "log");
         let ready_file = self.file_path(name, "ready");
         ready_file::remove(&ready_file)?;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::session_stats::SessionTotals;
+
 /// Maximum number of unexpected failures to print.
 const MAX_FAILURES_SHOWN: usize = 5;
 
@@ -14,38 +16,29 @@ pub(super) struct FailoverReport {
     /// The name of the agent that is the Raft leader.
     pub(super) leader: String,
     pub(super) revision: u64,
-    pub(super) sessions: SessionCounts,
+    pub(super) sessions: SessionTotals,
     pub(super) spread: BTreeMap<String, u64>,
     pub(super) first_session_after_kill_ms: u64,
     pub(super) config_after_kill_ms: u64,
     pub(super) returned_ms: u64,
     #[serde(skip)]
     pub(super) killed: String,
-    #[serde(skip)]
-    pub(super) unexpected_failures: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct SessionCounts {
-    pub(super) opened: u64,
-    pub(super) failed_open: u64,
-    pub(super) cut_by_kill: u64,
 }
 
 impl FailoverReport {
     /// Returns one line with the totals, followed by the first few unexpected failures.
     pub(super) fn summary(&self) -> Vec<String> {
-        let SessionCounts {
+        let SessionTotals {
             opened,
             failed_open,
             cut_by_kill,
+            unexpected_failures,
         } = &self.sessions;
         let totals = format!(
             "Result: {opened} connections opened, {failed_open} failed, {cut_by_kill} reset when {} was killed.",
             self.killed
         );
-        let failures = self
-            .unexpected_failures
+        let failures = unexpected_failures
             .iter()
             .take(MAX_FAILURES_SHOWN)
             .map(|failure| format!("  {failure}"));
@@ -63,17 +56,17 @@ mod tests {
             members: 3,
             leader: "agent-1".into(),
             revision: 4,
-            sessions: SessionCounts {
+            sessions: SessionTotals {
                 opened: 9,
                 failed_open: 0,
                 cut_by_kill: 2,
+                unexpected_failures: Vec::new(),
             },
             spread: BTreeMap::from([("agent-1".into(), 5), ("agent-2".into(), 4)]),
             first_session_after_kill_ms: 3,
             config_after_kill_ms: 40,
             returned_ms: 900,
             killed: "agent-1".into(),
-            unexpected_failures: Vec::new(),
         };
         assert_eq!(
             serde_json::to_string(&report).unwrap(),

@@ -7,7 +7,7 @@ use axum::{Router, routing::get};
 use tokio::{
     io,
     net::{TcpListener, TcpStream},
-    task::JoinHandle,
+    task::JoinSet,
 };
 
 /// The body that the web server returns.
@@ -18,26 +18,23 @@ pub(super) const PAGE: &str = "Hello from behind the firewall!\n";
 pub(super) struct SampleServices {
     pub(super) echo: SocketAddr,
     pub(super) web: SocketAddr,
-    tasks: [JoinHandle<()>; 2],
+    _tasks: JoinSet<()>,
 }
 
 impl SampleServices {
     pub(super) async fn start() -> anyhow::Result<Self> {
-        let echo = bind().await?;
-        let web = bind().await?;
-        let addresses = (echo.local_addr()?, web.local_addr()?);
-        let tasks = [tokio::spawn(serve_echo(echo)), tokio::spawn(serve_web(web))];
+        let echo_listener = bind().await?;
+        let web_listener = bind().await?;
+        let echo = echo_listener.local_addr()?;
+        let web = web_listener.local_addr()?;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(serve_echo(echo_listener));
+        tasks.spawn(serve_web(web_listener));
         Ok(Self {
-            echo: addresses.0,
-            web: addresses.1,
-            tasks,
+            echo,
+            web,
+            _tasks: tasks,
         })
-    }
-}
-
-impl Drop for SampleServices {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 

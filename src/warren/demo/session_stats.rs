@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Instant};
 
 use parking_lot::Mutex;
+use serde::Serialize;
 use warren_api::{time, v1};
 use warren_gateway::store::clock::now_ms;
 
@@ -52,12 +53,13 @@ pub(super) struct AgentKill {
 }
 
 /// Session counts for the demo's report.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct SessionTotals {
     pub(super) opened: u64,
     pub(super) failed_open: u64,
     pub(super) cut_by_kill: u64,
     /// A description of each failure that the kill does not explain.
+    #[serde(skip)]
     pub(super) unexpected_failures: Vec<String>,
 }
 
