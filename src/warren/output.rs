@@ -93,15 +93,12 @@ impl OutputFormat {
     pub(crate) fn show<V: View>(self, view: &V) -> anyhow::Result<()> {
         match self {
             Self::Table | Self::Wide => {
-                let width = if self == Self::Table {
-                    terminal_width()
-                } else {
-                    None
-                };
                 let stdout = io::stdout();
-                let page =
-                    TextPage::new(stdout.is_terminal()).disable_bold_if(!supports_color(&stdout));
-                let mut page = page.with_width(width);
+                let mut page = TextPage::new(stdout.is_terminal());
+                page.bold = supports_color(&stdout);
+                if self == Self::Table {
+                    page.width = terminal_width();
+                }
                 view.render(&mut page);
                 write_stdout(&page.finish())
             }

@@ -18,9 +18,9 @@ pub(crate) struct TextPage {
     /// Whether the output goes to a terminal rather than a pipe or file.
     terminal: bool,
     /// Whether headers are bold.
-    bold: bool,
-    /// The maximum width of a table, in columns.
-    width: Option<usize>,
+    pub(crate) bold: bool,
+    /// The maximum width of a table, in columns. Tables drop columns to fit it.
+    pub(crate) width: Option<usize>,
 }
 
 impl TextPage {
@@ -32,19 +32,6 @@ impl TextPage {
             bold: terminal,
             width: None,
         }
-    }
-
-    /// Disables bold headers if `plain` is true.
-    pub(crate) fn disable_bold_if(self, plain: bool) -> Self {
-        Self {
-            bold: self.bold && !plain,
-            ..self
-        }
-    }
-
-    /// Sets the maximum width. Tables drop columns to fit it.
-    pub(crate) fn with_width(self, width: Option<usize>) -> Self {
-        Self { width, ..self }
     }
 
     /// Adds a labeled value, unless the value is empty.
@@ -234,7 +221,8 @@ mod tests {
 
     #[test]
     fn long_detail_is_wrapped_to_the_terminal_width() {
-        let mut page = TextPage::new(false).with_width(Some(40));
+        let mut page = TextPage::new(false);
+        page.width = Some(40);
         page.table(
             &["AGENT", "CHECK", "DETAIL"],
             [vec!["a".into(), "db".into(), "word ".repeat(30)]],

@@ -73,7 +73,8 @@ fn agent_renders_as_table_and_json() {
 /// The heading of a table of `T` on an 80-column terminal, with cells too wide for all columns to
 /// fit.
 fn narrow_heading<T: TableRow>() -> String {
-    let mut page = TextPage::new(false).with_width(Some(80));
+    let mut page = TextPage::new(false);
+    page.width = Some(80);
     page.table(T::COLUMNS, vec![vec!["x".repeat(20); T::COLUMNS.len()]; 2]);
     page.finish().lines().next().unwrap().to_owned()
 }

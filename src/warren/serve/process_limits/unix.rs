@@ -1,7 +1,5 @@
 //! Process limits on Unix.
 
-use std::fmt;
-
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft limit on open files to the hard limit, and logs the result.
@@ -10,8 +8,8 @@ pub(crate) fn raise_open_files() {
         current: before,
         maximum,
     } = getrlimit(Resource::Nofile);
-    let previous = DisplayLimit(before);
-    let limit = DisplayLimit(maximum);
+    let previous = describe_limit(before);
+    let limit = describe_limit(maximum);
     if before == maximum {
         tracing::info!(%limit, "open file limit");
     } else if let Err(error) = setrlimit(
@@ -41,15 +39,8 @@ pub(crate) fn keep_memory_private() {
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn keep_memory_private() {}
 
-struct DisplayLimit(Option<u64>);
-
-impl fmt::Display for DisplayLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(limit) => write!(f, "{limit}"),
-            None => f.write_str("unlimited"),
-        }
-    }
+fn describe_limit(limit: Option<u64>) -> String {
+    limit.map_or_else(|| "unlimited".to_owned(), |limit| limit.to_string())
 }
 
 #[cfg(test)]
