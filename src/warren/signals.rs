@@ -13,9 +13,9 @@ mod windows;
 #[cfg(unix)]
 pub(crate) use unix::survive_interrupts;
 #[cfg(unix)]
-use unix::{ReloadListener, ShutdownListener};
+use unix::{ShutdownListener, listen_for_reloads};
 #[cfg(windows)]
-use windows::{ReloadListener, ShutdownListener};
+use windows::{ShutdownListener, listen_for_reloads};
 #[cfg(windows)]
 pub(crate) use windows::{request_shutdown, survive_interrupts};
 
@@ -57,12 +57,10 @@ impl ShutdownSignals {
 
     fn install(has_reload: bool) -> anyhow::Result<Self> {
         let shutdowns = ShutdownListener::listen()?;
-        let reloads = ReloadListener::listen(has_reload)?;
+        let reload = listen_for_reloads(has_reload)?;
         let drain = CancellationToken::new();
         let stop = CancellationToken::new();
-        let (sender, reload) = mpsc::channel(1);
         tokio::spawn(handle_shutdown(shutdowns, drain.clone(), stop.clone()));
-        tokio::spawn(forward_reloads(reloads, sender));
         Ok(Self {
             drain,
             stop,
@@ -97,11 +95,4 @@ async fn handle_shutdown(
     tracing::info!("stopping immediately");
     drain.cancel();
     stop.cancel();
-}
-
-async fn forward_reloads(mut reloads: ReloadListener, sender: mpsc::Sender<()>) {
-    while reloads.next().await.is_some() {
-        // If the channel is full, a reload is already pending.
-        let _ = sender.try_send(());
-    }
 }

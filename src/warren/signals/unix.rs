@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::Context;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::mpsc,
+};
 
 use super::ShutdownMode;
 
@@ -39,22 +42,24 @@ impl ShutdownListener {
     }
 }
 
-pub(super) struct ReloadListener(Option<Signal>);
-
-impl ReloadListener {
-    /// Listens for SIGHUP. If it is ignored, it stays so unless `has_reload` is set.
-    pub(super) fn listen(has_reload: bool) -> anyhow::Result<Self> {
-        let kind = SignalKind::hangup();
-        Ok(Self(if has_reload {
-            Some(register(kind)?)
-        } else {
-            register_unless_ignored(kind)?
-        }))
+/// Listens for SIGHUP. If it is ignored, it stays so unless `has_reload` is set.
+pub(super) fn listen_for_reloads(has_reload: bool) -> anyhow::Result<mpsc::Receiver<()>> {
+    let kind = SignalKind::hangup();
+    let hangups = if has_reload {
+        Some(register(kind)?)
+    } else {
+        register_unless_ignored(kind)?
+    };
+    let (sender, reloads) = mpsc::channel(1);
+    if let Some(mut hangups) = hangups {
+        tokio::spawn(async move {
+            while hangups.recv().await.is_some() {
+                // If the channel is full, a reload is already pending.
+                let _ = sender.try_send(());
+            }
+        });
     }
-
-    pub(super) async fn next(&mut self) -> Option<()> {
-        self.0.as_mut()?.recv().await
-    }
+    Ok(reloads)
 }
 
 /// Keeps Ctrl-C from ending this process.

@@ -4,8 +4,11 @@
 use std::sync::LazyLock;
 
 use anyhow::Context;
-use tokio::signal::windows::{
-    CtrlBreak, CtrlC, CtrlClose, CtrlShutdown, ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown,
+use tokio::{
+    signal::windows::{
+        CtrlBreak, CtrlC, CtrlClose, CtrlShutdown, ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown,
+    },
+    sync::mpsc,
 };
 
 use tokio_util::sync::CancellationToken;
@@ -72,16 +75,8 @@ impl ShutdownListener {
     }
 }
 
-pub(super) struct ReloadListener;
-
-impl ReloadListener {
-    #[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
-    pub(super) fn listen(_has_reload: bool) -> anyhow::Result<Self> {
-        Ok(Self)
-    }
-
-    #[expect(clippy::unused_async, reason = "elsewhere it waits")]
-    pub(super) async fn next(&mut self) -> Option<()> {
-        None
-    }
+/// Returns a closed channel.
+#[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
+pub(super) fn listen_for_reloads(_has_reload: bool) -> anyhow::Result<mpsc::Receiver<()>> {
+    Ok(mpsc::channel(1).1)
 }
