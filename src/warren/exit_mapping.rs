@@ -4,7 +4,7 @@ use std::error::Error;
 
 use warren_agent::RecoverError;
 use warren_core::settings::config_reader::ConfigError;
-use warren_gateway::{setup::SetupError, store::StoreError};
+use warren_gateway::{GatewayStartError, setup::SetupError, store::StoreError};
 use warren_identity::{CaError, SealError, TokenError};
 
 use crate::{
@@ -41,15 +41,10 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
             _ => Exit::Failed,
         });
     }
-    match cause.downcast_ref() {
-        Some(warren_gateway::GatewayStartError::Setup(error)) => {
-            return Some(setup_error_exit_code(error));
-        }
-        Some(
-            warren_gateway::GatewayStartError::AccessLog { .. }
-            | warren_gateway::GatewayStartError::AuditLog { .. },
-        ) => return Some(Exit::Usage),
-        _ => {}
+    if let Some(GatewayStartError::AccessLog { .. } | GatewayStartError::AuditLog { .. }) =
+        cause.downcast_ref()
+    {
+        return Some(Exit::Usage);
     }
     if let Some(error) = cause.downcast_ref() {
         return Some(setup_error_exit_code(error));
@@ -162,7 +157,7 @@ mod tests {
             operation: "list groups",
             source: "gone".into(),
         };
-        let error = warren_gateway::GatewayStartError::Setup(SetupError::Store(unavailable));
+        let error = GatewayStartError::Setup(SetupError::Store(unavailable));
         assert_eq!(exit_code_of(&error.into()), Exit::Unreachable);
         assert_eq!(
             exit_code_of(&StoreError::NotEmpty { what: "users" }.into()),
