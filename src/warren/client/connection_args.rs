@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use tonic::transport::Uri;
-use warren_core::net::destination::url_port;
+use warren_core::net::destination::{bracket_ipv6, url_port};
 use warren_net::text_file;
 
 use super::AdminClient;
@@ -208,11 +208,7 @@ impl ConnectionConfig {
 
     /// Returns `host:port`, with an IPv6 address in brackets.
     pub(crate) fn authority(&self) -> String {
-        if self.host.contains(':') {
-            format!("[{}]:{}", self.host, self.port)
-        } else {
-            format!("{}:{}", self.host, self.port)
-        }
+        format!("{}:{}", bracket_ipv6(&self.host), self.port)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Output of `warren customers`, `users`, `callers`, `tokens` and `lock`.
 
 use warren_api::{enum_names::ApiEnum, v1};
+use warren_core::net::destination::bracket_ipv6;
 
 use super::{format_bytes, format_labels, long_time, or, render_metadata, short_time};
 use crate::output::{TableRow, TextPage, View, cells};
@@ -133,11 +134,12 @@ impl View for v1::Caller {
 
 /// Formats a dedicated port as `HOST:PORT -> RESOURCE`.
 pub(crate) fn describe_port(port: &v1::DedicatedPort) -> String {
-    if port.host.contains(':') {
-        format!("[{}]:{} -> {}", port.host, port.port, port.resource)
-    } else {
-        format!("{}:{} -> {}", port.host, port.port, port.resource)
-    }
+    format!(
+        "{}:{} -> {}",
+        bracket_ipv6(&port.host),
+        port.port,
+        port.resource
+    )
 }
 
 /// Describes how many agents can enroll with a token.

@@ -466,6 +466,15 @@ pub fn url_port(authority: &str, default: u16) -> Option<u16> {
         })
 }
 
+/// Formats a host for a URL or for `HOST:PORT`, with brackets around an IPv6 address.
+pub fn bracket_ipv6(host: &str) -> String {
+    if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
+}
+
 /// Removes the final dot of an absolute host name.
 pub fn without_final_dot(host: &str) -> &str {
     host.strip_suffix('.').unwrap_or(host)

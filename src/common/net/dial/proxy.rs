@@ -12,7 +12,7 @@ use tokio::{
     io::{self, AsyncReadExt},
     time::timeout,
 };
-use warren_core::net::destination::{DestinationPattern, Target};
+use warren_core::net::destination::{DestinationPattern, Target, bracket_ipv6};
 
 use super::{ConnectFuture, Connector, DialError, Direct};
 use crate::{
@@ -288,9 +288,5 @@ async fn read_password(path: &PathBuf) -> io::Result<String> {
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 fn format_authority(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+    format!("{}:{port}", bracket_ipv6(host))
 }

@@ -8,7 +8,10 @@ use std::{
 };
 
 use thiserror::Error;
-use warren_core::{net::destination::url_port, text_value};
+use warren_core::{
+    net::destination::{bracket_ipv6, url_port},
+    text_value,
+};
 
 text_value!(AccessLogTarget, PortRange, PublicUrl);
 text_value!(Alias => |alias| alias.as_str());
@@ -178,12 +181,7 @@ impl FromStr for Alias {
 
 impl fmt::Display for PublicUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (open, close) = if self.host.contains(':') {
-            ("[", "]")
-        } else {
-            ("", "")
-        };
-        write!(f, "https://{open}{}{close}", self.host)?;
+        write!(f, "https://{}", bracket_ipv6(&self.host))?;
         if self.port == 443 {
             Ok(())
         } else {

@@ -10,6 +10,7 @@ use warren_api::{
 use warren_core::{
     config::{LoginTarget, Protocol, Resource, ResourceType, SourceAcl},
     id::Name,
+    net::destination::bracket_ipv6,
 };
 use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
@@ -46,11 +47,7 @@ pub(super) fn dedicated_host(api: &ScopedApi) -> String {
 
 /// Formats `HOST:PORT`, with brackets around an IPv6 address.
 pub(crate) fn format_address(host: &str, port: impl Display) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+    format!("{}:{port}", bracket_ipv6(host))
 }
 
 /// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for

@@ -2,6 +2,8 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
+use warren_core::net::destination::bracket_ipv6;
+
 use super::ReceiverConfigError;
 
 /// An SMTP server: `smtps://[USER@]HOST[:PORT]` for implicit TLS, or `smtp://` for STARTTLS.
@@ -84,15 +86,7 @@ impl fmt::Display for SmtpServer {
             .iter()
             .map(|user| format!("{user}@"))
             .collect::<String>();
-        let (open, close) = if self.host.contains(':') {
-            ("[", "]")
-        } else {
-            ("", "")
-        };
-        write!(
-            f,
-            "{scheme}://{user}{open}{}{close}:{}",
-            self.host, self.port
-        )
+        let host = bracket_ipv6(&self.host);
+        write!(f, "{scheme}://{user}{host}:{}", self.port)
     }
 }
