@@ -5,7 +5,7 @@
 //! key keeps unauthenticated clients from using the gateway's bandwidth, and exempts a slow download
 //! from their connection deadline.
 
-use std::error::Error;
+use std::{error::Error, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -17,6 +17,8 @@ use axum::{
 };
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use futures_util::StreamExt;
+use tokio::{fs::File, sync::mpsc, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 use warren_control::runtime::{Releases, checksum};
 use warren_core::{
@@ -26,7 +28,10 @@ use warren_core::{
 };
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::TokenKey;
-use warren_net::{keyed_limiter::KeyedLimiter, sampled};
+use warren_net::{
+    keyed_limiter::{KeyedLimiter, Permit},
+    sampled,
+};
 use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_store::clock::now_s;
 
@@ -34,6 +39,8 @@ use crate::AdminContext;
 
 /// Maximum number of downloads at a time. One customer can have half of them.
 const MAX_DOWNLOADS: usize = 256;
+/// Timeout for a whole download. It is enough for a link of 300 kbit/s.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// A binary that install commands can download.
 #[derive(Debug, Clone)]
@@ -113,7 +120,7 @@ async fn download(
     let mut binaries = Releases(&dir).find_installable(&name.version).await;
     let path = binaries.remove(&name).ok_or(not_found)?;
     let opening = async {
-        let file = tokio::fs::File::open(path).await?;
+        let file = File::open(path).await?;
         std::io::Result::Ok((file.metadata().await?.len(), file))
     };
     let (length, file) = opening.await.map_err(|error| {
@@ -121,10 +128,50 @@ async fn download(
         sampled!(warn, release = %name, error, "failed to read a release");
         not_found
     })?;
-    let parts = ReaderStream::with_capacity(file, 64 << 10).inspect(move |_| _ = &permit);
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),
     ];
-    Ok((headers, Body::from_stream(parts)).into_response())
+    Ok((headers, stream_file(file, permit)).into_response())
+}
+
+/// Returns a body that ends early at [`DOWNLOAD_TIMEOUT`]. A task holds the file and the permit,
+/// because nothing polls the body while its client does not read.
+fn stream_file(file: File, permit: Permit<Tenant>) -> Body {
+    let (sender, receiver) = mpsc::channel(1);
+    let sending = async move {
+        let mut parts = ReaderStream::with_capacity(file, 64 << 10);
+        while let Some(part) = parts.next().await
+            && sender.send(part).await.is_ok()
+        {}
+        drop(permit);
+    };
+    tokio::spawn(async move {
+        if timeout(DOWNLOAD_TIMEOUT, sending).await.is_err() {
+            count_rejected_request("download_timeout");
+            sampled!(warn, "download of the agent's binary timed out");
+        }
+    });
+    Body::from_stream(ReceiverStream::new(receiver))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_download_gives_up_its_permit() {
+        const LENGTH: usize = 1 << 20;
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(LENGTH as u64).unwrap();
+        let limiter = KeyedLimiter::fair_share(1, 1);
+        let tenant = Tenant::Group(GroupId::from_random(1));
+        let body = stream_file(file.into(), limiter.try_acquire(tenant).unwrap());
+
+        tokio::time::sleep(DOWNLOAD_TIMEOUT / 2).await;
+        assert!(limiter.try_acquire(tenant).is_err());
+        tokio::time::sleep(DOWNLOAD_TIMEOUT).await;
+        assert!(limiter.try_acquire(tenant).is_ok());
+        assert!(axum::body::to_bytes(body, LENGTH).await.unwrap().len() < LENGTH);
+    }
 }
