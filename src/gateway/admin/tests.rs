@@ -38,6 +38,7 @@ mod sdk_document;
 mod sessions;
 mod traffic;
 mod transport;
+mod updates;
 mod users;
 mod webhooks;
 

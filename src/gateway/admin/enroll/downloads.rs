@@ -33,7 +33,7 @@ use warren_net::{
     sampled,
 };
 use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
-use warren_store::clock::now_s;
+use warren_store::{StoreError, clock::now_s};
 
 use crate::AdminContext;
 
@@ -101,9 +101,15 @@ async fn download(
     Extension(client): Extension<ClientInfo>,
     Path((key, name)): Path<(String, String)>,
 ) -> Result<Response, (StatusCode, &'static str)> {
-    let directory = context.registry.directory();
-    let group = verify_key(&context.token_key, &key).filter(|id| directory.is_stored(*id));
-    let Some(tenant) = group.map(|group| directory.tenant(group)) else {
+    let tenant = match verify_key(&context.token_key, &key) {
+        Some(group) => find_tenant(&context, group).await,
+        None => Ok(None),
+    };
+    let unavailable = (
+        StatusCode::SERVICE_UNAVAILABLE,
+        "the store is unavailable\n",
+    );
+    let Some(tenant) = tenant.map_err(|_| unavailable)? else {
         count_rejected_request("invalid_token");
         let message = "the install command has expired; create a new registration token\n";
         return Err((StatusCode::FORBIDDEN, message));
@@ -133,6 +139,17 @@ async fn download(
         (header::CONTENT_LENGTH, length.to_string()),
     ];
     Ok((headers, stream_file(file, permit)).into_response())
+}
+
+/// Returns `None` if the group has been deleted.
+async fn find_tenant(context: &AdminContext, id: GroupId) -> Result<Option<Tenant>, StoreError> {
+    let directory = context.registry.directory();
+    if directory.is_stored(id) {
+        return Ok(Some(directory.tenant(id)));
+    }
+    // A peer gateway may have just created it.
+    let group = context.store.groups().get(id).await?;
+    Ok(group.map(|group| Tenant::of_group(id, group.customer.map(|customer| customer.id))))
 }
 
 /// Returns a body that ends early at [`DOWNLOAD_TIMEOUT`]. A task holds the file and the permit,

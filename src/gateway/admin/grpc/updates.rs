@@ -66,9 +66,11 @@ async fn set_version(
     if let Some(version) = &version {
         check_release_exists(&api, version).await?;
     }
-    let directory = api.context.registry.directory();
+    let mut deleted: Vec<_> = load_rollout(store).await?.groups.into_keys().collect();
+    let existing = api.store.groups_by_id(&deleted).await?;
+    deleted.retain(|id| !existing.contains_key(id));
     let change = |rollout: &mut Rollout| {
-        rollout.groups.retain(|id, _| directory.is_stored(*id));
+        rollout.groups.retain(|id, _| !deleted.contains(id));
         let groups = Some(&groups[..]).filter(|_| !request.all_groups);
         rollout.set_version(groups, version.as_ref())
     };

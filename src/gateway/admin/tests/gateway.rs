@@ -17,7 +17,8 @@ use warren_api::v1::{
     callers_client::CallersClient, config_client::ConfigClient, customers_client::CustomersClient,
     enrollment_client::EnrollmentClient, groups_client::GroupsClient,
     resources_client::ResourcesClient, sessions_client::SessionsClient,
-    tokens_client::TokensClient, users_client::UsersClient, webhooks_client::WebhooksClient,
+    tokens_client::TokensClient, updates_client::UpdatesClient, users_client::UsersClient,
+    webhooks_client::WebhooksClient,
 };
 use warren_control::runtime::Control;
 use warren_core::{
@@ -426,6 +427,7 @@ services! {
     resources: ResourcesClient,
     sessions: SessionsClient,
     tokens: TokensClient,
+    updates: UpdatesClient,
     users: UsersClient,
     callers: CallersClient,
     webhooks: WebhooksClient,

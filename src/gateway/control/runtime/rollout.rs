@@ -186,8 +186,7 @@ impl RolloutTask {
             let is_updated = version.is_some_and(|version| version >= attempt.version);
             let report = report.map(attempt_report_from_proto);
             // Nothing will report on an agent that is gone for good.
-            let is_gone = self.registry.is_revoked(attempt.agent)
-                || !self.registry.directory().is_stored(group);
+            let is_gone = self.registry.is_revoked(attempt.agent) || self.is_deleted(group).await?;
             let outcome = match attempt.judge(report.as_ref(), now_s) {
                 _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
                 None if self.undelivered.contains(&attempt.id) => {
@@ -209,6 +208,12 @@ impl RolloutTask {
         }
         self.undelivered.clear();
         Ok(())
+    }
+
+    async fn is_deleted(&self, group: GroupId) -> Result<bool, StoreError> {
+        // The registry may lack a group that a peer gateway has just created.
+        let is_known = self.registry.directory().is_stored(group);
+        Ok(!is_known && self.store.groups().get(group).await?.is_none())
     }
 
     /// Records the outcome of an attempt, unless another gateway has done that.

@@ -1,0 +1,67 @@
+//! Updates and downloads at a gateway that has not yet learned of a peer's changes.
+
+use axum::{body::Body, http::StatusCode};
+use warren_api::v1::{DeleteGroupRequest, SetAgentVersionRequest};
+use warren_control::runtime::load_rollout;
+
+use super::{add_group, gateway::TestGateway};
+use crate::enroll::downloads::download_path;
+
+async fn hold(gateway: &TestGateway, group: &str) {
+    let request = SetAgentVersionRequest {
+        groups: vec![group.to_owned()],
+        ..Default::default()
+    };
+    gateway
+        .admin()
+        .updates()
+        .set_version(request)
+        .await
+        .unwrap();
+}
+
+async fn delete_group(gateway: &TestGateway, group: &str) {
+    let request = DeleteGroupRequest {
+        group: group.to_owned(),
+        ..Default::default()
+    };
+    gateway.admin().groups().delete(request).await.unwrap();
+}
+
+#[tokio::test]
+async fn hold_is_dropped_only_if_the_store_lacks_its_group() {
+    let gateway = TestGateway::new().await;
+    let peer = gateway.start_peer().await;
+    let count_holds = async || {
+        load_rollout(&gateway.context.store)
+            .await
+            .unwrap()
+            .groups
+            .len()
+    };
+    add_group(&gateway.admin(), "new", "").await;
+    hold(&gateway, "new").await;
+    add_group(&peer.admin(), "other", "").await;
+    hold(&peer, "other").await;
+    assert_eq!(count_holds().await, 2);
+
+    delete_group(&gateway, "new").await;
+    hold(&peer, "other").await;
+    assert_eq!(count_holds().await, 1);
+}
+
+#[tokio::test]
+async fn download_key_is_refused_only_if_the_store_lacks_its_group() {
+    let gateway = TestGateway::new().await;
+    let peer = gateway.start_peer().await;
+    let group = add_group(&gateway.admin(), "new", "").await;
+    let path = download_path(&gateway.context.token_key, group.parse().unwrap(), u64::MAX);
+    let download = async || {
+        let request = hyper::Request::get(format!("{path}/missing")).body(Body::empty());
+        peer.handle_http(request.unwrap()).await.status()
+    };
+    assert_eq!(download().await, StatusCode::NOT_FOUND);
+
+    delete_group(&gateway, "new").await;
+    assert_eq!(download().await, StatusCode::FORBIDDEN);
+}
