@@ -17,6 +17,7 @@ use crate::commands::{
 use crate::{
     cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
+    exit::Exit,
     output::{OutputFormat, TextPage, View},
     views::{DisplayTime, describe_condition},
 };
@@ -114,9 +115,12 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     let gateway_problems = groups.iter().flat_map(|group| &group.gateway_problems);
     let mut gateway_problems: BTreeSet<_> = gateway_problems.cloned().collect();
     if groups.is_empty() {
-        // Only users with global scope may list the gateways.
         let listed = with_deadline(api.gateways().list(v1::ListGatewaysRequest {})).await;
-        let gateways = listed.unwrap_or_default().gateways;
+        let gateways = match listed {
+            // Only users with global scope may list the gateways.
+            Err(error) if error.exit_code() == Exit::Refused => Vec::new(),
+            listed => listed?.gateways,
+        };
         let conditions = gateways.iter().flat_map(|gateway| &gateway.conditions);
         gateway_problems.extend(conditions.map(|it| describe_condition(it, "", "")));
     }
