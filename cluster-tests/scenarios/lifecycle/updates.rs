@@ -260,6 +260,12 @@ fn agents_that_opted_in_update_one_at_a_time_without_a_failed_session() {
     vendor.publish_script("6.0.0", "exit 1");
     set_version(&site, "6.0.0");
     wait_for_failure_at_site(&site, "refused", "not newer");
+
+    // A damaged record must not pass for an agent that has never been updated.
+    let agent = &site.agents[0];
+    fs::write(agent.data_dir().join("agent.releases/state.json"), "{").unwrap();
+    let error = agent.process.upgrade().unwrap_err();
+    assert!(error.contains("state.json"), "{error}");
 }
 
 #[test]

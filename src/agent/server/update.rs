@@ -155,7 +155,10 @@ impl UpdateProgress {
         is_successor: bool,
     ) -> (Self, Updates) {
         let dir = ReleaseDir::new(data_dir);
-        let record = dir.load();
+        let record = dir.load().unwrap_or_else(|error| {
+            warn!(%error, "failed to read the state of updates");
+            UpdateRecord::default()
+        });
         let is_own = |trial: &Trial| trial.version == release::own_version();
         let is_on_trial = is_successor && record.trial.as_ref().is_some_and(is_own);
         let attempt = watch::Sender::new(record.attempt.clone());

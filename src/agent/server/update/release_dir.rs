@@ -84,7 +84,7 @@ pub fn find_current_release(
     keys: &[ReleaseKey],
 ) -> Result<Option<PathBuf>, SignatureError> {
     let dir = ReleaseDir::new(data_dir);
-    let newer = dir.load().current.filter(|it| *it > own_version());
+    let newer = dir.load()?.current.filter(|it| *it > own_version());
     newer.map(|version| dir.verify(&version, keys)).transpose()
 }
 
@@ -114,9 +114,14 @@ impl ReleaseDir {
         drop(tokio::fs::remove_file(self.0.join(STARTS_FILE)).await);
     }
 
-    pub(super) fn load(&self) -> UpdateRecord {
-        let json = fs::read(self.0.join(STATE_FILE)).unwrap_or_default();
-        serde_json::from_slice(&json).unwrap_or_default()
+    /// Returns an empty record if no update has been saved yet.
+    pub(super) fn load(&self) -> io::Result<UpdateRecord> {
+        let path = self.0.join(STATE_FILE);
+        let record = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(UpdateRecord::default()),
+            json => json.and_then(|json| Ok(serde_json::from_slice(&json)?)),
+        };
+        record.map_err(|error| io::Error::other(format!("`{}`: {error}", path.display())))
     }
 
     pub(super) async fn save(&self, record: UpdateRecord) -> io::Result<()> {
