@@ -5,7 +5,7 @@ use std::{
     env::consts::ARCH,
     fs::{self, File},
     net::TcpListener,
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::unix::fs::{FileExt, PermissionsExt, symlink},
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -386,21 +386,42 @@ fn release_that_the_vendor_has_not_signed_as_that_version_never_runs() {
 }
 
 #[test]
-#[ignore = "needs root and minisign"]
-fn agent_without_room_for_a_release_refuses_it_and_keeps_serving() {
+#[ignore = "needs root, minisign and binutils"]
+fn disk_that_fills_at_any_step_of_an_update_leaves_a_working_agent() {
     require(&[Requirement::Namespaces]);
     let mut site = Site::builder().start();
     let vendor = Vendor::new(&site, "vendor");
-    let disk = SmallDisk::mount(&site.path("agent-1/data"), 16 << 10);
+    let disk = SmallDisk::mount(&site.path("agent-1/data"), 96 << 10);
     vendor.add_agent(&mut site, disk.launch_env(), "agent-1");
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
-    disk.fill();
-
     vendor.publish_script(NEXT, "exit 1");
+
+    // There is room when the transfer begins, but writing the binary fails.
+    let release = disk.path().join("agent.releases").join(NEXT);
+    fs::create_dir_all(&release).unwrap();
+    symlink("/dev/full", release.join("warren")).unwrap();
+    set_version(&site, NEXT);
+    wait_for_failure(&site, "refused", "No space left");
+    caller::open_echo(echo).unwrap();
+
+    disk.fill();
     site.run_json(&["updates", "set", NEXT, "--group", GROUP]);
     wait_for_failure(&site, "refused", "of free space");
     caller::open_echo(echo).unwrap();
+    disk.free_space();
+
+    // The release has been saved, but its trial cannot be.
+    let gate = publish_behind_gate(&site, &vendor);
+    start_trial(&site);
+    disk.fill();
+    fs::write(gate, "").unwrap();
+    eventually("the release rolls back", TIMEOUT, || {
+        let log = site.agents[0].process.log();
+        log.contains("rolling back").then_some(())
+    });
+    wait_for_version(&site, 0, INSTALLED);
+    eventually("the agent serves", TIMEOUT, || caller::open_echo(echo).ok());
 }
 
 #[test]

@@ -70,8 +70,7 @@ impl SmallDisk {
     /// Lowers the disk's inode limit to the number in use. To undo that, remount with a higher
     /// `nr_inodes`.
     pub fn exhaust_inodes(&self) {
-        let disk =
-            statvfs(self.filler_path().with_file_name("")).expect("the small disk is mounted");
+        let disk = statvfs(self.path()).expect("the small disk is mounted");
         self.remount(&format!("nr_inodes={}", disk.f_files - disk.f_ffree));
     }
 
@@ -107,8 +106,12 @@ impl SmallDisk {
         fs::remove_file(self.filler_path()).expect("remove filler file");
     }
 
-    /// The path of the file that fills the disk, as seen from outside the disk's namespace.
     fn filler_path(&self) -> PathBuf {
+        self.path().join("filler")
+    }
+
+    /// The disk's root directory, as seen from outside the disk's namespace.
+    pub fn path(&self) -> PathBuf {
         let mount_point = self
             .mount_point
             .strip_prefix("/")
@@ -117,7 +120,6 @@ impl SmallDisk {
             .join(self.namespaces.pid().to_string())
             .join("root")
             .join(mount_point)
-            .join("filler")
     }
 }
 
