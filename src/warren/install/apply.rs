@@ -187,9 +187,10 @@ impl Installer {
                     Some(3) => Exit::Refused,
                     _ => Exit::Failed,
                 };
-                let message = self
-                    .append_log_tail(format!("{unit} exited and will not be restarted"))
-                    .await;
+                let message = format!(
+                    "{unit} exited and will not be restarted (to change a setting, install again with --force)"
+                );
+                let message = self.append_log_tail(message).await;
                 return Err(CliError::new(exit, message).into());
             }
             if Instant::now() > deadline {
