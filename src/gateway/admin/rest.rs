@@ -11,7 +11,7 @@
 use std::{
     convert::Infallible,
     io,
-    sync::{Arc, OnceLock},
+    sync::{Arc, LazyLock, OnceLock},
 };
 
 use axum::{
@@ -25,7 +25,7 @@ use axum::{
     },
     middleware::from_fn_with_state,
     response::{IntoResponse, Response},
-    routing::{MethodFilter, any, on},
+    routing::{MethodFilter, MethodRouter, any, get, on},
 };
 use futures_util::stream;
 use http_body_util::{BodyExt, Limited};
@@ -68,17 +68,11 @@ const EXPECTED_REVISION: &str = "expected_revision";
 
 /// Builds the REST routes, which send their transcoded requests to `grpc`.
 pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
-    // The OpenAPI document needs no authentication, so render it only once.
-    let operations = operations::list_all();
-    let openapi_json = console::file_route(
-        "openapi.json",
-        openapi::build_document(&operations).to_string(),
-    );
     let mut router = Router::new()
         .route("/v1", any(unknown_path))
         .route("/v1/", any(unknown_path))
         .route("/v1/{*path}", any(unknown_path));
-    for operation in operations {
+    for operation in operations::list_all() {
         // A test checks that this conversion succeeds for every operation.
         let Ok(filter) = MethodFilter::try_from(operation.http_method.clone()) else {
             continue;
@@ -111,8 +105,17 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
     let events = events::route(state.clone(), watchable.layer(threads));
     router
         .route(events::PATH, events)
-        .route("/v1/openapi.json", openapi_json)
+        .route("/v1/openapi.json", get(serve_openapi))
         .method_not_allowed_fallback(method_not_allowed)
+}
+
+async fn serve_openapi(request: Request) -> Result<Response, Infallible> {
+    // The document needs no authentication, so render it only once.
+    static ROUTE: LazyLock<MethodRouter> = LazyLock::new(|| {
+        let document = openapi::build_document(&operations::list_all());
+        console::file_route("openapi.json", document.to_string())
+    });
+    ROUTE.clone().oneshot(request).await
 }
 
 /// The error for a path parameter that is not valid UTF-8.
