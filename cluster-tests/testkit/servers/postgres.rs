@@ -4,10 +4,11 @@
 use std::{
     env,
     fs::{self, File, Permissions},
+    io::Write,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::Mutex,
+    sync::{Mutex, OnceLock},
     time::Duration,
 };
 
@@ -67,20 +68,42 @@ impl Postgres {
             fs::create_dir(&folder).expect("set up temporary directory");
             server.chown_to_server_user(&folder);
         }
-        let mut initdb = server.command_as_server_user(&server.bin.join("initdb"));
-        initdb.args([
-            "--no-sync",
-            "--auth=trust",
-            "--encoding=UTF8",
-            "--locale=C.UTF-8",
-            "--username",
-            USER,
-        ]);
-        initdb.arg("-D").arg(server.data_dir());
-        let output = initdb.output().expect("initdb runs");
-        assert!(output.status.success(), "{output:?}");
+        server.init_data_dir();
         server.launch();
         server
+    }
+
+    /// Unpacks a copy of the process's first data directory, which is much faster than initdb.
+    fn init_data_dir(&self) {
+        static ARCHIVE: OnceLock<Vec<u8>> = OnceLock::new();
+        let archive = ARCHIVE.get_or_init(|| {
+            let mut initdb = self.command_as_server_user(&self.bin.join("initdb"));
+            initdb.args([
+                "--no-sync",
+                "--auth=trust",
+                "--encoding=UTF8",
+                "--locale=C.UTF-8",
+                "--username",
+                USER,
+            ]);
+            initdb.arg("-D").arg(self.data_dir());
+            let output = initdb.output().expect("initdb runs");
+            assert!(output.status.success(), "{output:?}");
+            let output = self.tar().args(["-c", "."]).output().expect("tar runs");
+            assert!(output.status.success(), "tar failed to pack");
+            output.stdout
+        });
+        let unpacking = self.tar().arg("-xp").stdin(Stdio::piped()).spawn();
+        let mut unpacking = unpacking.expect("tar runs");
+        let input = unpacking.stdin.as_mut().expect("a pipe");
+        input.write_all(archive).expect("tar reads its input");
+        assert!(unpacking.wait().expect("tar exits").success());
+    }
+
+    fn tar(&self) -> Command {
+        let mut tar = Command::new("tar");
+        tar.args(["-f", "-", "-C"]).arg(self.data_dir());
+        tar
     }
 
     /// Starts or restarts the server process, and waits until it accepts connections.
