@@ -140,8 +140,12 @@ async fn authorize_and_serve(
                 return error_response(problem);
             }
             request.extensions_mut().insert(Actor(user));
+            let spec = method_table::find_spec(&method);
+            if let Some(spec) = spec {
+                request.extensions_mut().insert(*spec);
+            }
             let response = respond_with_timeout(REQUEST_TIMEOUT, next.run(request));
-            match method_table::find_spec(&method).is_some_and(|spec| !spec.is_mutating) {
+            match spec.is_some_and(|spec| !spec.is_mutating) {
                 true => with_cached_reads(response).await,
                 false => response.await,
             }

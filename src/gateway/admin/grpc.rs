@@ -16,7 +16,7 @@ use warren_store::{
 use crate::{
     api::ScopedApi,
     audit::AuditRecorder,
-    auth::Actor,
+    auth::{Actor, method_table::MethodSpec},
     error::Problem,
     framing::MAX_REQUEST_BYTES,
     limits::{preauth_limits::ApiState, request_account::RequestAccount},
@@ -98,29 +98,11 @@ impl AdminServices {
         })
     }
 
-    /// Like [`Self::run_change`], for a handler that takes the user as a separate argument.
-    async fn run_audited_change<T, M, F>(
-        &self,
-        request: Request<M>,
-        action: &'static str,
-        apply: impl FnOnce(ScopedApi, Actor, M) -> F,
-        subject: impl FnOnce(&M) -> String,
-    ) -> RpcResult<T>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T, Problem>> + Send + 'static,
-    {
-        let actor = Actor::from_request(&request)?;
-        let apply = |api, params| apply(api, actor, params);
-        self.run_change(request, action, apply, subject).await
-    }
-
     /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a
     /// client that disconnects cannot leave it half done.
     async fn run_change<T, M, F>(
         &self,
         request: Request<M>,
-        action: &'static str,
         apply: impl FnOnce(ScopedApi, M) -> F,
         subject: impl FnOnce(&M) -> String,
     ) -> RpcResult<T>
@@ -130,12 +112,13 @@ impl AdminServices {
     {
         let api = self.scoped_api(&request)?;
         let user = api.user.clone();
+        let spec = *request.extensions().get().ok_or_else(internal_error)?;
         let params = request.into_inner();
         let recorder = api.audit.clone();
         let subject = subject(&params);
         let (sender, response) = oneshot::channel();
         let change = apply(api, params).map_ok(move |response| drop(sender.send(response)));
-        self.spawn_and_audit(Box::pin(change), user, recorder, action, subject)
+        self.spawn_and_audit(Box::pin(change), user, recorder, spec, subject)
             .await?;
         response
             .await
@@ -150,7 +133,7 @@ impl AdminServices {
         change: BoxFuture<'static, Result<(), Problem>>,
         user: UserRecord,
         recorder: AuditRecorder,
-        action: &'static str,
+        spec: MethodSpec,
         subject: String,
     ) -> Result<(), Status> {
         let state = self.state.clone();
@@ -169,10 +152,11 @@ impl AdminServices {
                 .as_ref()
                 .copied()
                 .map_err(|problem| problem.message.as_str());
-            let action = match action {
+            let action = spec.audit_action();
+            let action = match action.as_str() {
                 "callers.create" if RequestAccount::is_lease() => "leases.create",
                 "callers.delete" if RequestAccount::is_lease() => "leases.release",
-                _ => action,
+                action => action,
             };
             state
                 .audit_user_action(&user, recorder.take(), action, &subject, outcome)
@@ -190,7 +174,7 @@ impl AdminServices {
         match task.await {
             Ok(result) => Ok(result?),
             Err(error) => {
-                error!(%error, action, "request handler panicked");
+                error!(%error, method = spec.method, "request handler panicked");
                 Err(internal_error())
             }
         }

@@ -61,10 +61,8 @@ impl Agents for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
-        self.run_change(request, "agents.update", update_agent, |params| {
-            params.agent.clone()
-        })
-        .await
+        self.run_change(request, update_agent, |params| params.agent.clone())
+            .await
     }
 
     async fn set_admin_state(
@@ -80,8 +78,7 @@ impl Agents for AdminServices {
                 if params.force { " (forced)" } else { "" }
             )
         };
-        self.run_change(request, "agents.set-admin-state", set_admin_state, subject)
-            .await
+        self.run_change(request, set_admin_state, subject).await
     }
 
     async fn get_log(&self, request: Request<GetAgentLogRequest>) -> RpcResult<AgentLog> {
@@ -97,41 +94,34 @@ impl Agents for AdminServices {
     ) -> RpcResult<ChangeResponse> {
         let subject =
             |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
-        self.run_change(request, "agents.set-weight", set_weight, subject)
-            .await
+        self.run_change(request, set_weight, subject).await
     }
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
-        self.run_change(request, "agents.set-tier", set_tier, subject)
-            .await
+        self.run_change(request, set_tier, subject).await
     }
 
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
         let is_forwarded = forward::is_forwarded(&request);
         let apply = |api, params| run_drill(api, is_forwarded, params);
-        self.run_change(request, "agents.drill", apply, drill_subject)
-            .await
+        self.run_change(request, apply, drill_subject).await
     }
 
     async fn approve(
         &self,
         request: Request<ApproveAgentRequest>,
     ) -> RpcResult<ApproveAgentResponse> {
-        self.run_change(request, "agents.approve", approve_agent, |params| {
-            params.agent.clone()
-        })
-        .await
+        self.run_change(request, approve_agent, |params| params.agent.clone())
+            .await
     }
 
     async fn clear_clone(
         &self,
         request: Request<ClearAgentCloneRequest>,
     ) -> RpcResult<ClearAgentCloneResponse> {
-        self.run_change(request, "agents.clear-clone", clear_clone_flag, |params| {
-            params.agent.clone()
-        })
-        .await
+        self.run_change(request, clear_clone_flag, |params| params.agent.clone())
+            .await
     }
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
@@ -142,7 +132,7 @@ impl Agents for AdminServices {
                 if params.force { " (forced)" } else { "" }
             )
         };
-        self.run_change(request, "agents.revoke", revoke_requested_agent, subject)
+        self.run_change(request, revoke_requested_agent, subject)
             .await
     }
 }

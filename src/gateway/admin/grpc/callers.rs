@@ -48,24 +48,18 @@ const MAX_NETWORKS: usize = 64;
 #[tonic::async_trait]
 impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
-        self.run_change(request, "callers.create", create_caller, |params| {
-            params.name.clone()
-        })
-        .await
+        self.run_change(request, create_caller, |params| params.name.clone())
+            .await
     }
 
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
-        self.run_change(request, "callers.update", update_caller, |params| {
-            params.caller.clone()
-        })
-        .await
+        self.run_change(request, update_caller, |params| params.caller.clone())
+            .await
     }
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
-        self.run_change(request, "callers.rotate", rotate_caller, |params| {
-            params.caller.clone()
-        })
-        .await
+        self.run_change(request, rotate_caller, |params| params.caller.clone())
+            .await
     }
 
     async fn list(&self, request: Request<ListCallersRequest>) -> RpcResult<ListCallersResponse> {
@@ -106,10 +100,8 @@ impl Callers for AdminServices {
         &self,
         request: Request<DeleteCallerRequest>,
     ) -> RpcResult<DeleteCallerResponse> {
-        self.run_change(request, "callers.delete", delete_caller, |params| {
-            params.caller.clone()
-        })
-        .await
+        self.run_change(request, delete_caller, |params| params.caller.clone())
+            .await
     }
 }
 

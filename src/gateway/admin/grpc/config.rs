@@ -100,7 +100,7 @@ impl Config for AdminServices {
                 outdated_sessions,
             })
         };
-        self.run_change(request, "config.set", apply, |params| params.group.clone())
+        self.run_change(request, apply, |params| params.group.clone())
             .await
     }
 
@@ -199,8 +199,7 @@ impl Config for AdminServices {
         let subject = |params: &RollbackConfigRequest| {
             format!("{} to revision {}", params.group, params.revision)
         };
-        self.run_change(request, "config.rollback", rollback_config, subject)
-            .await
+        self.run_change(request, rollback_config, subject).await
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
@@ -223,7 +222,7 @@ impl Config for AdminServices {
         };
         let subject =
             |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
-        self.run_change(request, "config.apply", run, subject).await
+        self.run_change(request, run, subject).await
     }
 }
 

@@ -37,10 +37,8 @@ type GroupNames = BTreeMap<CustomerId, BTreeSet<String>>;
 #[tonic::async_trait]
 impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
-        self.run_change(request, "customers.create", create_customer, |params| {
-            params.name.clone()
-        })
-        .await
+        self.run_change(request, create_customer, |params| params.name.clone())
+            .await
     }
 
     async fn list(
@@ -83,20 +81,16 @@ impl Customers for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
-        self.run_change(request, "customers.update", update_customer, |params| {
-            params.customer.clone()
-        })
-        .await
+        self.run_change(request, update_customer, |params| params.customer.clone())
+            .await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteCustomerRequest>,
     ) -> RpcResult<DeleteCustomerResponse> {
-        self.run_change(request, "customers.delete", delete_customer, |params| {
-            params.customer.clone()
-        })
-        .await
+        self.run_change(request, delete_customer, |params| params.customer.clone())
+            .await
     }
 }
 

@@ -30,10 +30,8 @@ use recover::recover_group;
 #[tonic::async_trait]
 impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
-        self.run_change(request, "groups.create", create_group, |params| {
-            params.name.clone()
-        })
-        .await
+        self.run_change(request, create_group, |params| params.name.clone())
+            .await
     }
 
     async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
@@ -50,18 +48,14 @@ impl Groups for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
-        self.run_change(request, "groups.update", update_group, |params| {
-            params.group.clone()
-        })
-        .await
+        self.run_change(request, update_group, |params| params.group.clone())
+            .await
     }
 
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
         let apply = |api: ScopedApi, params| async move { delete_group(&api, params).await };
-        self.run_change(request, "groups.delete", apply, |params| {
-            params.group.clone()
-        })
-        .await
+        self.run_change(request, apply, |params| params.group.clone())
+            .await
     }
 
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
@@ -108,10 +102,8 @@ impl Groups for AdminServices {
             ));
         }
 
-        self.run_change(request, "groups.recover", recover_group, |params| {
-            params.group.clone()
-        })
-        .await
+        self.run_change(request, recover_group, |params| params.group.clone())
+            .await
     }
 
     async fn rebalance(
@@ -130,10 +122,8 @@ impl Groups for AdminServices {
                 .record_old_value(format_args!("{} sessions", response.count));
             Ok(response)
         };
-        self.run_change(request, "groups.rebalance", apply, |params| {
-            params.group.clone()
-        })
-        .await
+        self.run_change(request, apply, |params| params.group.clone())
+            .await
     }
 }
 

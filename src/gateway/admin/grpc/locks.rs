@@ -27,8 +27,7 @@ impl Locks for AdminServices {
     async fn create(&self, request: Request<CreateLockRequest>) -> RpcResult<Lock> {
         let subject =
             |params: &CreateLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_change(request, "locks.create", create_lock, subject)
-            .await
+        self.run_change(request, create_lock, subject).await
     }
 
     async fn list(&self, request: Request<ListLocksRequest>) -> RpcResult<ListLocksResponse> {
@@ -52,8 +51,7 @@ impl Locks for AdminServices {
     async fn delete(&self, request: Request<DeleteLockRequest>) -> RpcResult<DeleteLockResponse> {
         let subject =
             |params: &DeleteLockRequest| format!("{} {}", params.kind().json_name(), params.target);
-        self.run_change(request, "locks.delete", delete_locks, subject)
-            .await
+        self.run_change(request, delete_locks, subject).await
     }
 }
 

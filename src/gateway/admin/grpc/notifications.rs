@@ -28,10 +28,8 @@ impl Notifications for AdminServices {
     }
 
     async fn test(&self, request: Request<TestReceiverRequest>) -> RpcResult<TestReceiverResponse> {
-        self.run_change(request, "notifications.test", test_receiver, |params| {
-            params.receiver.clone()
-        })
-        .await
+        self.run_change(request, test_receiver, |params| params.receiver.clone())
+            .await
     }
 }
 

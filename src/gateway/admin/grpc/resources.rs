@@ -73,8 +73,7 @@ impl Resources for AdminServices {
             .trim_end()
             .to_owned()
         };
-        self.run_change(request, "resources.create", create_resource, subject)
-            .await
+        self.run_change(request, create_resource, subject).await
     }
 
     async fn list(
@@ -100,14 +99,12 @@ impl Resources for AdminServices {
 
     async fn update(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
         let subject = |params: &v1::Resource| format!("{}/{}", params.group, params.name);
-        self.run_change(request, "resources.update", update_resource, subject)
-            .await
+        self.run_change(request, update_resource, subject).await
     }
 
     async fn delete(&self, request: Request<DeleteResourceRequest>) -> RpcResult<ChangeResponse> {
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
-        self.run_change(request, "resources.delete", delete_resource, subject)
-            .await
+        self.run_change(request, delete_resource, subject).await
     }
 
     async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {

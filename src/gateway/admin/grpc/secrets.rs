@@ -30,8 +30,7 @@ use crate::{
 impl Secrets for AdminServices {
     async fn set(&self, request: Request<SetSecretRequest>) -> RpcResult<Secret> {
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_change(request, "secrets.set", set_secret, subject)
-            .await
+        self.run_change(request, set_secret, subject).await
     }
 
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
@@ -54,8 +53,7 @@ impl Secrets for AdminServices {
         request: Request<DeleteSecretRequest>,
     ) -> RpcResult<DeleteSecretResponse> {
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
-        self.run_change(request, "secrets.delete", delete_secret, subject)
-            .await
+        self.run_change(request, delete_secret, subject).await
     }
 }
 

@@ -202,10 +202,8 @@ impl Sessions for AdminServices {
                 Err(merge::session_not_found_error(&params.id, &failures))
             }
         };
-        self.run_change(request, "sessions.terminate", apply, |params| {
-            params.id.clone()
-        })
-        .await
+        self.run_change(request, apply, |params| params.id.clone())
+            .await
     }
 
     async fn batch_terminate(
@@ -223,13 +221,8 @@ impl Sessions for AdminServices {
                 .record_old_value(format_args!("{} sessions", response.count));
             Ok(response)
         };
-        self.run_change(
-            request,
-            "sessions.batch-terminate",
-            apply,
-            batch::describe_filters,
-        )
-        .await
+        self.run_change(request, apply, batch::describe_filters)
+            .await
     }
 }
 

@@ -37,10 +37,8 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400
 #[tonic::async_trait]
 impl Tokens for AdminServices {
     async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
-        self.run_change(request, "tokens.create", create_token, |params| {
-            params.group.clone()
-        })
-        .await
+        self.run_change(request, create_token, |params| params.group.clone())
+            .await
     }
 
     async fn list(&self, request: Request<ListTokensRequest>) -> RpcResult<ListTokensResponse> {
@@ -74,17 +72,13 @@ impl Tokens for AdminServices {
         &self,
         request: Request<RotateTokensRequest>,
     ) -> RpcResult<RotateTokensResponse> {
-        self.run_change(request, "tokens.rotate", rotate_tokens, |params| {
-            params.group.clone()
-        })
-        .await
+        self.run_change(request, rotate_tokens, |params| params.group.clone())
+            .await
     }
 
     async fn revoke(&self, request: Request<RevokeTokenRequest>) -> RpcResult<RevokeTokenResponse> {
-        self.run_change(request, "tokens.revoke", revoke_token, |params| {
-            params.id.clone()
-        })
-        .await
+        self.run_change(request, revoke_token, |params| params.id.clone())
+            .await
     }
 }
 

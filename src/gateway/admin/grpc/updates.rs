@@ -19,7 +19,7 @@ use warren_core::{
 use warren_store::Scope;
 
 use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, auth::Actor, error::Problem, validate};
+use crate::{api::ScopedApi, error::Problem, validate};
 
 const MAX_GROUPS: usize = 1_000;
 
@@ -40,14 +40,12 @@ impl Updates for AdminServices {
         request: Request<SetAgentVersionRequest>,
     ) -> RpcResult<UpdateStatus> {
         let subject = |params: &SetAgentVersionRequest| params.version.clone();
-        self.run_audited_change(request, "updates.set", set_version, subject)
-            .await
+        self.run_change(request, set_version, subject).await
     }
 }
 
 async fn set_version(
     api: ScopedApi,
-    _: Actor,
     request: SetAgentVersionRequest,
 ) -> Result<UpdateStatus, Problem> {
     let store = api.store.checked_for_scope(&Scope::All)?;

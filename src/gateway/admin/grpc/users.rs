@@ -44,8 +44,7 @@ impl Users for AdminServices {
             let scope = scope.map(|scope| format!("{scope}/")).unwrap_or_default();
             format!("{scope}{} {}", params.name, params.role().json_name())
         };
-        self.run_change(request, "users.create", create_user, subject)
-            .await
+        self.run_change(request, create_user, subject).await
     }
 
     async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
@@ -76,17 +75,13 @@ impl Users for AdminServices {
     }
 
     async fn renew(&self, request: Request<RenewUserRequest>) -> RpcResult<RenewUserResponse> {
-        self.run_change(request, "users.renew", renew_user, |params| {
-            params.user.clone()
-        })
-        .await
+        self.run_change(request, renew_user, |params| params.user.clone())
+            .await
     }
 
     async fn delete(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
-        self.run_change(request, "users.delete", delete_user, |params| {
-            params.user.clone()
-        })
-        .await
+        self.run_change(request, delete_user, |params| params.user.clone())
+            .await
     }
 
     async fn whoami(&self, request: Request<WhoamiRequest>) -> RpcResult<WhoamiResponse> {
@@ -130,8 +125,7 @@ impl Users for AdminServices {
                 .await?;
             Ok(SignOutResponse {})
         };
-        self.run_change(request, "users.sign-out", apply, |_| String::new())
-            .await
+        self.run_change(request, apply, |_| String::new()).await
     }
 }
 

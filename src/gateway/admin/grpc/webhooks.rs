@@ -43,10 +43,8 @@ const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 #[tonic::async_trait]
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
-        self.run_change(request, "webhooks.create", create_webhook, |params| {
-            origin(&params.url)
-        })
-        .await
+        self.run_change(request, create_webhook, |params| origin(&params.url))
+            .await
     }
 
     async fn list(&self, request: Request<ListWebhooksRequest>) -> RpcResult<ListWebhooksResponse> {
@@ -70,34 +68,26 @@ impl Webhooks for AdminServices {
     }
 
     async fn update(&self, request: Request<UpdateWebhookRequest>) -> RpcResult<Webhook> {
-        self.run_change(request, "webhooks.update", update_webhook, |params| {
-            params.webhook.clone()
-        })
-        .await
+        self.run_change(request, update_webhook, |params| params.webhook.clone())
+            .await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteWebhookRequest>,
     ) -> RpcResult<DeleteWebhookResponse> {
-        self.run_change(request, "webhooks.delete", delete_webhook, |params| {
-            params.webhook.clone()
-        })
-        .await
+        self.run_change(request, delete_webhook, |params| params.webhook.clone())
+            .await
     }
 
     async fn rotate(&self, request: Request<RotateWebhookRequest>) -> RpcResult<WebhookSecret> {
-        self.run_change(request, "webhooks.rotate", rotate_webhook, |params| {
-            params.webhook.clone()
-        })
-        .await
+        self.run_change(request, rotate_webhook, |params| params.webhook.clone())
+            .await
     }
 
     async fn test(&self, request: Request<TestWebhookRequest>) -> RpcResult<TestWebhookResponse> {
-        self.run_change(request, "webhooks.test", test_webhook, |params| {
-            params.webhook.clone()
-        })
-        .await
+        self.run_change(request, test_webhook, |params| params.webhook.clone())
+            .await
     }
 
     async fn list_deliveries(
@@ -132,8 +122,7 @@ impl Webhooks for AdminServices {
     async fn retry_delivery(&self, request: Request<RetryDeliveryRequest>) -> RpcResult<Delivery> {
         let subject =
             |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
-        self.run_change(request, "webhooks.retry-delivery", retry_delivery, subject)
-            .await
+        self.run_change(request, retry_delivery, subject).await
     }
 }
 

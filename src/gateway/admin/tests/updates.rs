@@ -4,7 +4,7 @@ use axum::{body::Body, http::StatusCode};
 use warren_api::v1::{DeleteGroupRequest, SetAgentVersionRequest};
 use warren_control::runtime::load_rollout;
 
-use super::{add_group, gateway::TestGateway};
+use super::{add_group, gateway::TestGateway, newest_audit_entries};
 use crate::enroll::downloads::download_path;
 
 async fn hold(gateway: &TestGateway, group: &str) {
@@ -48,6 +48,12 @@ async fn hold_is_dropped_only_if_the_store_lacks_its_group() {
     delete_group(&gateway, "new").await;
     hold(&peer, "other").await;
     assert_eq!(count_holds().await, 1);
+
+    let audit = peer.admin().audit().list(newest_audit_entries(1)).await;
+    assert_eq!(
+        audit.unwrap().get_ref().entries[0].action,
+        "updates.set-version"
+    );
 }
 
 #[tokio::test]
