@@ -572,7 +572,10 @@ impl RegistrationToken {
 }
 
 // An inline token is a secret, so it is not dumped.
-text_value!(RegistrationToken => |token| token.file().map(|path| format!("@{}", path.display())));
+text_value!(
+    RegistrationToken => |token| token.file().map(|path| format!("@{}", path.display())),
+    path: |text| text.strip_prefix('@')
+);
 
 impl From<String> for RegistrationToken {
     fn from(text: String) -> Self {

@@ -427,6 +427,10 @@ impl ConfigValue for OperatorKeySource {
             Self::Inline(_) => Value::Null,
         }
     }
+
+    fn shape() -> config_schema::Shape {
+        PathBuf::shape()
+    }
 }
 
 impl fmt::Debug for OperatorKeySource {

@@ -46,7 +46,10 @@ impl FromStr for StoreLocation {
 }
 
 // The `Display` form omits the password.
-warren_core::text_value!(StoreLocation);
+warren_core::text_value!(
+    StoreLocation => |store| store.to_string(),
+    path: |text| text.strip_prefix("sqlite:")
+);
 
 impl fmt::Display for StoreLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

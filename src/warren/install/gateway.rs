@@ -9,6 +9,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use warren_core::settings::config_schema::{ConfigSection, Shape};
 use warren_gateway::{
     GatewayConfig,
     config::{GatewayOverrides, StoreLocation},
@@ -28,7 +29,6 @@ use super::{
 use crate::{
     cli::value_parsers::parse_timeout,
     exit::CliError,
-    files::absolute,
     output::{self, OutputFormat, print_stderr},
     serve::{GatewaySettings, gateway_overrides},
 };
@@ -254,7 +254,7 @@ pub(super) fn merge_settings(
     flags.add(json!({"otlp.headers": overrides.otlp_headers.flags}));
     let mut incoming = settings::parse_incoming(file)?;
     flags.apply_to(&mut incoming);
-    make_paths_absolute(&mut incoming);
+    settings::make_paths_absolute(&mut incoming, &Shape::Section(GatewayConfig::keys()));
     let secret_copies = copy_hidden_secrets(paths, &mut incoming)?;
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
@@ -295,24 +295,6 @@ fn copy_hidden_secrets(
         }
     }
     Ok(copies)
-}
-
-/// Makes paths absolute, because the service has a different working directory.
-fn make_paths_absolute(settings: &mut Value) {
-    let paths = [
-        "/data_dir",
-        "/caller_cert",
-        "/caller_key",
-        "/store_password_file",
-        "/operator_key_file",
-        "/acme/ca",
-    ];
-    settings::make_paths_absolute(settings, &paths);
-    if let Some(Value::String(store)) = settings.pointer_mut("/store")
-        && let Some(path) = store.strip_prefix("sqlite:")
-    {
-        *store = format!("sqlite:{}", absolute(path).display());
-    }
 }
 
 /// Adds the settings in `incoming`. A section that both have is merged key by key.
@@ -366,12 +348,16 @@ mod tests {
     #[test]
     fn relative_paths_are_made_absolute() {
         let flags = GatewayOverrides::default()
-            .with(json!({"store": "sqlite:own.db", "caller_cert": "key"}));
+            .with(json!({"store": "sqlite:own.db", "caller_cert": "key"}))
+            .with(json!({"audit_log": "audit", "access_log": "access", "apply.file": "setup"}));
         let text = merged_settings(flags, None).text;
         let cwd = std::env::current_dir().unwrap();
         for part in [
             format!("sqlite:{}/own.db", cwd.display()),
             format!("{}/key", cwd.display()),
+            format!("{}/audit", cwd.display()),
+            format!("{}/access", cwd.display()),
+            format!("{}/setup", cwd.display()),
         ] {
             assert!(text.contains(&part), "{part} in {text}");
         }

@@ -7,10 +7,10 @@ use std::{
 
 use anyhow::Context;
 use serde_json::{Map, Value, json};
-use warren_agent::{AgentConfig, ConfigOverrides};
+use warren_agent::{AgentConfig, ConfigOverrides, ReloadableConfig};
 use warren_core::settings::{
     config_reader::{ConfigError, parse_yaml},
-    config_schema::KeyOverrides,
+    config_schema::{ConfigSection, KeyOverrides, Shape},
 };
 use warren_net::text_file;
 use zeroize::Zeroizing;
@@ -89,10 +89,8 @@ pub(super) fn merge_settings(
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let file = args.config.as_deref().map(read_config).transpose()?;
     let mut incoming = parse_incoming(file.as_ref())?;
-    make_paths_absolute(
-        &mut incoming,
-        &["/extra_ca", "/site_key", "/proxy/password_file"],
-    );
+    make_paths_absolute(&mut incoming, &Shape::Section(AgentConfig::keys()));
+    make_paths_absolute(&mut incoming, &Shape::Section(ReloadableConfig::keys()));
     let flags = installed_flags(args);
     let mut incoming = apply_flags(incoming, &flags, &old);
     let ca = load_ca(paths, args, &old, &mut incoming)?;
@@ -220,33 +218,33 @@ fn apply_flags(
     incoming.as_object().cloned().unwrap_or_default()
 }
 
-/// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.
-fn absolute_header_path(text: &str) -> String {
-    let file = text
-        .split_once('=')
-        .and_then(|(name, value)| Some((name, value.trim().strip_prefix('@')?)));
-    let rewrite = |(name, path)| format!("{name}=@{}", absolute(path).display());
-    file.map_or_else(|| text.to_owned(), rewrite)
-}
-
-/// Makes the paths at the JSON pointers `keys` and in the `otlp` section absolute, because the
-/// service has a different working directory.
-pub(super) fn make_paths_absolute(settings: &mut Value, keys: &[&str]) {
-    for key in keys.iter().chain(&["/otlp/ca"]) {
-        rewrite_strings(settings.pointer_mut(key), |path| {
-            absolute(path).display().to_string()
-        });
-    }
-    rewrite_strings(settings.pointer_mut("/otlp/headers"), absolute_header_path);
-}
-
-/// Rewrites a string, or each string in a list.
-fn rewrite_strings(value: Option<&mut Value>, rewrite: fn(&str) -> String) {
-    match value {
-        Some(Value::String(text)) => *text = rewrite(text),
-        Some(Value::Array(items)) => {
+/// Makes every path in `settings` absolute, because the service has a different working directory.
+pub(super) fn make_paths_absolute(settings: &mut Value, shape: &Shape) {
+    match (shape, settings) {
+        (Shape::Path(find_path), Value::String(text)) => {
+            if let Some(path) = find_path(text)
+                && let Some(prefix) = text.trim_end().strip_suffix(path)
+            {
+                *text = format!("{prefix}{}", absolute(path).display());
+            }
+        }
+        (Shape::List(shape), Value::Array(items)) => {
             for item in items {
-                rewrite_strings(Some(item), rewrite);
+                make_paths_absolute(item, shape);
+            }
+        }
+        (Shape::List(shape), item) => make_paths_absolute(item, shape),
+        (Shape::Map(shape), Value::Object(entries)) => {
+            for value in entries.values_mut() {
+                make_paths_absolute(value, shape);
+            }
+        }
+        (Shape::Section(keys), section) => {
+            for key in keys {
+                let pointer = format!("/{}", key.name.replace('.', "/"));
+                if let Some(value) = section.pointer_mut(&pointer) {
+                    make_paths_absolute(value, &(key.shape)());
+                }
             }
         }
         _ => {}

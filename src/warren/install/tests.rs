@@ -761,6 +761,18 @@ fn purge_keeps_shared_and_foreign_files() {
 }
 
 #[test]
+fn secret_files_become_absolute_and_other_sources_stay() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let text = "secrets:\n  a: {source: 'file:a.txt', for: ['db:1']}\n  b: {source: 'env:B', for: ['db:1']}\n";
+    std::fs::write(&config, text).unwrap();
+    let line = format!("{FLAGS} --token eyJ --config {}", config.path().display());
+    let host = simulate(&plan(&line, &fresh_host()).unwrap(), fresh_host());
+    let text = host.file_text(&paths().config()).unwrap();
+    let file = format!("file:{}/a.txt", std::env::current_dir().unwrap().display());
+    assert!(text.contains(&file) && text.contains("env:B"), "{text}");
+}
+
+#[test]
 fn config_paths_become_absolute_and_headers_are_redacted() {
     let dir = tempfile::tempdir().unwrap();
     let cwd = std::env::current_dir().unwrap();

@@ -355,12 +355,12 @@ fn section_schema(prefix: &str, keys: &[Key], refused: &[&str]) -> Value {
 
 fn value_schema(path: &str, shape: Shape, refused: &[&str]) -> Value {
     match shape {
-        Shape::Text => json!({"type": "string"}),
+        Shape::Text | Shape::Path(_) => json!({"type": "string"}),
         Shape::Boolean => json!({"type": "boolean"}),
         Shape::Integer => json!({"type": "integer"}),
         Shape::Duration => json!({"type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$"}),
         Shape::List(item) => {
-            let types = if matches!(*item, Shape::Text) {
+            let types = if matches!(*item, Shape::Text | Shape::Path(_)) {
                 json!(["array", "string"])
             } else {
                 json!("array")

@@ -43,7 +43,11 @@ config_section! {
     validate: Self::validate
 }
 
-text_value!(SecretSource, VaultUrl, VaultAuthMethod);
+text_value!(VaultUrl, VaultAuthMethod);
+text_value!(
+    SecretSource => |source| source.to_string(),
+    path: |text| text.strip_prefix("file:")
+);
 
 impl VaultConfig {
     fn validate(&mut self, section: &SectionReader<'_>) {

@@ -56,6 +56,8 @@ pub trait ConfigValue: Sized {
 #[derive(Debug)]
 pub enum Shape {
     Text,
+    /// Text that may end with a file path. The function returns that path.
+    Path(fn(&str) -> Option<&str>),
     Boolean,
     Integer,
     Duration,
@@ -343,13 +345,13 @@ macro_rules! config_section {
 /// Implements [`ConfigValue`] for types that are read with `FromStr` and written with `Display`.
 ///
 /// `text_value!(TYPE => |value| EXPRESSION)` writes something else. A type that may hold a secret
-/// must use it to return `None`.
+/// must use it to return `None`. A final `path: FUNCTION` gives the type the shape [`Shape::Path`].
 #[macro_export]
 macro_rules! text_value {
     ($($type:ty),+) => {
         $($crate::text_value!($type => |value| value.to_string());)+
     };
-    ($type:ty => |$value:ident| $dump:expr) => {
+    ($type:ty => |$value:ident| $dump:expr $(, path: $path:expr)?) => {
         impl $crate::settings::config_schema::ConfigValue for $type {
             fn read(reader: $crate::settings::config_reader::ValueReader<'_>) -> Option<Self> {
                 reader.parse()
@@ -359,6 +361,10 @@ macro_rules! text_value {
                 let $value = self;
                 $dump.into()
             }
+
+            $(fn shape() -> $crate::settings::config_schema::Shape {
+                $crate::settings::config_schema::Shape::Path($path)
+            })?
         }
     };
 }

@@ -31,7 +31,10 @@ config_section! {
 
 text_value!(CollectorUrl);
 text_value!(SampleRatio => |ratio| ratio.ratio());
-text_value!(OtlpHeader => |header| header.file().map(|path| format!("{}=@{}", header.name(), path.display())));
+text_value!(
+    OtlpHeader => |header| header.file().map(|path| format!("{}=@{}", header.name(), path.display())),
+    path: |text| text.split_once('=')?.1.trim().strip_prefix('@')
+);
 
 /// Unparsed headers from flags and the environment. Each source has its own syntax, and replaces
 /// all of the file's.

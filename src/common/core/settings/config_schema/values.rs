@@ -43,7 +43,7 @@ text_value!(
     Target
 );
 text_value!(MinTls, SecretUse, ServerPin, TokenUrl, VirtualHost);
-text_value!(PathBuf => |path| path.display().to_string());
+text_value!(PathBuf => |path| path.display().to_string(), path: |text| Some(text));
 text_value!(IpNetwork => |network| json!(network));
 text_value!(ThreadCount => |threads| threads.count());
 text_value!(ByteSize => |size| format_size(size.0));
