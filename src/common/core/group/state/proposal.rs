@@ -165,13 +165,9 @@ impl FromStr for RequestId {
     type Err = RequestIdError;
 
     fn from_str(text: &str) -> Result<Self, RequestIdError> {
-        let invalid = || RequestIdError(text.to_owned());
-        if text.len() != 32 {
-            return Err(invalid());
-        }
-        u128::from_str_radix(text, 16)
-            .map(Self)
-            .map_err(|_| invalid())
+        hex::FromHex::from_hex(text)
+            .map(|bytes| Self(u128::from_be_bytes(bytes)))
+            .map_err(|_| RequestIdError(text.to_owned()))
     }
 }
 
