@@ -288,7 +288,7 @@ impl Application {
         &self,
         secrets: &ResourceSecrets,
     ) -> Result<Option<CertVerification>, SecretNotAllowed> {
-        // No request is sent before `authorize` has verified the server against these anchors.
+        // No request is sent before the server has been verified against these anchors.
         let credential = self
             .http
             .credentials
