@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    env::consts::ARCH,
     fs,
     io::ErrorKind,
     net::{Ipv4Addr, SocketAddr},
@@ -355,7 +356,24 @@ impl Site {
         let mut args = vec!["tokens", "create", "--group", group];
         args.extend((!group.contains('/')).then_some("--org-only"));
         args.extend(extra_args);
-        string_field(&self.run_json(&args), "token")
+        self.with_empty_release(|| string_field(&self.run_json(&args), "token"))
+    }
+
+    /// Runs `action` while an empty release replaces the gateway's own binary in install commands.
+    /// Otherwise, nearly every scenario would hash a debug binary of over 200 MB.
+    fn with_empty_release<T>(&self, action: impl FnOnce() -> T) -> T {
+        let dir = self.path("gateway/data/releases");
+        let name = format!("warren-{}-linux-{ARCH}", env!("CARGO_PKG_VERSION"));
+        let files = [dir.join(format!("{name}.minisig")), dir.join(name)];
+        // A failure only makes the test slower.
+        let is_new = fs::create_dir(&dir).is_ok();
+        files.iter().for_each(|file| drop(fs::write(file, "")));
+        let result = action();
+        files.iter().for_each(|file| drop(fs::remove_file(file)));
+        if is_new {
+            let _ = fs::remove_dir(&dir);
+        }
+        result
     }
 
     /// Creates a caller that may use the resources in `allow`, and returns its token.

@@ -236,6 +236,7 @@ fn each_agent_creates_one_dynamic_user_and_renews_its_lease() {
         let user = fixture.query("SELECT session_user").unwrap();
         assert!(user.starts_with("v-approle-app-"), "{user}");
         logins += 1;
+        warren_testkit::wait::sleep(Duration::from_millis(100));
     }
     assert_eq!(
         created_users(&fixture),
