@@ -101,9 +101,9 @@ pub(crate) async fn join(
     }
 }
 
-/// Sends join requests whenever this member hears no leader, or the group has the wrong address or
-/// log ID for it, until the member stops. The local log cannot tell: a clone may have changed the
-/// address in entries that this member never received.
+/// Sends join requests whenever this member hears no leader, or the group has the wrong address,
+/// name, log ID or version for it, until the member stops. The local log cannot tell: a clone or an
+/// earlier process may have changed them in entries that this member has not received or applied.
 pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
     // A member that has just discarded its log has no leader to wait for.
     let mut due = Instant::now()
@@ -115,10 +115,13 @@ pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
     loop {
         let fallback = member.context.fallback.lock().clone();
         let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
+        let state = member.state();
+        let record = state.members.get(&member.me());
+        let has_own_version = record.is_none_or(|record| record.version == member.options.version);
         let has_joined = member.log.has_entries() || fallback.is_some();
         if !has_joined
-            || is_listed && member.has_live_leader()
-            || member.state().departed.contains(&member.me())
+            || is_listed && has_own_version && member.has_live_leader()
+            || state.departed.contains(&member.me())
         {
             due = Instant::now() + ANNOUNCE_INTERVAL;
         } else if Instant::now() >= due {

@@ -49,6 +49,8 @@ pub(super) fn agent(number: u64) -> AgentId {
 
 /// Numbered members on a network that can be partitioned.
 pub(super) struct TestCluster {
+    /// The Warren version of the members that start from now on.
+    pub(super) version: &'static str,
     /// Unique per cluster, so that members of two tests reject each other if a port is reused.
     pub(super) id: GroupId,
     pub(super) running: BTreeMap<u64, RunningMember>,
@@ -92,6 +94,7 @@ impl PeerDialer for PlaintextDialer {
 impl TestCluster {
     pub(super) fn new() -> Self {
         Self {
+            version: "1.0",
             id: GroupId::from_random(rand::random()),
             running: BTreeMap::new(),
             tuning: Tuning::default(),
@@ -195,7 +198,7 @@ impl TestCluster {
             me: agent(number),
             name: format!("member-{number}"),
             peer_address: address.to_string(),
-            version: "1.0".into(),
+            version: self.version.into(),
             data_dir: self.dir(number),
             profile: RaftProfile::Lan,
             may_roll_back: self.may_roll_back.clone(),

@@ -209,6 +209,23 @@ async fn moved_member_announces_new_address() {
     cluster.shutdown().await;
 }
 
+/// An agent that starts may find its record current, and only then apply what an earlier process
+/// reported. It does not call `join` for that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_corrects_its_recorded_version() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let follower = cluster.follower().await;
+    let address = cluster.stop(follower).await;
+    cluster.version = "0.9";
+    cluster.start_at(follower, address).await;
+    cluster
+        .wait_for_view(follower, "aware of the version", |view| {
+            view.state.members[&agent(follower)].version == "0.9"
+        })
+        .await;
+    cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_reforms_after_all_addresses_change() {
     let mut cluster = TestCluster::with_voters(3).await;
