@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tracing::{info, warn};
-use warren_api::v1::ApplyRequest;
+use warren_api::{enum_names::ApiEnum, v1::ApplyRequest};
 use warren_core::{limits::backoff::Backoff, status::ConditionKind};
 use warren_net::text_file;
 use warren_proxy::metrics::set_setup_file_applied;
@@ -143,8 +143,8 @@ async fn apply_request(
     let response = Box::pin(apply::run(state, &Actor::gateway().0, &file, request)).await?;
     for change in &response.changes {
         info!(
-            action = change.action,
-            kind = change.kind,
+            action = change.action().json_name(),
+            kind = change.kind().json_name(),
             name = change.name,
             pending = change.pending,
             "declared change applied"
