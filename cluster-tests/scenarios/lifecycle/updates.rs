@@ -416,11 +416,14 @@ fn disk_that_fills_at_any_step_of_an_update_leaves_a_working_agent() {
     start_trial(&site);
     disk.fill();
     fs::write(gate, "").unwrap();
-    eventually("the release rolls back", TIMEOUT, || {
+    // The agent frees a block now and then. If the trial gets it first, the release stays.
+    let (version, _) = eventually("the trial ends", TIMEOUT, || {
+        disk.fill();
         let log = site.agents[0].process.log();
-        log.contains("rolling back").then_some(())
+        let kept = log.contains("update installed").then_some(NEXT);
+        log.contains("rolling back").then_some(INSTALLED).or(kept)
     });
-    wait_for_version(&site, 0, INSTALLED);
+    wait_for_version(&site, 0, version);
     eventually("the agent serves", TIMEOUT, || caller::open_echo(echo).ok());
 }
 
