@@ -428,6 +428,29 @@ fn disk_that_fills_at_any_step_of_an_update_leaves_a_working_agent() {
 }
 
 #[test]
+#[ignore = "needs root, minisign and binutils"]
+fn release_whose_trial_cannot_be_saved_is_rolled_back() {
+    require(&[Requirement::Namespaces]);
+    let mut site = Site::builder().start();
+    let vendor = Vendor::new(&site, "vendor");
+    // The releases have a disk to themselves, so that nothing else frees a block on it.
+    let disk = SmallDisk::mount(&site.path("agent-1/data/agent.releases"), 96 << 10);
+    vendor.add_agent(&mut site, disk.launch_env(), "agent-1");
+    site.wait_for_members(1);
+    let gate = publish_behind_gate(&site, &vendor);
+    start_trial(&site);
+
+    disk.fill();
+    fs::write(gate, "").unwrap();
+
+    eventually("the release rolls back", TIMEOUT, || {
+        let log = site.agents[0].process.log();
+        log.contains("rolling back").then_some(())
+    });
+    wait_for_version(&site, 0, INSTALLED);
+}
+
+#[test]
 #[ignore = "needs binutils"]
 fn agent_outside_the_support_window_is_flagged_but_still_serves() {
     let mut site = Site::builder().start();
