@@ -773,6 +773,15 @@ fn secret_files_become_absolute_and_other_sources_stay() {
 }
 
 #[test]
+fn relative_folder_is_rejected() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "folders:\n  docs: {path: docs}\n").unwrap();
+    let line = format!("{FLAGS} --token eyJ --config {}", config.path().display());
+    let (_, message) = plan(&line, &fresh_host()).unwrap_err();
+    assert!(message.contains("expected an absolute path"), "{message}");
+}
+
+#[test]
 fn config_paths_become_absolute_and_headers_are_redacted() {
     let dir = tempfile::tempdir().unwrap();
     let cwd = std::env::current_dir().unwrap();

@@ -1,9 +1,6 @@
 //! The `folders` section of the config file.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::Path};
 
 use warren_core::{config_section, id::Name, settings::config_schema::ByteSize};
 use warren_files::{FolderConfig, WriteLimits};
@@ -13,7 +10,8 @@ config_section! {
     pub(crate) struct FolderSection {
         /// Directory to share as a [folder](../guides/folders.md).
         #[key(required = "an absolute path, such as /srv/invoices", check = check_absolute)]
-        path: PathBuf,
+        // The installer would resolve a `PathBuf`, and share a directory that nobody named.
+        path: String,
         /// Allow callers to write to the folder.
         #[key(default = false)]
         writable: bool,
@@ -62,7 +60,7 @@ pub(super) fn build_folders(
         folders.insert(
             name,
             FolderConfig {
-                path,
+                path: path.into(),
                 writable,
                 limits,
                 protected: Vec::new(),
