@@ -195,12 +195,10 @@ impl PeerRelay {
         if self.registry.get_or_create_group(group).is_member(agent) {
             return Ok(true);
         }
-        let record = self
-            .store
-            .agents()
-            .get(agent)
-            .await
-            .map_err(|_| RelayRejection::Store)?;
+        let record = self.store.agents().get(agent).await.map_err(|error| {
+            sampled!(warn, %agent, %error, "failed to look up the agent of a relay request");
+            RelayRejection::Store
+        })?;
         Ok(record
             .filter(|record| record.group == group)
             .as_ref()

@@ -105,11 +105,14 @@ async fn download(
         Some(group) => find_tenant(&context, group).await,
         None => Ok(None),
     };
-    let unavailable = (
-        StatusCode::SERVICE_UNAVAILABLE,
-        "the store is unavailable\n",
-    );
-    let Some(tenant) = tenant.map_err(|_| unavailable)? else {
+    let tenant = tenant.map_err(|error| {
+        sampled!(warn, %error, "failed to look up the group of a download");
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the store is unavailable\n",
+        )
+    })?;
+    let Some(tenant) = tenant else {
         count_rejected_request("invalid_token");
         let message = "the install command has expired; create a new registration token\n";
         return Err((StatusCode::FORBIDDEN, message));
