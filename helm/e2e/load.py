@@ -97,12 +97,14 @@ class Caller:
             self._spawn(self._open_session)
 
     def _open_session(self):
-        opened = time.monotonic() - self.started
+        opened, step = time.monotonic() - self.started, "connect"
         try:
-            query(self.address)
+            with socket.create_connection(self.address, TIMEOUT_SECONDS) as connection:
+                step = f"round trip from port {connection.getsockname()[1]}"
+                round_trip(connection)
             self.successes.append(time.monotonic())
         except OSError as error:
-            self.failures.append(f"{type(error).__name__} at {opened:.0f} s")
+            self.failures.append(f"{type(error).__name__} in {step} at {opened:.0f} s")
 
     def _hold_connection(self):
         while not self.stopped.wait(0.2):
