@@ -28,7 +28,10 @@ use warren_testkit::{
     wait::{epoch, sleep},
 };
 
-use crate::oracle::{self, InvariantResult, evidence::Evidence, gateway_log};
+use crate::{
+    cluster::Fault,
+    oracle::{self, InvariantResult, evidence::Evidence, gateway_log},
+};
 
 mod admin_worker;
 mod backups;
@@ -175,6 +178,12 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
                 .history
                 .allow_other_change_from(at.saturating_sub(ADMIN_TIMEOUT))
         });
+    }
+    for entry in &cluster.ledger.entries {
+        if entry.fault == Fault::RestoreGateway {
+            let restore = entry.from..entry.end_time();
+            evidence.history.allow_restored_store(restore);
+        }
     }
     let gateway = std::mem::take(&mut *lock(&gateway));
     evidence.records = gateway.records.into_values().collect();

@@ -11,6 +11,7 @@
 //! ever visible, and no read is stale.
 
 use std::{
+    ops::Range,
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -32,7 +33,8 @@ pub type Revision = u64;
 /// Identifies a config document. Every write uses a new ID.
 pub type DocumentId = u64;
 
-/// Client number of the final reads of the group's revision history.
+/// Client number of the reads that may return an earlier revision, such as the final reads of the
+/// group's revision history.
 const FINAL_READER: usize = usize::MAX;
 
 /// A completed call and its outcome.
@@ -106,6 +108,26 @@ impl RecordedHistory {
             invoked: from,
             returned: from,
         });
+    }
+
+    /// Allows answers from a backup of the gateway's store, which was put back during `restore`.
+    /// The gateway learns of later revisions from the agents, at the latest before it acknowledges
+    /// a write.
+    pub fn allow_restored_store(&mut self, restore: Range<Duration>) {
+        let later_writes = self.calls.iter().filter(|call| {
+            call.invoked >= restore.end && matches!(call.outcome, CallOutcome::Written { .. })
+        });
+        let caught_up = later_writes.map(|call| call.returned).min();
+        let affected = self.calls.iter_mut().filter(|call| {
+            call.returned >= restore.start && caught_up.is_none_or(|at| call.invoked <= at)
+        });
+        for call in affected {
+            match call.outcome {
+                CallOutcome::Read { .. } => call.client = FINAL_READER,
+                CallOutcome::Stale { .. } => call.outcome = CallOutcome::Rejected,
+                _ => {}
+            }
+        }
     }
 
     /// Checks that the history is linearizable.

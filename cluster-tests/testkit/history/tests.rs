@@ -122,6 +122,23 @@ fn stale_and_future_reads_are_detected() {
 }
 
 #[test]
+fn restored_store_may_be_read_only_until_the_next_write() {
+    let is_consistent = |read_at| {
+        let mut history = RecordedHistory {
+            initial: (0, 0),
+            calls: vec![
+                entry(0, 1, write(None, 1), written(1)),
+                entry(8, 9, write(None, 2), written(2)),
+                entry(read_at, read_at + 1, Op::Read, seen(0, 0)),
+            ],
+        };
+        history.allow_restored_store(Duration::from_millis(4)..Duration::from_millis(5));
+        history.check().is_ok()
+    };
+    assert_eq!([2, 6, 10].map(is_consistent), [false, true, false]);
+}
+
+#[test]
 fn decision_based_on_stale_revision_is_detected() {
     // Rejected because of a revision that an acknowledged write had already replaced.
     assert_inconsistent(&[
