@@ -41,23 +41,42 @@ const CALLERS: CallerProfile = CallerProfile {
     request_interval: Duration::from_millis(100),
     seed: 0,
 };
-/// Titles of the queries that return no data in this test, each with the reason.
-const EXPECTED_EMPTY: [(&str, &str); 4] = [
+/// Queries that return no data in this test, by title or by metric, each with the reason.
+const EXPECTED_EMPTY: [(&str, &str); 13] = [
     ("customer", "the test group has no customer"),
     ("Setup file", "the test gateway has no setup file"),
+    ("Queued command calls", "no command is called"),
+    ("Command calls over the limit", "no command is called"),
+    ("Config restore", "no backup is restored"),
+    ("Config sync failure", "the store does not fail"),
+    ("Dedicated port events", "no port is leased"),
+    ("Epoch grants", "the group needs no recovery"),
+    ("warren_agent_secret_refusals", "no secret is used"),
+    ("warren_gateway_ejections", "no agent is an outlier"),
+    ("warren_gateway_forwarded_tunnels", "no tunnel moves"),
     (
-        "Queued command calls",
-        "no command reaches its concurrency limit",
+        "warren_group_bandwidth_report_failures",
+        "faults come later",
     ),
-    (
-        "Command calls over the limit",
-        "no command reaches its concurrency limit",
-    ),
+    ("warren_tunnel_bulk_connection", "no transfer is large"),
 ];
 /// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
 const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
 /// The alert that needs an agent of another version. Set `WARREN_OLD_BIN` to test it.
 const VERSION_SKEW_ALERT: &str = "WarrenVersionSkew";
+/// Alerts that no scenario causes. `grafana/alerts/tests` tests them with synthetic series.
+const NOT_TRIGGERED: [&str; 10] = [
+    "WarrenAccessLogEntriesDropped",
+    "WarrenAgentIdentityCloned",
+    "WarrenAgentNotJoined",
+    "WarrenAuditEntriesDropped",
+    "WarrenGatewayDegraded",
+    "WarrenGroupDegraded",
+    "WarrenNotificationsFailing",
+    "WarrenProcessNotReady",
+    "WarrenResourceDegraded",
+    "WarrenResourcePortUnavailable",
+];
 
 pub(crate) fn run_test() {
     assert!(
@@ -72,6 +91,7 @@ fn run_in_namespace() {
     run.assert_no_alerts();
     run.drain_agent();
     run.create_resources();
+    run.compress_and_limit_traffic();
     run.cut_tunnels();
     run.fail_targets();
     run.kill_one_agent();
@@ -80,6 +100,7 @@ fn run_in_namespace() {
     run.freeze_leaders();
     run.slow_down_disk();
     run.fill_disk();
+    run.isolate_agent();
     run.shorten_certificates();
     run.mix_versions();
     run.open_rogue_tunnels();
@@ -277,11 +298,10 @@ impl MonitoredSite {
                         continue;
                     }
                 };
-                if !series.iter().any(Series::has_data)
-                    && !EXPECTED_EMPTY
-                        .iter()
-                        .any(|(title, _)| *title == query.title)
-                {
+                let may_be_empty = EXPECTED_EMPTY.iter().any(|(name, _)| {
+                    *name == query.title || name.starts_with("warren_") && query.expr.contains(name)
+                });
+                if !may_be_empty && !series.iter().any(Series::has_data) {
                     failures.push(format!("{location} returned no data: {}", query.expr));
                 }
                 if let Some(id) = query.id {
@@ -291,7 +311,8 @@ impl MonitoredSite {
         }
         let rules = self.prometheus.rules();
         for (name, expr) in &rules {
-            let is_skipped = name == VERSION_SKEW_ALERT && other_version().is_none();
+            let is_skipped = NOT_TRIGGERED.contains(&name.as_str())
+                || name == VERSION_SKEW_ALERT && other_version().is_none();
             // A recording rule has a colon in its name.
             match self.alerts.get(name.as_str()) {
                 Some((_, Some(_))) => {}

@@ -194,7 +194,7 @@ groups:
         annotations:
           summary: "Agent {{ $labels.agent }} in group {{ $labels.group }} has a stale config (revisions behind: {{ $value }})"
           description: Until the agent catches up, it cannot serve resources that were created or changed in newer revisions.
-          runbook: Check that the agent can reach its peers and write to its data directory.
+          runbook: Check that the agent can reach a gateway or its peers.
           docs: docs/reference/alerts.md#warrenconfiglag
 
       - alert: WarrenRaftStopped

@@ -10,7 +10,7 @@ use std::{
 use serde_json::Value;
 use warren_cluster_tests::cluster::Fault;
 use warren_testkit::{
-    AgentProcess, ExtraGateway, GROUP, caller, eventually,
+    AgentProcess, ExtraGateway, GROUP, Relay, caller, eventually,
     faults::{disk::SmallDisk, relay::CloseMode},
     http,
     servers::http_app,
@@ -62,6 +62,19 @@ impl MonitoredSite {
                 .create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
         eventually("a request is counted", WAIT_TIMEOUT, || {
             http::get(shop, "/").ok().filter(|got| got.0 == 200)
+        });
+    }
+
+    pub(super) fn compress_and_limit_traffic(&self) {
+        let args = ["--compression", "zstd", "--bandwidth", "1Mbit"];
+        let site = &self.cluster.site;
+        let limited = site.create_resource_with("limited", target::echo(), &args);
+        let (mut session, _) = caller::open_echo(limited).expect("the session opens");
+        let counted = "rate(warren_tunnel_compressed_bytes_total[10s]) > 0 \
+            and on () rate(warren_agent_bandwidth_bytes_total[10s]) > 0";
+        eventually("the traffic is counted", WAIT_TIMEOUT, || {
+            caller::round_trip(&mut session, &[b'a'; 16 << 10]).expect("the data is echoed");
+            self.matches(counted).then_some(())
         });
     }
 
@@ -174,7 +187,11 @@ impl MonitoredSite {
                 .create_resource(&format!("full-{edits}"), target::echo());
             self.matches(&full).then_some(())
         });
-        let alerts = ["WarrenRaftStopped", "WarrenDiskSpaceLow", "WarrenConfigLag"];
+        let alerts = [
+            "WarrenRaftStopped",
+            "WarrenDiskSpaceLow",
+            "WarrenAgentDegraded",
+        ];
         self.wait_until_firing(&alerts);
         self.last_change = Instant::now();
         disk.free_space();
@@ -292,6 +309,26 @@ impl MonitoredSite {
         self.last_change = Instant::now();
         self.firewall.clear();
         self.wait_until_resolved(&["WarrenAgentPartitioned"]);
+    }
+
+    /// Adds an agent, cuts it off from the gateway and from its peers, and changes the config.
+    pub(super) fn isolate_agent(&mut self) {
+        let site = &mut self.cluster.site;
+        let relay = Relay::start(site.listen_addr());
+        let agent = site.add_agent_through(&relay, "agent-7", &[]);
+        let peer = agent.process.address("peer");
+        site.wait_for_members(4);
+        self.update_scrape_targets();
+        self.last_change = Instant::now();
+        self.firewall.drop_port(peer.port());
+        self.firewall.drop_port(relay.address().port());
+        self.cluster.site.create_resource("missed", target::echo());
+        self.wait_until_firing(&["WarrenConfigLag"]);
+        self.last_change = Instant::now();
+        self.firewall.clear();
+        self.wait_until_resolved(&["WarrenConfigLag"]);
+        self.cluster.site.wait_for_members(4);
+        self.revoke_last_agent();
     }
 
     /// Repeatedly freezes the leader to force elections.

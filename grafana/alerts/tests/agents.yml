@@ -71,7 +71,7 @@ tests:
             exp_annotations:
               summary: "Agent agent-2 in group site has a stale config (revisions behind: 1)"
               description: Until the agent catches up, it cannot serve resources that were created or changed in newer revisions.
-              runbook: Check that the agent can reach its peers and write to its data directory.
+              runbook: Check that the agent can reach a gateway or its peers.
               docs: docs/reference/alerts.md#warrenconfiglag
   # A disk fills up.
   - interval: 30s
