@@ -36,10 +36,10 @@ const theme = createTheme({ colors: { mode: 'light' } });
 /** The legend's text with the series' labels filled in. */
 const named = (legend: string, labels: Record<string, string>) => legend.replace(/\{\{(\w+)\}\}/g, (_, label) => labels[label] ?? '');
 
-/** A gap in the samples is a gap in the line. */
-function spaced(samples: Array<[number, number]>): Array<[number, number | null]> {
-  return samples.flatMap(([time, value], at) =>
-    at > 0 && time - samples[at - 1][0] > 2 ? [[time - 1, null] as [number, null], [time, value]] : [[time, value]]);
+/** One point per second, as Grafana has for Prometheus data. A missing sample is a gap in the line. */
+function spaced(samples: Array<[number, number]>, { from, to }: TimeRange): Array<[number, number | null]> {
+  const values = new Map(samples);
+  return Array.from({ length: to.unix() - from.unix() }, (_, second) => [from.unix() + second, values.get(from.unix() + second) ?? null]);
 }
 
 /** The field config of one series: the panel's defaults and its matching `byRegexp` overrides. */
@@ -59,9 +59,9 @@ function namedSeries(frames: Frames[]) {
 /** The time of the last sample. An instant query returns only the series that exist at that time. */
 const lastTime = (frames: Frames[]) => Math.max(...namedSeries(frames).map(({ samples }) => samples.at(-1)![0]));
 
-function lines({ panel, frames }: Props): DataFrame[] {
+function lines({ panel, frames, range }: Props): DataFrame[] {
   return namedSeries(frames).map(({ name, labels, samples }, index) => {
-    const points = spaced(samples);
+    const points = spaced(samples, range);
     const config = seriesConfig(panel, name, labels);
     const frame = toDataFrame({
       fields: [
@@ -149,7 +149,8 @@ function table({ panel, frames }: Props): DataFrame {
   frames.forEach(({ series }, number) => series.forEach(({ labels, samples }) => {
     const id = labels.id ?? labels.agent ?? `${labels.group} ${labels.instance}`;
     const [time, value] = samples.at(-1) ?? [];
-    if (time === end) {
+    // The queries ran one after another, so a later one may have one more sample.
+    if (time !== undefined && time >= end - 1) {
       rows.set(id, { ...rows.get(id), ...labels, [`Value #${'ABCDEFGH'[number]}`]: value });
     }
   }));
