@@ -110,21 +110,35 @@ impl RecordedHistory {
         });
     }
 
-    /// Allows answers from a backup of the gateway's store, which was put back during `restore`.
-    /// The gateway learns of later revisions from the agents, at the latest before it acknowledges
-    /// a write.
+    /// Allows what follows from putting back a backup of the gateway's store during `restore`.
+    ///
+    /// A revision that was not acknowledged may be lost, and its number used again. The gateway
+    /// answers from the backup until it learns of later revisions from the agents, which is at the
+    /// latest before it acknowledges a write.
     pub fn allow_restored_store(&mut self, restore: Range<Duration>) {
-        let later_writes = self.calls.iter().filter(|call| {
-            call.invoked >= restore.end && matches!(call.outcome, CallOutcome::Written { .. })
-        });
-        let caught_up = later_writes.map(|call| call.returned).min();
-        let affected = self.calls.iter_mut().filter(|call| {
-            call.returned >= restore.start && caught_up.is_none_or(|at| call.invoked <= at)
-        });
-        for call in affected {
+        let mut acknowledged = self.initial.0;
+        let mut caught_up = Duration::MAX;
+        for call in &self.calls {
+            let CallOutcome::Written { revision } = call.outcome else {
+                continue;
+            };
+            if call.invoked < restore.start {
+                acknowledged = acknowledged.max(revision);
+            } else if call.invoked >= restore.end {
+                caught_up = caught_up.min(call.returned);
+            }
+        }
+        for call in &mut self.calls {
+            let may_be_lost = |revision| call.invoked < restore.end && revision > acknowledged;
+            let may_be_old = call.returned >= restore.start && call.invoked <= caught_up;
             match call.outcome {
-                CallOutcome::Read { .. } => call.client = FINAL_READER,
-                CallOutcome::Stale { .. } => call.outcome = CallOutcome::Rejected,
+                CallOutcome::Stale { actual } if may_be_lost(actual) || may_be_old => {
+                    call.outcome = CallOutcome::Rejected;
+                }
+                CallOutcome::Read { revision, .. } if may_be_lost(revision) => {
+                    call.outcome = CallOutcome::ReadFailed;
+                }
+                CallOutcome::Read { .. } if may_be_old => call.client = FINAL_READER,
                 _ => {}
             }
         }

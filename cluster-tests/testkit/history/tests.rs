@@ -139,6 +139,24 @@ fn restored_store_may_be_read_only_until_the_next_write() {
 }
 
 #[test]
+fn restored_store_may_lose_only_unacknowledged_writes() {
+    let is_consistent = |outcome| {
+        let mut history = RecordedHistory {
+            initial: (0, 0),
+            calls: vec![
+                entry(0, 1, write(None, 1), outcome),
+                entry(2, 3, Op::Read, seen(1, 1)),
+                entry(8, 9, write(None, 2), written(1)),
+            ],
+        };
+        history.allow_restored_store(Duration::from_millis(4)..Duration::from_millis(5));
+        history.check().is_ok()
+    };
+    assert!(is_consistent(CallOutcome::Unknown));
+    assert!(!is_consistent(written(1)));
+}
+
+#[test]
 fn decision_based_on_stale_revision_is_detected() {
     // Rejected because of a revision that an acknowledged write had already replaced.
     assert_inconsistent(&[
