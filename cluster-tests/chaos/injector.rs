@@ -198,8 +198,18 @@ impl Injector<'_> {
             .iter()
             .map(|other| (other.fault, &*other.victims))
             .collect();
-        (are_settled && constraints::can_start(fault, &victims, &others, members))
-            .then_some(victims)
+        let can_start = are_settled && constraints::can_start(fault, &victims, &others, members);
+        // While one of three members is a learner, the gateway breaks the tie between the other
+        // two. Killing two members then need not cost the quorum.
+        (can_start && (fault != Fault::LoseQuorum || self.are_all_voters())).then_some(victims)
+    }
+
+    fn are_all_voters(&mut self) -> bool {
+        let members = self.settled_at.len();
+        (0..members).all(|index| {
+            let raft = self.cluster.raft_status(index);
+            raft.is_some_and(|raft| raft.voters == members)
+        })
     }
 
     /// Returns the member whose metrics say that it leads. Skips those that may not respond.

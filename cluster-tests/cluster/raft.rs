@@ -13,6 +13,8 @@ pub(crate) struct RaftStatus {
     /// Whether it is in contact with a majority.
     pub(crate) has_quorum: bool,
     pub(crate) revision: u64,
+    /// The number of voters in the membership that it has applied.
+    pub(crate) voters: usize,
     /// How many elections it has started.
     pub(crate) elections_started: u64,
     /// Whether it has stopped participating in Raft.
@@ -29,6 +31,7 @@ impl RaftStatus {
             is_leader: integer("warren_raft_is_leader") == 1,
             has_quorum: integer("warren_group_has_quorum") == 1,
             revision: integer("warren_group_config_revision"),
+            voters: integer("warren_group_voters") as usize,
             elections_started: integer("warren_raft_elections_total"),
             stopped: integer("warren_raft_stopped") == 1,
         })
