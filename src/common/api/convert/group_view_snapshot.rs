@@ -291,17 +291,21 @@ fn bound_self_report(report: &mut v1::SelfReport) {
         .take()
         .and_then(|text| text.parse::<BandwidthLimit>().ok());
     report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
-    if report.platform.len() > MAX_FIELD_LEN
-        || !report.platform.bytes().all(|byte| byte.is_ascii_graphic())
-    {
+    let is_word = |text: &String| {
+        text.len() <= MAX_FIELD_LEN && text.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    if !is_word(&report.platform) {
         report.platform = String::new();
+    }
+    report.update.take_if(|update| !is_word(&update.version));
+    if let Some(update) = &mut report.update {
+        truncate_message(&mut update.disabled_reason);
+        truncate_message(&mut update.reason);
     }
     if report.site_key.len() > MAX_FIELD_LEN {
         report.site_key = String::new();
     }
-    bound_list(&mut report.gateway_urls, MAX_GATEWAY_URLS, |url| {
-        url.len() <= MAX_FIELD_LEN && url.bytes().all(|byte| byte.is_ascii_graphic())
-    });
+    bound_list(&mut report.gateway_urls, MAX_GATEWAY_URLS, is_word);
     bound_list(&mut report.relayed_peers, MAX_MEMBERS, |peer| {
         peer.parse::<AgentId>().is_ok()
     });
@@ -584,6 +588,26 @@ mod tests {
         let entry = read.resource_health.values().next().unwrap();
         let texts = [&read.error, &member.detail, &entry.detail];
         assert_eq!(texts.map(String::len), [MAX_MESSAGE_LEN; 3]);
+    }
+
+    #[test]
+    fn update_report_is_bounded() {
+        let long = "1".repeat(MAX_MESSAGE_LEN.max(MAX_FIELD_LEN) + 1);
+        let read = |version: &str| {
+            let view = GroupView::new(AgentId::from_random(7), Arc::new(sample_state()));
+            let mut wire = snapshot_to_proto(&view, Default::default());
+            wire.self_.as_mut().unwrap().update = Some(v1::UpdateReport {
+                version: version.to_owned(),
+                disabled_reason: long.clone(),
+                reason: long.clone(),
+                ..Default::default()
+            });
+            snapshot_from_proto(&wire).unwrap().self_report.update
+        };
+        let report = read("1.0.0").unwrap();
+        assert_eq!(report.disabled_reason.len(), MAX_MESSAGE_LEN);
+        assert_eq!(report.reason.len(), MAX_MESSAGE_LEN);
+        assert_eq!([read(&long), read("1.0.0\n")], [None, None]);
     }
 
     #[test]
