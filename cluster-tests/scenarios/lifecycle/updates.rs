@@ -323,7 +323,10 @@ fn release_is_not_kept_while_its_agent_has_no_quorum() {
     site.agents[1].process.kill();
     site.agents[2].process.kill();
     fs::write(gate, "").unwrap();
+    // The group cannot record either version.
+    wait_for_version(&site, 0, NEXT);
     wait_for_failure_at_site(&site, "rolled_back", "no quorum");
+    wait_for_version(&site, 0, INSTALLED);
 }
 
 #[test]

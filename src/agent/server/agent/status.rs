@@ -171,7 +171,11 @@ impl StatusReader {
                     role
                 },
                 weight: member.settings.weight,
-                version: member.version.clone(),
+                version: if *id == view.me {
+                    warren_core::release::version().to_owned()
+                } else {
+                    member.version.clone()
+                },
             }
         });
         LocalGroupStatus {

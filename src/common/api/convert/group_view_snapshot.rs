@@ -81,6 +81,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Returns the version that the sender runs. Its entry in `members` can be out of date, because
+    /// changing that takes a quorum and a writable disk.
+    pub fn running_version(&self) -> Option<&str> {
+        Some(&self.self_report.update.as_ref()?.version)
+    }
+
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
         // This runs for every member on every session open, and the map is usually empty. Avoid
         // cloning the name.

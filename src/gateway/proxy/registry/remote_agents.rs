@@ -49,6 +49,8 @@ pub struct RemoteAgent {
     pub revision: Revision,
     /// The latest revision whose resources the agent has all probed, if it reports that.
     pub probed_revision: Option<Revision>,
+    /// The version that the agent runs, if it reports that.
+    pub version: Option<String>,
     /// Every gateway takes part in a drill, so this is not published.
     #[serde(skip)]
     pub in_drill: bool,
@@ -125,6 +127,7 @@ pub fn describe_local_agents(
         let described = RemoteAgent {
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,
+            version: report.running_version().map(shorten),
             in_drill: false,
             gateway: None,
             conditions: conditions
@@ -286,7 +289,7 @@ impl GroupEntryState {
     pub(super) fn recent_remote_agents(
         &self,
         now: Instant,
-    ) -> impl Iterator<Item = (&AgentId, &RemoteAgent)> {
+    ) -> impl Iterator<Item = (&AgentId, &RemoteAgent)> + Clone {
         let is_recent = self.has_recent_peer_reports(now);
         self.remote_agents.iter().filter(move |_| is_recent)
     }

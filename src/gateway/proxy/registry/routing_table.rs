@@ -162,7 +162,7 @@ impl RoutingTable {
         &self,
         inputs: &RoutingInputs,
         local: &LocalReports<'_>,
-        remote: impl Iterator<Item = (&'a AgentId, &'a RemoteAgent)>,
+        remote: impl Iterator<Item = (&'a AgentId, &'a RemoteAgent)> + Clone,
     ) -> Self {
         let members = inputs
             .members
@@ -187,6 +187,7 @@ impl RoutingTable {
         let newest = voters
             .iter()
             .max_by_key(|own| (own.quorum, own.epoch, own.applied));
+        table.set_running_versions(local, remote.clone());
         table.set_resource_health(
             newest.map_or(&self.resource_health, |own| &own.resource_health),
             local,
@@ -257,6 +258,21 @@ impl RoutingTable {
             }
         }
         resources
+    }
+
+    /// Replaces the versions that the group has recorded with those that connected agents report.
+    fn set_running_versions<'a>(
+        &mut self,
+        local: &LocalReports<'_>,
+        remote: impl Iterator<Item = (&'a AgentId, &'a RemoteAgent)>,
+    ) {
+        let remote = remote.map(|(id, agent)| (*id, agent.version.as_deref()));
+        let local = local.iter().map(|(id, own)| (*id, own.running_version()));
+        for (id, version) in remote.chain(local) {
+            if let Some((member, version)) = self.members.get_mut(&id).zip(version) {
+                version.clone_into(&mut member.version);
+            }
+        }
     }
 
     fn set_resource_health<'a>(

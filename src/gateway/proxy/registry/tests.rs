@@ -63,6 +63,27 @@ async fn newer_tunnel_replaces_older_in_same_slot() {
 }
 
 #[tokio::test]
+async fn running_version_overrides_the_recorded_one_at_every_gateway() {
+    let mut group = group_at(1, &[1], &[]);
+    group.member_mut(1).version = "2.0.0".into();
+    let report = group.snapshot.self_report.update.get_or_insert_default();
+    report.version = "1.0.0".into();
+    let peer = Registry::default();
+    peer.set_routing_inputs(test_group_id(), group.inputs());
+    let local = Registry::default();
+    let agent = connect_agent(&local, 1, echo_handler).await;
+    group.report(&local, &agent.tunnel);
+    let published = placement::published_agents(&local);
+    peer.set_peer_reports(test_group_id(), published, BTreeMap::new());
+    peer.confirm_peer_reports();
+    for registry in [local, peer] {
+        let observed = registry.observe_group(test_group_id()).unwrap();
+        let view = observed.view.as_ref().unwrap();
+        assert_eq!(view.members[&test_agent_id(1)].version, "1.0.0");
+    }
+}
+
+#[tokio::test]
 async fn brief_connection_is_reported_once() {
     let registry = Registry::default();
     let agent = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler)

@@ -87,7 +87,7 @@ async fn start_gateway(
     (registry, connected)
 }
 
-fn published_agents(registry: &Registry) -> BTreeMap<AgentId, RemoteAgent> {
+pub(super) fn published_agents(registry: &Registry) -> BTreeMap<AgentId, RemoteAgent> {
     let observed = registry.observe_group(test_group_id()).unwrap();
     describe_local_agents(&observed, &evaluate_group(&observed, &Default::default()))
 }

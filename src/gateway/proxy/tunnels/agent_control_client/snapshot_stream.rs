@@ -10,10 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::{sync::watch, task::block_in_place, time::sleep};
 use tracing::warn;
-use warren_api::{
-    codec,
-    convert::{Snapshot, snapshot_from_proto},
-};
+use warren_api::{codec, convert::snapshot_from_proto};
 use warren_core::{message_formatting::display_duration, status::ConditionKind};
 use warren_store::{Store, clock::now_ms};
 
@@ -87,7 +84,7 @@ fn apply(
     if snapshot.member != tunnel.agent {
         return Err(ControlError::WrongAgent(snapshot.member));
     }
-    let version = agent_version(&snapshot);
+    let version = snapshot.running_version().map(str::to_owned);
     let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
     let subject = ConditionSubject::Agent(tunnel.agent);
     registry.health().set_condition(
@@ -135,14 +132,6 @@ impl CpuBudget {
     }
 }
 
-/// Returns the software version that the snapshot's agent reports for itself.
-fn agent_version(snapshot: &Snapshot) -> Option<String> {
-    snapshot
-        .members
-        .get(&snapshot.member)
-        .map(|own| own.version.clone())
-}
-
 /// Saves the agent's version when it changes, at most once a minute across all of the agent's
 /// tunnels. Runs apart from [`apply_snapshots`], so that a slow store does not delay status
 /// updates.
@@ -184,7 +173,7 @@ mod tests {
     use warren_store::testing::{enroll_agents, open_test_store, test_agent_id};
 
     use super::*;
-    use crate::testing::{connect_agent, echo_handler, group_at};
+    use crate::testing::{connect_agent, echo_handler};
 
     #[test]
     fn only_a_large_clock_difference_is_reported() {
@@ -245,9 +234,7 @@ mod tests {
         };
         let work = async {
             for version in ["1", "2", "3"] {
-                let mut report = group_at(1, &[1], &[]);
-                report.member_mut(1).version = version.to_owned();
-                facts_tx.send_replace(agent_version(&report.snapshot));
+                facts_tx.send_replace(Some(version.to_owned()));
                 while saved().await.is_empty() {}
                 // These writes give the next version time to be saved, if it were not rate-limited.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {
