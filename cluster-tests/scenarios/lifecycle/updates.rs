@@ -325,6 +325,16 @@ fn release_is_not_kept_while_its_agent_has_no_quorum() {
     fs::write(gate, "").unwrap();
     // The group cannot record either version.
     wait_for_version(&site, 0, NEXT);
+
+    // The first rollback fails, because its process cannot open the audit log.
+    let audit_log = site.agents[0].data_dir().join("audit.secrets.jsonl");
+    fs::remove_file(&audit_log).unwrap();
+    fs::create_dir(&audit_log).unwrap();
+    eventually("the rollback fails", TIMEOUT, || {
+        let log = site.agents[0].process.log();
+        log.contains("hot restart failed").then_some(())
+    });
+    fs::remove_dir(&audit_log).unwrap();
     wait_for_failure_at_site(&site, "rolled_back", "no quorum");
     wait_for_version(&site, 0, INSTALLED);
 }

@@ -369,10 +369,13 @@ impl UpdateTask {
         warn!(problem, "the release is not healthy, rolling back");
         trial.problem = Some(problem);
         self.state.record.trial = Some(trial);
-        // The rollback does not depend on this.
-        drop(self.state.dir.save(self.state.record.clone()).await);
-        self.restart(None).await;
-        std::future::pending().await
+        // Keep trying, because the watchdog would reset every session.
+        loop {
+            // The rollback does not depend on this.
+            drop(self.state.dir.save(self.state.record.clone()).await);
+            self.restart(None).await;
+            sleep(period / 3).await;
+        }
     }
 
     /// Describes what is wrong with the agent. `passing` has the resources that worked before the
