@@ -458,7 +458,8 @@ fn release_whose_trial_cannot_be_saved_is_rolled_back() {
 
     eventually("the release rolls back", TIMEOUT, || {
         let log = site.agents[0].process.log();
-        log.contains("rolling back").then_some(())
+        let has_ended = log.contains("could not write to its disk");
+        (log.contains("rolling back") && has_ended).then_some(())
     });
     wait_for_version(&site, 0, INSTALLED);
 }

@@ -73,7 +73,6 @@ const TRIAL_PERIODS: u32 = 10;
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum length of a version, in bytes. It is written to the logs before anything is verified.
 const MAX_VERSION_BYTES: usize = 64;
-const STOPPED_BY_SITE: &str = "the agent was stopped or reloaded during the trial";
 
 /// Asks the binary for a hot restart.
 #[derive(Debug)]
@@ -239,12 +238,9 @@ impl UpdateTask {
             && let Some(trial) = self.state.record.trial.clone()
             && trial.problem.is_none()
         {
-            self.finish(
-                &trial.version,
-                UpdateState::Interrupted,
-                STOPPED_BY_SITE.to_owned(),
-            )
-            .await;
+            let reason = "the agent was stopped or reloaded during the trial".to_owned();
+            self.finish(&trial.version, UpdateState::Interrupted, reason)
+                .await;
         }
     }
 
@@ -405,7 +401,9 @@ impl UpdateTask {
             _ if trial.version <= release::own_version() => (UpdateState::Installed, String::new()),
             Some(problem) => (UpdateState::RolledBack, format!("not healthy: {problem}")),
             None if self.state.is_successor => {
-                (UpdateState::Interrupted, STOPPED_BY_SITE.to_owned())
+                let reason =
+                    "the agent was reloaded during the trial, or could not write to its disk";
+                (UpdateState::Interrupted, reason.to_owned())
             }
             None => {
                 let reason = "the agent crashed or was killed during the trial of the release";
