@@ -418,11 +418,13 @@ fn disk_that_fills_at_any_step_of_an_update_leaves_a_working_agent() {
     wait_for_failure(&site, "refused", "No space left");
     caller::open_echo(echo).unwrap();
 
-    disk.fill();
+    // The Raft log keeps some room, because a group without quorum is not offered a release.
+    let ballast = disk.path().join("ballast");
+    fs::write(&ballast, vec![0; 48 << 20]).unwrap();
     site.run_json(&["updates", "set", NEXT, "--group", GROUP]);
     wait_for_failure(&site, "refused", "of free space");
     caller::open_echo(echo).unwrap();
-    disk.free_space();
+    fs::remove_file(ballast).unwrap();
 
     // The release has been saved, but its trial cannot be.
     let gate = publish_behind_gate(&site, &vendor);
@@ -433,8 +435,9 @@ fn disk_that_fills_at_any_step_of_an_update_leaves_a_working_agent() {
     let (version, _) = eventually("the trial ends", TIMEOUT, || {
         disk.fill();
         let log = site.agents[0].process.log();
+        let (_, log) = log.split_once("starting its trial")?;
         let kept = log.contains("update installed").then_some(NEXT);
-        log.contains("rolling back").then_some(INSTALLED).or(kept)
+        log.contains("update failed").then_some(INSTALLED).or(kept)
     });
     wait_for_version(&site, 0, version);
     eventually("the agent serves", TIMEOUT, || caller::open_echo(echo).ok());
