@@ -319,3 +319,20 @@ fn second_signal_stops_gateway_immediately() {
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     site.gateway.wait(Duration::from_secs(10));
 }
+
+#[test]
+fn session_that_crosses_the_drain_of_an_idle_agent_goes_to_another() {
+    let mut site = Site::with_agents(1);
+    let relay = Relay::start(site.listen_addr());
+    // It is not the leader, so no leadership transfer delays its exit.
+    site.add_agent_through(&relay, "distant", &[]);
+    site.wait_for_members(2);
+    let flags = ["--agents", "distant,agent-1", "--policy", "active_standby"];
+    let echo = site.create_resource_with("echo", target::echo(), &flags);
+    relay.set_delay(Duration::from_millis(300));
+
+    site.agents[1].process.terminate();
+
+    caller::open_echo(echo).unwrap();
+    assert!(site.agents[1].process.wait(TIMEOUT).success());
+}

@@ -121,7 +121,21 @@ enum TunnelPhase {
 #[derive(Debug)]
 struct DrainState {
     deadline: Instant,
+    notice: DrainNotice,
     done: bool,
+}
+
+/// How far the drain frame has come. Opens may cross it, and must be rejected before the tunnel
+/// closes, so that the peer can retry them. This is the graceful shutdown of RFC 9113, section 6.8.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DrainNotice {
+    Queued,
+    /// The pings from this nonce on follow it.
+    Sent {
+        next_nonce: u64,
+    },
+    /// No open is on its way.
+    Confirmed,
 }
 
 impl Tunnel {
@@ -355,8 +369,19 @@ impl Tunnel {
         });
     }
 
+    /// Confirms the drain if the ping with `nonce`, which the peer has answered, has followed it.
+    fn confirm_drain(&mut self, nonce: u64) {
+        if let Some(drain) = &mut self.drain
+            && matches!(drain.notice, DrainNotice::Sent { next_nonce } if nonce >= next_nonce)
+        {
+            drain.notice = DrainNotice::Confirmed;
+            self.check_drained();
+        }
+    }
+
     fn check_drained(&mut self) {
         if let Some(drain) = self.drain.as_mut().filter(|drain| !drain.done)
+            && drain.notice == DrainNotice::Confirmed
             && self.resource_sessions == 0
         {
             drain.done = true;
@@ -703,6 +728,10 @@ impl Tunnel {
             None => {
                 self.drain = Some(DrainState {
                     deadline: at,
+                    notice: match self.role {
+                        TunnelRole::Agent => DrainNotice::Queued,
+                        TunnelRole::Gateway => DrainNotice::Confirmed,
+                    },
                     done: false,
                 })
             }

@@ -158,6 +158,10 @@ impl Keepalive {
         self.ping_due = true;
     }
 
+    pub(super) fn next_nonce(&self) -> u64 {
+        self.next_nonce
+    }
+
     pub(super) fn is_ping_due(&self) -> bool {
         self.ping_due
     }

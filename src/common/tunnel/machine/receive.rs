@@ -135,6 +135,7 @@ impl Tunnel {
                 }
             }
             Frame::Pong { nonce, clock_us } => {
+                self.confirm_drain(nonce);
                 if let Some(rtt) = self
                     .keepalive
                     .handle_pong(nonce, now)

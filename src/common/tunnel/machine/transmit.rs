@@ -16,8 +16,8 @@ use std::{
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    BulkLink, BulkRoute, BundleEvent, CreditDue, Lane, MAX_SPARSE_BYTES, PACKET_PAYLOAD_SIZE,
-    SessionPhase, Tunnel, TunnelPhase,
+    BulkLink, BulkRoute, BundleEvent, CreditDue, DrainNotice, Lane, MAX_SPARSE_BYTES,
+    PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel, TunnelPhase,
 };
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
@@ -228,6 +228,10 @@ impl Tunnel {
             self.in_flight.record_ping(nonce);
             self.lanes.encode_frame(&Frame::Ping { nonce });
         }
+        // A draining peer concludes from a pong that it has received every open.
+        if self.peer_draining && self.has_unsent_open_or_resume() {
+            return;
+        }
         while let Some(nonce) = self.lanes.pongs.pop_front() {
             let clock_us = self
                 .supports_bulk()
@@ -244,8 +248,14 @@ impl Tunnel {
                 return true;
             };
             self.lanes.encode_frame(&frame);
-            if matches!(frame, Frame::Close { .. }) {
-                self.phase = TunnelPhase::Closed;
+            match (frame, &mut self.drain) {
+                (Frame::Close { .. }, _) => self.phase = TunnelPhase::Closed,
+                (Frame::Drain { .. }, Some(drain)) if drain.notice == DrainNotice::Queued => {
+                    let next_nonce = self.keepalive.next_nonce();
+                    drain.notice = DrainNotice::Sent { next_nonce };
+                    self.keepalive.force_ping();
+                }
+                _ => {}
             }
         }
         self.lanes.control.is_empty()

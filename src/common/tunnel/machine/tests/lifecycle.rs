@@ -285,6 +285,56 @@ fn drain_lets_sessions_finish_and_rejects_new_ones() {
     );
 }
 
+/// A rejected session is retried elsewhere. One that is lost with its tunnel cannot be, because its
+/// data may have reached the target.
+#[test]
+fn idle_drain_rejects_every_open_that_crosses_it() {
+    let mut pair = MachinePair::new();
+    let now = pair.now;
+    let request = OpenRequest::resource("db");
+    pair.gateway.tunnel.open(1, request.clone(), now).unwrap();
+    let mut to_agent = pair.gateway.next_batch(now);
+    // This one is still queued when the drain and its ping arrive.
+    pair.gateway.tunnel.open(2, request, now).unwrap();
+    pair.agent.tunnel.drain(Duration::from_secs(5), "", now);
+    while pair.agent.tunnel.has_transmit() {
+        for frame in pair.agent.next_batch(now) {
+            pair.inject_to_gateway(&frame);
+        }
+    }
+    while pair.gateway.tunnel.has_transmit() {
+        to_agent.extend(pair.gateway.next_batch(now));
+    }
+
+    let drained = TunnelEvent::Drained { reset_count: 0 };
+    let mut to_agent = to_agent.iter();
+    while !pair.agent.take_events().contains(&drained) {
+        pair.inject_to_agent(to_agent.next().expect("the drain completes"));
+    }
+    pair.agent.tunnel.close(CloseReason::Shutdown, "");
+    pair.run_until_idle();
+    let events = pair.gateway.take_events();
+    for session in [1, 2] {
+        let rejected = TunnelEvent::Opened {
+            session,
+            result: OpenResult::Draining,
+            detail: "the agent is draining".into(),
+        };
+        assert!(events.contains(&rejected), "{session}: {events:?}");
+    }
+}
+
+#[test]
+fn idle_drain_ends_at_its_deadline_if_the_peer_is_silent() {
+    let mut pair = MachinePair::new();
+    pair.gateway.muted = true;
+    let timeout = Duration::from_secs(1);
+    pair.agent.tunnel.drain(timeout, "", pair.now);
+    pair.advance_time(timeout * 2);
+    let drained = TunnelEvent::Drained { reset_count: 0 };
+    assert!(pair.agent.take_events().contains(&drained));
+}
+
 #[test]
 fn drain_resets_remaining_sessions_at_deadline() {
     let mut pair = MachinePair::new();
