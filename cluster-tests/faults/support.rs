@@ -81,7 +81,8 @@ pub(super) fn revision(site: &Site) -> u64 {
         .revision
 }
 
-/// Tries to create a resource that no caller uses.
+/// Tries to create a resource that no caller uses. It selects no agent, because the response would
+/// otherwise also wait for the first health check of a faulty one.
 fn create_resource(site: &Site, name: &str) -> CliOutput {
     site.run(&[
         "resources",
@@ -91,6 +92,8 @@ fn create_resource(site: &Site, name: &str) -> CliOutput {
         GROUP,
         "--target",
         "127.0.0.1:9",
+        "--agents",
+        "nobody",
     ])
 }
 
