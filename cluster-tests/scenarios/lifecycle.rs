@@ -2,7 +2,7 @@
 
 mod admin_state;
 mod demo;
-mod drain;
+pub(crate) mod drain;
 mod drain_migration;
 pub(crate) mod hot_restart;
 pub(crate) mod install;

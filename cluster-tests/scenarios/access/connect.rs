@@ -12,16 +12,22 @@ use std::{
 use rustix::process::Signal;
 use serde_json::Value;
 use warren_testkit::{
-    GROUP, LaunchEnv, Process, Relay, Site, assert_holds, caller, eventually,
+    GROUP, LaunchEnv, Postgres, Process, Relay, Site, assert_holds, caller, eventually,
     faults::relay::CloseMode,
-    http,
+    http, ports,
     requirements::{Requirement, require},
-    servers::http_app,
+    servers::{
+        http_app,
+        load_balancer::{LoadBalancer, Program},
+    },
     target,
     tls::AgentCredentials,
 };
 
-use crate::databases::postgres::{PASSWORD, PostgresFixture};
+use crate::{
+    databases::postgres::{PASSWORD, PostgresFixture},
+    lifecycle::drain::site_with_peer_gateway,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -424,4 +430,37 @@ fn exec_unsets_ambiguous_variables_and_reports_a_signal() {
         "{stderr}"
     );
     assert_eq!(output.status.code(), Some(137));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and HAProxy"]
+fn connection_that_crosses_the_drain_of_a_gateway_goes_to_another() {
+    let postgres = Postgres::start(&[]);
+    let (mut site, mut peer) = site_with_peer_gateway(&postgres, "30s");
+    site.add_agent("agent-1", &[]);
+    site.create_resource("echo", target::echo());
+    let token = issue_token(&site, &["create", "app", "--allow", "site/*"]);
+    let front = ports::reserve();
+    let config =
+        |gateway: SocketAddr| format!("listen gateways\n bind {front}\n server one {gateway}\n");
+    let relay = Relay::start(peer.process.address("listen"));
+    let dir = site.path("haproxy");
+    let balancer = LoadBalancer::start(Program::Haproxy, &dir, &config(relay.address()), front);
+    let url = format!("https://{front}");
+    eventually("the peer knows the resource", TIMEOUT, || {
+        let args = ["connect", "site/echo", "--api", &url, "--token", &token];
+        let output = site.cli().args(args).args(["--exec", "true"]).output();
+        output.unwrap().status.success().then_some(())
+    });
+    let job = ConnectJob::start(&site, &url, &token, &["echo"]);
+    eventually("the peer serves", TIMEOUT, || {
+        caller::open_echo(job.port(0)).ok()
+    });
+    balancer.reload(&config(site.listen_addr()));
+    relay.set_delay(Duration::from_millis(300));
+
+    peer.process.terminate();
+
+    let (mut session, _) = caller::open_echo(job.port(0)).unwrap();
+    caller::round_trip(&mut session, b"the first message was sent only once").unwrap();
 }

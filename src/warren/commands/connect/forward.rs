@@ -3,25 +3,21 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
 };
 
 use tokio::{
-    io::{AsyncWriteExt, copy, split, stdin, stdout},
+    io::{AsyncReadExt, AsyncWriteExt, copy, split, stdin, stdout},
     net::{TcpListener, TcpStream},
 };
 use warren_core::config::Protocol;
 use warren_identity::bearer_secret::hash_secret;
 use warren_net::listen::accept_with_retry;
 use warren_protocols::caller_tunnel::reject_client;
-use warren_tunnel::{OpenError, PendingOpen, ResetReason, SessionStream, splice::splice};
+use warren_tunnel::{OpenError, ResetReason, SessionStream, splice::splice};
 
 use super::tunnel::{
-    AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure,
-    report_lost_session,
+    AllowedResource, ClientTunnel, OpenFailure, client_rejection, report_lost_session,
 };
 use crate::{
     exit::{CliError, OrUsage},
@@ -31,18 +27,12 @@ use crate::{
 /// The range of local ports that are derived from a resource's name.
 const STABLE_PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
 
-/// Stands for no generation, so that the next session waits for the gateway's response.
-const UNCONFIRMED: u64 = u64::MAX;
-
 /// What the connections to one local port have in common.
 struct ForwardedPort {
     tunnel: ClientTunnel,
     resource: String,
     protocol: Option<Protocol>,
     target_port: u16,
-    /// The latest [generation](ClientTunnel::generation) in which a session was opened, or
-    /// [`UNCONFIRMED`].
-    allowed_generation: AtomicU64,
 }
 
 /// Starts forwarding a local port to a resource, and returns the bound address.
@@ -70,12 +60,6 @@ pub(super) async fn listen_and_forward(
         resource: endpoint.resource.clone(),
         protocol: endpoint.parsed_protocol(),
         target_port: endpoint.port,
-        // The gateway itself reports errors in the other protocols.
-        allowed_generation: AtomicU64::new(if endpoint.parsed_protocol().is_some() {
-            0
-        } else {
-            UNCONFIRMED
-        }),
     });
     for listener in listeners {
         let port = port.clone();
@@ -151,75 +135,49 @@ impl ForwardedPort {
     async fn forward_connection(self: Arc<Self>, socket: TcpStream) {
         // Best effort: without TCP_NODELAY, small writes are only slower.
         let _ = socket.set_nodelay(true);
-        let resource = &self.resource;
-        match self.open().await {
-            Ok((session, response)) => {
-                let report_error = async {
-                    if let Some(response) = response
-                        && let Err(error) = response.await
-                        && !matches!(error, OpenError::Reset(_))
-                    {
-                        self.allowed_generation.store(UNCONFIRMED, Relaxed);
-                        print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
-                        return true;
-                    }
-                    false
-                };
-                let mut splicing = splice(session, socket, ResetReason::CallerDisconnected);
-                // Once the splice has dropped the session, the response can only report that.
-                tokio::select! {
-                    biased;
-                    is_reported = report_error => {
-                        let report = splicing.await;
-                        // A client that leaves without any data, as a health check does, has lost
-                        // nothing.
-                        if !is_reported && (report.from_socket > 0 || report.to_socket > 0) {
-                            report_lost_session(resource, &report.end);
-                        }
-                    }
-                    _ = &mut splicing => {}
-                }
-            }
-            Err(failure) => {
-                print_stderr(format_args!("{resource}: {failure}"));
-                let rejection = client_rejection(&failure);
-                if let Some(socket) =
-                    reject_client(socket, self.protocol, self.target_port, &rejection).await
-                {
-                    // Reset the connection, so that the client does not mistake the failure for an
-                    // empty response.
-                    let _ = socket.set_zero_linger();
-                }
-            }
+        match self.tunnel.open(&self.resource, Some(&socket)).await {
+            Ok((session, early_bytes)) => self.copy(session, socket, early_bytes).await,
+            Err(failure) => self.reject(socket, failure).await,
         }
     }
 
-    /// Opens a session. Forwarding normally starts without waiting for the gateway's response,
-    /// which is then returned. At first, after a failure and after the token has changed, this
-    /// waits for it, so that the client can be told why it gets no session.
-    async fn open(&self) -> Result<(SessionStream, Option<PendingOpen>), CliError> {
-        let (session, response) = self.tunnel.open(&self.resource).await?;
-        let generation = self.tunnel.generation();
-        if self.allowed_generation.load(Relaxed) == generation {
-            return Ok((session, Some(response)));
+    /// `session` already has the first `early_bytes` that are in `socket`.
+    async fn copy(&self, session: SessionStream, mut socket: TcpStream, early_bytes: usize) {
+        if socket.read_exact(&mut vec![0; early_bytes]).await.is_err() {
+            return session.reset(ResetReason::CallerDisconnected, "");
         }
-        response.await.map_err(|error| open_failure(&error))?;
-        self.allowed_generation.store(generation, Relaxed);
-        Ok((session, None))
+        let report = splice(session, socket, ResetReason::CallerDisconnected).await;
+        // A client that leaves without any data, as a health check does, has lost nothing.
+        if early_bytes > 0 || report.from_socket > 0 || report.to_socket > 0 {
+            report_lost_session(&self.resource, &report.end);
+        }
+    }
+
+    async fn reject(&self, socket: TcpStream, failure: OpenFailure) {
+        // An error message would claim that the request has not reached the target.
+        let is_interrupted = matches!(failure, OpenFailure::Session(OpenError::Reset(_)));
+        let failure = CliError::from(failure);
+        print_stderr(format_args!("{}: {failure}", self.resource));
+        let unanswered = if is_interrupted {
+            Some(socket)
+        } else {
+            let rejection = client_rejection(&failure);
+            reject_client(socket, self.protocol, self.target_port, &rejection).await
+        };
+        if let Some(socket) = unanswered {
+            // Reset the connection, so that the client does not mistake the failure for an empty
+            // response.
+            let _ = socket.set_zero_linger();
+        }
     }
 }
 
 /// Forwards one session over stdin and stdout. Returns when the target closes its side, because the
 /// reader of stdout is waiting for EOF.
 pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyhow::Result<()> {
-    let refused = |reason: String| CliError::unreachable(format!("{resource}: {reason}"));
-    let (session, response) = tunnel
-        .open(resource)
-        .await
-        .map_err(|failure| refused(failure.to_string()))?;
-    response
-        .await
-        .map_err(|error| refused(describe_open_error(&error)))?;
+    let opened = tunnel.open(resource, None).await.map_err(CliError::from);
+    let (session, _) =
+        opened.map_err(|failure| CliError::unreachable(format!("{resource}: {failure}")))?;
     let (mut reader, mut writer) = split(session);
     let upload = async {
         copy(&mut stdin(), &mut writer).await?;

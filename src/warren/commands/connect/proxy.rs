@@ -9,7 +9,9 @@ use warren_protocols::frontend::send_rejection;
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
 use warren_tunnel::{OpenResult, ResetReason, splice::splice};
 
-use super::tunnel::{ClientTunnel, client_rejection, describe_open_error, report_lost_session};
+use super::tunnel::{
+    ClientTunnel, OpenFailure, client_rejection, describe_open_error, report_lost_session,
+};
 use crate::{
     exit::{CliError, Exit, OrUsage},
     output::print_stderr,
@@ -44,17 +46,15 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
             _ => return,
         };
     let destination = strip_trailing_dot(&destination);
-    let opened = match tunnel.open(&destination).await {
-        Ok((session, response)) => response
-            .await
-            .map(|()| session)
-            .map_err(|error| (error.result(), describe_open_error(&error))),
-        Err(failure) if failure.exit_code() == Exit::Refused => {
+    let opened = match tunnel.open(&destination, None).await {
+        Ok((session, _)) => Ok(session),
+        Err(OpenFailure::Session(error)) => Err((error.result(), describe_open_error(&error))),
+        Err(OpenFailure::NoTunnel(failure)) if failure.exit_code() == Exit::Refused => {
             print_stderr(format_args!("{destination}: {failure}"));
             let reply = protocol.token_rejected_reply(&client_rejection(&failure));
             return send_rejection(&mut socket, &reply).await;
         }
-        Err(failure) => Err((None, failure.to_string())),
+        Err(OpenFailure::NoTunnel(failure)) => Err((None, failure.to_string())),
     };
     match opened {
         Ok(session) => {

@@ -4,10 +4,7 @@
 use std::{
     convert::Infallible,
     error::Error as _,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -15,6 +12,7 @@ use axum::http::{HeaderValue, header::AUTHORIZATION};
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
     sync::{Mutex, watch},
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
@@ -32,7 +30,7 @@ use warren_protocols::{
 };
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest,
-    OpenResult, PendingOpen, ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
+    OpenResult, ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
     dial::{DialedStream, dial_with_headers},
     replica::{GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
@@ -53,6 +51,10 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RECONNECT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for opening a session. Covers the gateway's wait for an agent and up to three attempts.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How many tunnels a session tries while gateways drain.
+const MAX_OPEN_ATTEMPTS: u32 = 3;
+/// How much of a client's data may be sent before the gateway has accepted its session.
+const MAX_EARLY_BYTES: usize = 16 << 10;
 /// How often the token is reread. Well below the time for which a tunnel outlives a rotated token.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a new token is offered again on a tunnel that did not switch to it.
@@ -74,7 +76,6 @@ const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 pub(crate) struct ClientTunnel {
     tunnel: watch::Receiver<ClientTunnelState>,
     config: Arc<ConnectionConfig>,
-    generation: Arc<AtomicU64>,
     /// One task for each forwarded connection.
     sessions: TaskTracker,
     /// The tasks that drive each tunnel's I/O.
@@ -121,7 +122,6 @@ struct ClientTunnelDialer {
     /// The token that the gateway last saw on a tunnel. Sessions resume only on a tunnel with that
     /// token.
     token: String,
-    generation: Arc<AtomicU64>,
     drivers: TaskTracker,
     draining: CancellationToken,
     bundles: Bundles,
@@ -155,12 +155,10 @@ impl ClientTunnel {
         let drivers = TaskTracker::new();
         let draining = CancellationToken::new();
         let config = Arc::new(config.clone());
-        let generation = Arc::new(AtomicU64::new(0));
         let dialer = ClientTunnelDialer {
             config: config.clone(),
             gateway: GatewayDialer::new(&config)?,
             token: config.token.clone(),
-            generation: generation.clone(),
             drivers: drivers.clone(),
             draining: draining.clone(),
             bundles: Bundles::with_side(
@@ -185,7 +183,6 @@ impl ClientTunnel {
         Ok(Self {
             tunnel,
             config,
-            generation,
             sessions: TaskTracker::new(),
             drivers,
             reconnect_task,
@@ -250,30 +247,35 @@ impl ClientTunnel {
         control_request(&self.wait_until_up().await?, name, b"").await
     }
 
-    /// Opens a session to a resource, or to a target by its private `HOST:PORT`. Data may be
-    /// written before the returned response future resolves.
-    pub(crate) async fn open(&self, name: &str) -> Result<(SessionStream, PendingOpen), CliError> {
-        let request = OpenRequest {
-            deadline: OPEN_TIMEOUT,
-            ..OpenRequest::resource(name)
-        };
-        let tunnel = self.wait_until_up().await?;
-        tunnel
-            .open_early(request)
-            .await
-            .map_err(|error| CliError::unreachable(describe_open_error(&error)))
-    }
-
-    /// Returns a number that starts at 0 and increases whenever the caller's permissions may have
-    /// changed.
-    pub(super) fn generation(&self) -> u64 {
-        self.generation.load(Relaxed)
+    /// Opens a session to a resource, or to a target by its private `HOST:PORT`. If the gateway has
+    /// just begun to drain, tries again on the next tunnel.
+    ///
+    /// To save a round trip, the first bytes from `client` do not wait for the gateway's response.
+    /// They stay in the socket, for another attempt or an error message. Also returns their number,
+    /// and the caller must skip that many.
+    pub(crate) async fn open(
+        &self,
+        name: &str,
+        client: Option<&TcpStream>,
+    ) -> Result<(SessionStream, usize), OpenFailure> {
+        let mut attempt = 1;
+        loop {
+            let tunnel = self.wait_until_up().await.map_err(OpenFailure::NoTunnel)?;
+            let opened = open_with_early_data(&tunnel, name, client).await;
+            let result = opened.as_ref().err().and_then(OpenError::result);
+            if result != Some(OpenResult::Draining) || attempt == MAX_OPEN_ATTEMPTS {
+                return opened.map_err(OpenFailure::Session);
+            }
+            attempt += 1;
+        }
     }
 
     async fn wait_until_up(&self) -> Result<TunnelHandle, CliError> {
         let mut tunnel = self.tunnel.clone();
         let settled = tunnel.wait_for(|state| match state {
-            ClientTunnelState::Up(tunnel) => tunnel.status().borrow().closed.is_none(),
+            ClientTunnelState::Up(tunnel) => {
+                !tunnel.stats().peer_draining && tunnel.status().borrow().closed.is_none()
+            }
             ClientTunnelState::Down => false,
             // A token that has just been replaced is about to be tried.
             ClientTunnelState::Rejected { token, .. } => self
@@ -290,6 +292,33 @@ impl ClientTunnel {
             )),
         }
     }
+}
+
+async fn open_with_early_data(
+    tunnel: &TunnelHandle,
+    name: &str,
+    client: Option<&TcpStream>,
+) -> Result<(SessionStream, usize), OpenError> {
+    let request = OpenRequest {
+        deadline: OPEN_TIMEOUT,
+        ..OpenRequest::resource(name)
+    };
+    let (session, mut response) = tunnel.open_early(request).await?;
+    let peek = async {
+        let client = client?;
+        let mut data = vec![0; MAX_EARLY_BYTES];
+        let length = client.peek(&mut data).await.ok()?;
+        Some(data[..length].to_vec())
+    };
+    let data = tokio::select! {
+        opened = &mut response => return opened.map(|()| (session, 0)),
+        data = peek => data.unwrap_or_default(),
+    };
+    let length = data.len();
+    // If this fails, so does the response or the next use of the session.
+    drop(session.send_bytes(data.into()).await);
+    response.await?;
+    Ok((session, length))
 }
 
 /// Tells the gateway process at the other end of `tunnel` when this one drains.
@@ -388,7 +417,6 @@ impl ClientTunnelDialer {
             if reason.is_some() {
                 print_stderr(format_args!("Reconnected to {}", self.config.api));
             }
-            self.generation.fetch_add(1, Relaxed);
             state.send_replace(ClientTunnelState::Up(tunnel.clone()));
         }
     }
@@ -497,7 +525,6 @@ impl ClientTunnelDialer {
             ) {
                 None => {
                     self.token = token;
-                    self.generation.fetch_add(1, Relaxed);
                     reported.clear();
                     print_stderr("Switched to the new token");
                 }
@@ -607,14 +634,23 @@ pub(super) fn client_rejection(failure: &CliError) -> Rejection {
     Rejection::new(kind, format!("warren connect: {failure}"))
 }
 
-/// Converts the gateway's response to an open.
-pub(super) fn open_failure(error: &OpenError) -> CliError {
-    let exit = if error.result() == Some(OpenResult::Denied) {
-        Exit::Refused
-    } else {
-        Exit::Unreachable
-    };
-    CliError::new(exit, describe_open_error(error))
+/// Why [`ClientTunnel::open`] failed.
+#[derive(Debug)]
+pub(crate) enum OpenFailure {
+    NoTunnel(CliError),
+    Session(OpenError),
+}
+
+impl From<OpenFailure> for CliError {
+    fn from(failure: OpenFailure) -> Self {
+        match failure {
+            OpenFailure::NoTunnel(error) => error,
+            OpenFailure::Session(error) if error.result() == Some(OpenResult::Denied) => {
+                Self::refused(describe_open_error(&error))
+            }
+            OpenFailure::Session(error) => Self::unreachable(describe_open_error(&error)),
+        }
+    }
 }
 
 /// Prints why an open session was reset, because its client sees only a closed connection.
@@ -627,7 +663,7 @@ pub(super) fn report_lost_session(resource: &str, end: &SpliceOutcome) {
 }
 
 /// Describes why a session could not be opened, preferring the gateway's own message.
-pub(crate) fn describe_open_error(error: &OpenError) -> String {
+pub(super) fn describe_open_error(error: &OpenError) -> String {
     match error {
         OpenError::Rejected { detail, .. } if !detail.is_empty() => detail.clone(),
         error => error.to_string(),

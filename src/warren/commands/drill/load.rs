@@ -18,7 +18,7 @@ use super::{
     impact::ClientImpact,
     resource_selection::{DrillTarget, DrillTargets},
 };
-use crate::commands::connect::tunnel::{ClientTunnel, describe_open_error};
+use crate::{commands::connect::tunnel::ClientTunnel, exit::CliError};
 
 /// Number of sessions that stay open throughout the outage.
 const LONG_LIVED_SESSIONS: usize = 10;
@@ -156,10 +156,8 @@ impl DrillClient {
     }
 
     async fn open(&self, target: &DrillTarget) -> anyhow::Result<SessionStream> {
-        let (session, response) = self.tunnel.open(&target.path).await?;
-        response
-            .await
-            .map_err(|error| anyhow!(describe_open_error(&error)))?;
+        let opened = self.tunnel.open(&target.path, None).await;
+        let (session, _) = opened.map_err(CliError::from)?;
         Ok(session)
     }
 }
