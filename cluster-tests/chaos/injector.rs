@@ -12,7 +12,7 @@ use super::{
     setup::{self, RelayedAgent},
 };
 use crate::{
-    cluster::{Cluster, Fault},
+    cluster::{Cluster, Fault, RaftStatus},
     oracle::ledger::REVOCATION_TIMEOUT,
 };
 
@@ -132,7 +132,7 @@ impl Injector<'_> {
             self.result.skipped += 1;
             self.log_event(
                 number,
-                &format!("{fault:?}: skipped, conflicts with active faults"),
+                &format!("{fault:?}: skipped, conflicts with active or recent faults"),
             );
             return None;
         };
@@ -199,17 +199,31 @@ impl Injector<'_> {
             .map(|other| (other.fault, &*other.victims))
             .collect();
         let can_start = are_settled && constraints::can_start(fault, &victims, &others, members);
-        // While one of three members is a learner, the gateway breaks the tie between the other
-        // two. Killing two members then need not cost the quorum.
-        (can_start && (fault != Fault::LoseQuorum || self.are_all_voters())).then_some(victims)
+        (can_start && self.is_group_ready_for(fault)).then_some(victims)
     }
 
-    fn are_all_voters(&mut self) -> bool {
+    /// Returns whether the group has recovered from earlier restores as far as the invariants
+    /// assume for `fault`.
+    fn is_group_ready_for(&mut self, fault: Fault) -> bool {
         let members = self.settled_at.len();
-        (0..members).all(|index| {
-            let raft = self.cluster.raft_status(index);
-            raft.is_some_and(|raft| raft.voters == members)
-        })
+        match fault {
+            // While one of three members is a learner, the gateway breaks the tie between the other
+            // two. Killing two members then need not cost the quorum.
+            Fault::LoseQuorum => self.holds_for_members(|raft| raft.voters == members),
+            // The other side must have the config, or no copy of its latest changes would survive.
+            Fault::RestoreGateway | Fault::RestoreAll => {
+                let stored = self.cluster.site.admin_client().get_config();
+                stored.is_ok_and(|stored| {
+                    self.holds_for_members(|raft| raft.revision == stored.revision)
+                })
+            }
+            _ => true,
+        }
+    }
+
+    fn holds_for_members(&mut self, condition: impl Fn(RaftStatus) -> bool) -> bool {
+        let mut members = 0..self.settled_at.len();
+        members.all(|index| self.cluster.raft_status(index).is_some_and(&condition))
     }
 
     /// Returns the member whose metrics say that it leads. Skips those that may not respond.
