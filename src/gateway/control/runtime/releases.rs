@@ -8,7 +8,7 @@ use std::{
     time::SystemTime,
 };
 
-use sha2::{Digest, Sha256};
+use aws_lc_rs::digest::{Context, SHA256};
 use tokio::{sync::Mutex, task::spawn_blocking};
 use warren_core::release::{BinaryName, SIGNATURE_SUFFIX, Version, own_version};
 
@@ -77,13 +77,14 @@ pub async fn checksum(path: PathBuf) -> io::Result<String> {
             return Ok(digest.clone());
         }
         let mut file = BufReader::with_capacity(1 << 16, file);
-        let mut hash = Sha256::new();
+        // A request waits for this, and the sha2 crate is slow on CPUs without SHA extensions.
+        let mut hash = Context::new(&SHA256);
         while let data @ [_, ..] = file.fill_buf()? {
             hash.update(data);
             let length = data.len();
             file.consume(length);
         }
-        let digest = hex::encode(hash.finalize());
+        let digest = hex::encode(hash.finish());
         known.insert(path, (state, digest.clone()));
         Ok(digest)
     };
