@@ -356,7 +356,7 @@ impl Site {
         let mut args = vec!["tokens", "create", "--group", group];
         args.extend((!group.contains('/')).then_some("--org-only"));
         args.extend(extra_args);
-        self.with_empty_release(|| string_field(&self.run_json(&args), "token"))
+        string_field(&self.run_json(&args), "token")
     }
 
     /// Runs `action` while an empty release replaces the gateway's own binary in install commands.
@@ -588,12 +588,13 @@ impl Site {
     }
 
     fn run_with_output(&self, args: &[&str], env: &[(&str, &str)], format: &str) -> CliOutput {
-        let output = self
-            .cli()
-            .envs(env.iter().copied())
-            .args(args)
-            .args(["--output", format])
-            .output();
+        let mut command = self.cli();
+        command.envs(env.iter().copied());
+        command.args(args).args(["--output", format]);
+        let output = match args {
+            ["tokens", "create" | "rotate", ..] => self.with_empty_release(|| command.output()),
+            _ => command.output(),
+        };
         CliOutput::from(output.expect("the binary runs"))
     }
 
