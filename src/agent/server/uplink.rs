@@ -118,35 +118,19 @@ impl ConnectedTunnels {
 
     /// Tells every gateway that this agent accepts no new sessions, then waits up to `time_limit`
     /// for open sessions, including those waiting to resume. Resets the remaining sessions and
-    /// returns their number. No tunnel may be opened meanwhile.
-    pub(crate) async fn drain(&self, time_limit: Duration, detail: &str) -> usize {
+    /// returns their number.
+    pub(crate) async fn drain(&self, time_limit: Duration, detail: &'static str) -> usize {
         self.draining.cancel();
-        let deadline = tokio::time::Instant::now() + time_limit;
-        let handles = self.handles();
-        let drains = handles
-            .iter()
-            .map(|handle| handle.drain(time_limit, detail));
-        let terminated: usize = futures_util::future::join_all(drains)
-            .await
-            .into_iter()
-            .sum();
-        terminated + self.bundles.drain(deadline).await
+        self.bundles.drain(time_limit, detail).await
     }
 
     /// Closes every tunnel, and waits up to `time_limit` for the close to complete.
     pub(crate) async fn close(&self, time_limit: Duration) {
         self.draining.cancel();
-        let handles = self.handles();
-        handles
-            .iter()
-            .for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
+        let handles = self.bundles.close("agent is shutting down");
         let closed = futures_util::future::join_all(handles.iter().map(TunnelHandle::closed));
         // Any tunnel that is still open closes when the process exits.
         let _ = tokio::time::timeout(time_limit, closed).await;
-    }
-
-    fn handles(&self) -> Vec<TunnelHandle> {
-        self.connected.lock().values().cloned().collect()
     }
 }
 

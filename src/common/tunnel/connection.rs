@@ -93,8 +93,7 @@ fn attach_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     if let Some(socket) = &wire.tracked_socket {
         shared.sockets.add(socket);
     }
-    let key = shared.join(tunnel);
-    let signals = Arc::new(TunnelSignals::new(key));
+    let signals = shared.join(tunnel);
     let driver = Driver::new(wire, frames, role, shared.clone(), signals.clone());
     (TunnelHandle::new(shared.clone(), signals), driver)
 }

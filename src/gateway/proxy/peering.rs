@@ -71,8 +71,6 @@ pub struct PeerGateways {
 struct PeerGatewaysInner {
     /// The newest tunnel to each peer, with its sequence number.
     tunnels: RwLock<BTreeMap<GatewayId, (u64, TunnelHandle)>>,
-    /// The tunnels to the old processes of peers that have handed over.
-    lingering: RwLock<Vec<TunnelHandle>>,
     /// This gateway's own old processes, by generation.
     predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
     next_sequence: AtomicU64,
@@ -268,24 +266,6 @@ impl PeerGateways {
     /// Waits for a permit to send a request to all peers at once.
     pub async fn acquire_fanout_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.inner.fanout.0.acquire().await.ok()
-    }
-
-    fn tunnels(&self) -> Vec<TunnelHandle> {
-        let mut tunnels = self.inner.lingering.read().clone();
-        tunnels.extend(
-            self.inner
-                .tunnels
-                .read()
-                .values()
-                .map(|(_, tunnel)| tunnel.clone()),
-        );
-        tunnels
-    }
-
-    fn add_lingering_tunnel(&self, tunnel: TunnelHandle) {
-        let mut lingering = self.inner.lingering.write();
-        lingering.retain(|tunnel| tunnel.status().borrow().closed.is_none());
-        lingering.push(tunnel);
     }
 
     /// Stops offering this gateway as a successor, and returns whether a peer agrees to be its

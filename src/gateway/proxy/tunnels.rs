@@ -50,6 +50,8 @@ pub mod clone_detection;
 pub(crate) mod handshake_drain;
 mod link_tests;
 
+/// The reason given to the other end of a tunnel when the gateway shuts down.
+pub(crate) const SHUTDOWN_DETAIL: &str = "gateway is shutting down";
 /// Timeout for the hello exchange, and again for the first echo.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for each periodic echo check.
@@ -199,23 +201,15 @@ impl AgentTunnels {
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to
     /// finish. Returns how many had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
+        self.bundles.drain(deadline, SHUTDOWN_DETAIL).await
     }
 
     /// Closes every tunnel, and waits briefly for the agents to be notified.
     pub async fn close(&self) {
-        handshake_drain::close_tunnels(&self.handles());
+        self.bundles.close(SHUTDOWN_DETAIL);
         self.tasks.close();
         // Do not wait long for an agent that has stopped reading.
         drop(timeout(Duration::from_secs(2), self.tasks.wait()).await);
-    }
-
-    fn handles(&self) -> Vec<TunnelHandle> {
-        self.registry
-            .all_tunnels()
-            .iter()
-            .map(|tunnel| tunnel.handle.clone())
-            .collect()
     }
 
     /// For tests: serves a tunnel that the test has set up.

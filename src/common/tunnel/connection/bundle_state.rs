@@ -3,7 +3,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     hash::BuildHasherDefault,
-    sync::Arc,
+    sync::{Arc, Weak},
     task::{Context, Poll, Waker},
     time::Instant,
 };
@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::{
-    PeerDrain, SessionError, TunnelClosed, TunnelStatus, resume_timeout,
+    PeerDrain, SessionError, TunnelClosed, TunnelHandle, TunnelStatus, resume_timeout,
     session_slot::{OpenState, SessionSlot},
 };
 use crate::{
@@ -74,6 +74,7 @@ pub(super) struct BundleState {
 /// Per-tunnel state outside the state machine.
 #[derive(Debug, Default)]
 pub(super) struct TunnelState {
+    signals: Weak<TunnelSignals>,
     /// Sessions that the peer has opened and the application has not taken yet. The limit on
     /// pending opens bounds the queue.
     pub(super) incoming: VecDeque<(u64, OpenRequest)>,
@@ -133,12 +134,23 @@ impl SharedBundle {
     }
 
     /// Adds a tunnel to the bundle.
-    pub(super) fn join(&self, tunnel: Tunnel) -> TunnelKey {
+    pub(super) fn join(&self, tunnel: Tunnel) -> Arc<TunnelSignals> {
         let mut state = self.state.lock();
         let key = state.bundle.join(tunnel, now());
-        state.tunnels.insert(key, TunnelState::default());
+        let signals = Arc::new(TunnelSignals::new(key));
+        state.tunnels.entry(key).or_default().signals = Arc::downgrade(&signals);
         unlock_and_wake_drivers(state, None);
-        key
+        signals
+    }
+
+    /// Returns a handle for each tunnel, except for bulk connections.
+    pub(super) fn handles(self: &Arc<Self>) -> Vec<TunnelHandle> {
+        let state = self.state.lock();
+        let tunnels = state.bundle.tunnels();
+        tunnels
+            .filter_map(|(key, _)| state.tunnels.get(&key)?.signals.upgrade())
+            .map(|signals| TunnelHandle::new(self.clone(), signals))
+            .collect()
     }
 
     /// Runs `operation` under the lock, then wakes the tunnel's driver if it has work.

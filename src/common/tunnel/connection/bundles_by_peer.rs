@@ -6,6 +6,7 @@ use std::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use super::{
     tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
-    frame::{Hello, ResetReason},
+    frame::{CloseReason, Hello, ResetReason},
     machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, Tunnel, TunnelRole},
     memory_budget::Budget,
     websocket::WebSocketSide,
@@ -49,6 +50,8 @@ struct BundlesInner {
     /// running a tunnel.
     resuming: Mutex<HashSet<(u64, u32)>>,
     has_handed_over: AtomicBool,
+    /// The deadline and the reason of this process's drain, once it has begun.
+    drain: Mutex<Option<(Instant, &'static str)>>,
 }
 
 /// A peer process and its bundle.
@@ -81,6 +84,7 @@ impl Bundles {
             peers: Mutex::default(),
             resuming: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
+            drain: Mutex::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -129,11 +133,15 @@ impl Bundles {
         for old in replaced {
             old.handle_peer_restart();
         }
-        let joined = attach_tunnel(&shared, tunnel, wire, frames);
+        let (handle, driver) = attach_tunnel(&shared, tunnel, wire, frames);
         if self.has_handed_over() {
             shared.update_bundle(Bundle::announce_handover);
         }
-        joined
+        let drain = *self.inner.drain.lock();
+        if let Some((deadline, detail)) = drain {
+            handle.start_drain(deadline.saturating_duration_since(Instant::now()), detail);
+        }
+        (handle, driver)
     }
 
     /// Tells the peers of all tunnels, including those that join later, that this process has
@@ -150,10 +158,44 @@ impl Bundles {
         self.inner.has_handed_over.load(SeqCst)
     }
 
+    /// Stops new sessions on all tunnels, including those that join later, and sends `detail` to
+    /// the peers. Open sessions, including those that wait to resume, get `time_limit` to finish.
+    /// Returns how many had to be reset.
+    pub async fn drain(&self, time_limit: Duration, detail: &'static str) -> usize {
+        let deadline = Instant::now() + time_limit;
+        *self.inner.drain.lock() = Some((deadline, detail));
+        let mut tunnels = self.tunnels();
+        for tunnel in &tunnels {
+            tunnel.start_drain(time_limit, detail);
+        }
+        let mut reset_count = 0;
+        while !tunnels.is_empty() {
+            for tunnel in &tunnels {
+                reset_count += tunnel.drained().await;
+            }
+            tunnels = self.tunnels();
+            tunnels.retain(|tunnel| !tunnel.status().borrow().is_drained_or_closed());
+        }
+        reset_count + self.drain_parked(deadline).await
+    }
+
+    /// Starts closing all tunnels because this process is shutting down, and returns them.
+    pub fn close(&self, detail: &str) -> Vec<TunnelHandle> {
+        let tunnels = self.tunnels();
+        for tunnel in &tunnels {
+            tunnel.close(CloseReason::Shutdown, detail);
+        }
+        tunnels
+    }
+
+    fn tunnels(&self) -> Vec<TunnelHandle> {
+        let bundles = self.all_bundles();
+        bundles.iter().flat_map(SharedBundle::handles).collect()
+    }
+
     /// Waits until `deadline` if any sessions have lost their tunnel, then resets those that remain
-    /// and returns their number. Call this at shutdown, once the tunnels are drained and no new
-    /// ones can join.
-    pub async fn drain(&self, deadline: Instant) -> usize {
+    /// and returns their number.
+    async fn drain_parked(&self, deadline: Instant) -> usize {
         let has_parked = |bundle: &Arc<SharedBundle>| bundle.state.lock().bundle.parked_count() > 0;
         if self.all_bundles().iter().any(has_parked) {
             sleep_until(deadline).await;

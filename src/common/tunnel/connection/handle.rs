@@ -60,6 +60,12 @@ pub struct TunnelStatus {
     pub closed: Option<TunnelClosed>,
 }
 
+impl TunnelStatus {
+    pub(super) fn is_drained_or_closed(&self) -> bool {
+        self.drained.is_some() || self.closed.is_some()
+    }
+}
+
 /// A snapshot of a tunnel's counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelStats {
@@ -229,6 +235,11 @@ impl TunnelHandle {
     /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets
     /// the rest. Returns the number that were reset. The tunnel stays open until [`Self::close`].
     pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {
+        self.start_drain(deadline, detail);
+        self.drained().await
+    }
+
+    pub(super) fn start_drain(&self, deadline: Duration, detail: &str) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
             state.record_drain(now() + deadline, detail);
@@ -236,10 +247,12 @@ impl TunnelHandle {
                 .bundle
                 .with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
         });
+    }
+
+    /// Waits until the tunnel has drained or closed. Returns how many sessions the drain has reset.
+    pub(super) async fn drained(&self) -> usize {
         let mut status = self.status();
-        let done = status
-            .wait_for(|status| status.drained.is_some() || status.closed.is_some())
-            .await;
+        let done = status.wait_for(TunnelStatus::is_drained_or_closed).await;
         done.ok().and_then(|status| status.drained).unwrap_or(0)
     }
 

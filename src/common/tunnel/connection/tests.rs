@@ -297,6 +297,59 @@ async fn drain_rejects_new_sessions_and_waits_for_open_ones() {
     assert_eq!(drain.await.unwrap(), 0);
 }
 
+/// Adds a tunnel from the gateway with `gateway_id` to an agent's bundles.
+async fn join_gateway(bundles: &Bundles, gateway_id: u64) -> TunnelPair {
+    let (left, right) = duplex(64 * 1024);
+    let budget = Budget::default();
+    let (gateway, driver) = start_tunnel(left, TunnelRole::Gateway, &budget);
+    let gateway_driver = tokio::spawn(driver);
+    let negotiated = bundles.handshake(right, Bytes::new(), Hello::new(2, gateway_id, 0));
+    let (agent, driver) = bundles.join(gateway_id, negotiated.await.unwrap());
+    TunnelPair {
+        gateway,
+        agent,
+        drivers: [gateway_driver, tokio::spawn(driver)],
+        budget,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tunnel_that_joins_during_drain_is_drained_and_closed() {
+    let bundles = Bundles::new(TunnelRole::Agent, Config::default(), Budget::default());
+    let first = join_gateway(&bundles, 1).await;
+    let _session = first.open().await;
+    let mut drain = Box::pin(bundles.drain(10 * SECOND, "upgrade"));
+    timeout(SECOND, &mut drain).await.unwrap_err();
+
+    let late = join_gateway(&bundles, 2).await;
+    let opened = timeout(SECOND, late.gateway.open(OpenRequest::resource("db"))).await;
+    let rejection = opened.expect("the open is answered").unwrap_err();
+    assert_eq!(rejection.result(), Some(OpenResult::Draining));
+    let notice = |pair: &TunnelPair| pair.gateway.status().borrow().peer_drain.clone();
+    assert_eq!(notice(&late), notice(&first));
+    assert_eq!(drain.await, 1);
+
+    bundles.close("upgrade");
+    for pair in [first, late] {
+        assert_eq!(pair.gateway.closed().await.reason, CloseReason::Shutdown);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_waits_until_peer_of_late_tunnel_knows_of_it() {
+    let bundles = Bundles::new(TunnelRole::Agent, Config::default(), Budget::default());
+    let first = join_gateway(&bundles, 1).await;
+    let session = first.open().await;
+    let mut drain = Box::pin(bundles.drain(10 * SECOND, "upgrade"));
+    timeout(SECOND, &mut drain).await.unwrap_err();
+    drop(session);
+    first.agent.drained().await;
+
+    let late = join_gateway(&bundles, 2).await;
+    assert_eq!(drain.await, 0);
+    assert!(late.gateway.status().borrow().peer_drain.is_some());
+}
+
 #[tokio::test(start_paused = true)]
 async fn distant_drain_retires_nothing_until_its_deadline_is_moved_up() {
     let pair = tunnel_pair(64 * 1024);

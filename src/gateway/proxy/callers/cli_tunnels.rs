@@ -48,7 +48,11 @@ use super::{
     CallerError, CallerServices, Principal, http::HttpFrontend, logins::LoginServer,
     token_auth::MAX_TOKEN_LEN,
 };
-use crate::{access::Denial, metrics::count_rejected_request, tunnels::handshake_drain};
+use crate::{
+    access::Denial,
+    metrics::count_rejected_request,
+    tunnels::{SHUTDOWN_DETAIL, handshake_drain},
+};
 
 mod client;
 
@@ -125,7 +129,7 @@ impl CallerTunnels {
     /// Refuses new sessions and waits up to `deadline` for open ones to end. Returns how many were
     /// reset.
     pub(super) async fn drain(&self, deadline: Duration) -> usize {
-        handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
+        self.bundles.drain(deadline, SHUTDOWN_DETAIL).await
     }
 
     pub(super) fn announce_handover(&self) {
@@ -138,16 +142,7 @@ impl CallerTunnels {
     }
 
     pub(super) fn close(&self) {
-        handshake_drain::close_tunnels(&self.handles());
-    }
-
-    fn handles(&self) -> Vec<TunnelHandle> {
-        self.tunnels
-            .lock()
-            .values()
-            .filter(|tunnel| tunnel.is_open)
-            .map(|tunnel| tunnel.handle.clone())
-            .collect()
+        self.bundles.close(SHUTDOWN_DETAIL);
     }
 
     fn check_tunnel_limit(&self, principal: &Principal) -> Result<(), CallerError> {
@@ -254,10 +249,6 @@ impl CallerTunnels {
             (client, handle, driver)
         };
         let driver_task = self.services.tasks.spawn(driver.into_task());
-        if self.is_stopping() {
-            // The drain may have missed this tunnel.
-            handle.close(CloseReason::Shutdown, "gateway is shutting down");
-        }
         info!(caller = &*client.principal().name, %remote_addr, "caller tunnel established");
         tokio::select! {
             () = self.accept_sessions(&handle, &client, remote_addr) => {}

@@ -33,7 +33,7 @@ use warren_tunnel::{
 };
 
 use super::PeerGateways;
-use crate::tunnels::handshake_drain;
+use crate::tunnels::SHUTDOWN_DETAIL;
 
 /// How often the list of gateways is read if the store sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -260,7 +260,7 @@ impl PeerGatewayDialer {
         let dialer = self.clone();
         let address = address.to_owned();
         tokio::spawn(async move {
-            dialer.keep_until_idle(&handle).await;
+            handle.close_when_idle(IDLE_CHECK_INTERVAL).await;
             dialer.peers.remove_tunnel(gateway, number);
             resume_sessions(&dialer.bundles, &peer, false, || {
                 dialer.run_to_resume(gateway, &address, &peer)
@@ -277,16 +277,11 @@ impl PeerGatewayDialer {
             return;
         }
         match Box::pin(self.dial(gateway, address, GatewaySelector::sender_of(process))).await {
-            Ok(handle) => self.keep_until_idle(&handle).await,
+            Ok(handle) => handle.close_when_idle(IDLE_CHECK_INTERVAL).await,
             Err(error) => {
                 info!(%gateway, error = error_chain(&*error), "failed to reach the gateway that holds waiting sessions")
             }
         }
-    }
-
-    async fn keep_until_idle(&self, tunnel: &TunnelHandle) {
-        self.peers.add_lingering_tunnel(tunnel.clone());
-        tunnel.close_when_idle(IDLE_CHECK_INTERVAL).await;
     }
 
     /// Opens a tunnel, and spawns the task that drives it.
@@ -342,15 +337,15 @@ impl PeerGateways {
     /// had to be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
         match self.inner.bundles.get() {
-            Some(bundles) => {
-                handshake_drain::drain_tunnels(bundles, &self.tunnels(), deadline).await
-            }
+            Some(bundles) => bundles.drain(deadline, SHUTDOWN_DETAIL).await,
             None => 0,
         }
     }
 
     /// Closes all outbound peer tunnels.
     pub fn close(&self) {
-        handshake_drain::close_tunnels(&self.tunnels());
+        if let Some(bundles) = self.inner.bundles.get() {
+            bundles.close(SHUTDOWN_DETAIL);
+        }
     }
 }

@@ -2,7 +2,7 @@
 //! forward.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     error::Error,
     sync::{
         Arc,
@@ -25,8 +25,8 @@ use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
 use warren_store::{Store, StoreError, with_cached_reads};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind,
-    TunnelHandle, TunnelRole,
+    Budget, Bundles, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
+    TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::serve_echo,
     websocket::WebSocketSide,
@@ -45,7 +45,7 @@ use crate::{
         serve_revocations,
     },
     registry::Registry,
-    tunnels::handshake_drain,
+    tunnels::{SHUTDOWN_DETAIL, handshake_drain},
 };
 
 /// Maximum number of concurrent tunnels from peer gateways.
@@ -85,7 +85,6 @@ pub struct PeerListener {
     relay: PeerRelay,
     bundles: Bundles,
     connections: AtomicU64,
-    tunnels: Mutex<BTreeMap<u64, TunnelHandle>>,
     tunnel_permits: Arc<Semaphore>,
     tasks: TaskTracker,
     draining: CancellationToken,
@@ -116,7 +115,6 @@ impl PeerListener {
                 budget,
             ),
             connections: AtomicU64::new(0),
-            tunnels: Mutex::default(),
             tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
             tasks: TaskTracker::new(),
             draining,
@@ -183,18 +181,14 @@ impl PeerListener {
     /// Stops accepting sessions, and gives open ones `deadline` to finish. Returns how many had to
     /// be reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
-        handshake_drain::drain_tunnels(&self.bundles, &self.tunnels(), deadline).await
+        self.bundles.drain(deadline, SHUTDOWN_DETAIL).await
     }
 
     /// Closes every tunnel, and waits briefly for the peers to be notified.
     pub async fn close(&self) {
-        handshake_drain::close_tunnels(&self.tunnels());
+        self.bundles.close(SHUTDOWN_DETAIL);
         self.tasks.close();
         drop(timeout(CLOSE_TIMEOUT, self.tasks.wait()).await);
-    }
-
-    fn tunnels(&self) -> Vec<TunnelHandle> {
-        self.tunnels.lock().values().cloned().collect()
     }
 
     /// A process that has handed over still accepts the tunnels on which its sessions resume.
@@ -258,14 +252,8 @@ impl PeerListener {
         };
         let (handle, driver) = self.bundles.join(gateway.number(), negotiated);
         let driver_task = self.tasks.spawn(driver.into_task());
-        self.tunnels.lock().insert(connection_seq, handle.clone());
-        if self.is_stopping() {
-            // The drain may have missed this tunnel.
-            handle.close(CloseReason::Shutdown, "gateway is shutting down");
-        }
         info!(%gateway, "tunnel from peer gateway established");
         self.accept_sessions(&handle, api).await;
-        self.tunnels.lock().remove(&connection_seq);
         let closed = handle.closed().await;
         info!(%gateway, reason = %closed.reason, detail = closed.detail, "tunnel from peer gateway closed");
         drop(driver_task.await);

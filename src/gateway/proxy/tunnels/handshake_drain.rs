@@ -1,19 +1,17 @@
-//! Handshake and drain helpers for the tunnels of agents, callers and peer gateways.
+//! The handshake for the tunnels of agents, callers and peer gateways.
 
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use warren_net::tls::TlsStream;
 use warren_tunnel::{
-    Bundles, CloseReason, Hello, NegotiatedTunnel, TunnelClosed, TunnelHandle,
+    Bundles, Hello, NegotiatedTunnel, TunnelClosed,
     accept_websocket::{PendingUpgrade, UpgradeError},
 };
 
 /// Timeout for taking over the connection from the HTTP server.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The reason given to the other end when the gateway shuts down.
-const SHUTDOWN_DETAIL: &str = "gateway is shutting down";
 
 /// Why an accepted upgrade request did not result in a tunnel.
 #[derive(Debug, Error)]
@@ -40,28 +38,4 @@ pub(crate) async fn upgrade_and_handshake(
     Ok(negotiated
         .map_err(TunnelSetupError::Handshake)?
         .with_socket_features())
-}
-
-/// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get
-/// `deadline` to finish. Returns how many had to be reset.
-pub(crate) async fn drain_tunnels(
-    bundles: &Bundles,
-    tunnels: &[TunnelHandle],
-    deadline: Duration,
-) -> usize {
-    let until = Instant::now() + deadline;
-    let drains = tunnels
-        .iter()
-        .map(|tunnel| tunnel.drain(deadline, SHUTDOWN_DETAIL));
-    let reset: usize = futures_util::future::join_all(drains)
-        .await
-        .into_iter()
-        .sum();
-    reset + bundles.drain(until).await
-}
-
-pub(crate) fn close_tunnels(tunnels: &[TunnelHandle]) {
-    for tunnel in tunnels {
-        tunnel.close(CloseReason::Shutdown, SHUTDOWN_DETAIL);
-    }
 }
