@@ -42,12 +42,12 @@ use crate::{
     registry::{AgentLiveness, AgentTunnel, Registry},
 };
 use clone_detection::{IdentityAccess, IdentityTracker};
-use handshake_drain::TunnelSetupError;
+use handshake::TunnelSetupError;
 
 pub mod agent_control_client;
 pub mod agent_monitor;
 pub mod clone_detection;
-pub(crate) mod handshake_drain;
+pub(crate) mod handshake;
 mod link_tests;
 
 /// The reason given to the other end of a tunnel when the gateway shuts down.
@@ -304,7 +304,7 @@ impl AgentTunnels {
         remote_ip: Option<IpAddr>,
         permit: Permit<Tenant>,
     ) {
-        let negotiated = match handshake_drain::upgrade_and_handshake(
+        let negotiated = match handshake::upgrade_and_handshake(
             &self.bundles,
             upgrading,
             self.hello,

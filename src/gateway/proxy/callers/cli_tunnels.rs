@@ -51,7 +51,7 @@ use super::{
 use crate::{
     access::Denial,
     metrics::count_rejected_request,
-    tunnels::{SHUTDOWN_DETAIL, handshake_drain},
+    tunnels::{SHUTDOWN_DETAIL, handshake},
 };
 
 mod client;
@@ -208,7 +208,7 @@ impl CallerTunnels {
             ..Hello::for_generation(generation, connection_seq, 0)
         };
         let handshake =
-            match handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
+            match handshake::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
                 Ok(handshake) => handshake,
                 Err(error) => {
                     return debug!(

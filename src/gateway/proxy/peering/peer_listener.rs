@@ -45,7 +45,7 @@ use crate::{
         serve_revocations,
     },
     registry::Registry,
-    tunnels::{SHUTDOWN_DETAIL, handshake_drain},
+    tunnels::{SHUTDOWN_DETAIL, handshake},
 };
 
 /// Maximum number of concurrent tunnels from peer gateways.
@@ -238,12 +238,8 @@ impl PeerListener {
             gateway_id: self.own.number(),
             ..Hello::for_generation(self.registry.generation(), connection_seq, 0)
         };
-        let negotiated = match handshake_drain::upgrade_and_handshake(
-            &self.bundles,
-            upgrading,
-            hello,
-        )
-        .await
+        let negotiated = match handshake::upgrade_and_handshake(&self.bundles, upgrading, hello)
+            .await
         {
             Ok(negotiated) => negotiated,
             Err(error) => {
