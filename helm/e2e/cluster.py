@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 WORK = Path(os.environ.get("WORK", ""))
-CHARTS = os.environ.get("CHARTS", "helm")
+IS_RELEASE = bool(os.environ.get("RELEASE"))
+CHARTS = os.environ.get("CHARTS", WORK / "charts" if IS_RELEASE else "helm")
 IMAGE_CONFIG = {
     "Entrypoint": ["warren"],
     "User": "65532:65532",
@@ -133,16 +134,19 @@ def apply(*objects):
 
 
 def prepare():
-    import_image(["localhost/pause:1"], "pause", {"Entrypoint": ["/pause"], "User": "65535:65535"})
-    version = run("helm", "show", "chart", f"{CHARTS}/warren-agent").split("appVersion: ")[1].split()[0]
-    import_image([f"docker.io/library/warren:{version}"], "warren", IMAGE_CONFIG)
+    build_image(["localhost/pause:1"], "pause", {"Entrypoint": ["/pause"], "User": "65535:65535"})
+    if not IS_RELEASE:
+        version = run("helm", "show", "chart", f"{CHARTS}/warren-agent").split("appVersion: ")[1].split()[0]
+        build_image([f"docker.io/library/warren:{version}"], "warren", IMAGE_CONFIG)
+    for name in ("pause", "warren"):
+        run("ctr", "--namespace", "k8s.io", "images", "import", WORK / "images" / f"{name}.tar")
     create_volumes()
     eventually("the node is ready", lambda: run("kubectl", "wait", "--for", "condition=Ready", "node/node1"))
     threading.Thread(target=keep_logs, daemon=True).start()
 
 
-def import_image(tags, directory, config):
-    """Imports a directory as an image with one layer, through the `docker save` format."""
+def build_image(tags, directory, config):
+    """Writes a directory as an image with one layer, in the `docker save` format."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         archive.add(WORK / "images" / directory, ".")
@@ -158,7 +162,6 @@ def import_image(tags, directory, config):
             entry = tarfile.TarInfo(name)
             entry.size = len(data)
             archive.addfile(entry, io.BytesIO(data))
-    run("ctr", "--namespace", "k8s.io", "images", "import", path)
 
 
 def create_volumes():
