@@ -22,12 +22,12 @@ use warren_core::{
 };
 
 use super::{
-    self as convert, ConvertError, bound_list, config_version_from_proto, config_version_to_proto,
+    ConvertError, bound_list, config_version_from_proto, config_version_to_proto,
     health_from_proto, health_to_proto, parse_optional_agent_id,
     raft_report::{raft_report_from_proto, raft_report_to_proto},
     role_from_proto, role_to_proto, string_or_empty, to_strings, usage_from_proto,
 };
-use crate::v1;
+use crate::{convert, v1};
 
 /// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a
 /// gateway use.
