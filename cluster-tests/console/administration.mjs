@@ -252,7 +252,9 @@ async function manageWebhooks() {
   await row('Group deleted closed-down').getByText(/HTTP.*500/).waitFor();
   await checkAccessibility(page, 'webhook');
   status = 204;
-  await row('closed-down').getByRole('button').click();
+  // An automatic retry can deliver the event first, and the click then makes it pending again.
+  await Promise.all([page.waitForResponse(/\/retry$/), row('closed-down').getByRole('button').click()]);
+  await page.reload();
   await row('closed-down').getByText('Delivered').waitFor();
   // While the webhook is paused, only the console can change the state of the delivery.
   await choose(host, 'Pause');

@@ -488,8 +488,15 @@ impl Fixture {
                     ));
                 }
             }
-            self.has_sessions(open.len()).then_some(())
+            let is_full = self.has_sessions(open.len()) && self.established_count() == open.len();
+            is_full.then_some(())
         });
+    }
+
+    /// Unlike the agent's gauge, its audit log leaves out sessions whose login can still fail.
+    fn established_count(&self) -> usize {
+        let log = fs::read_to_string(self.agent.data_dir().join("audit.sessions.jsonl")).unwrap();
+        log.matches("session_opened").count() - log.matches("session_closed").count()
     }
 
     /// Returns whether the agent carries exactly `count` sessions, and keeps doing so for a moment.
