@@ -206,11 +206,9 @@ fn agents_that_opted_in_update_one_at_a_time_without_a_failed_session() {
     copy_as_version(NEXT, &vendor.binary(NEXT));
     vendor.sign(NEXT);
     set_version(&site, NEXT);
-    for count in 1..=2 {
-        eventually(&format!("update {count} has finished"), TIMEOUT, || {
-            (site.gateway.log().matches("agent updated").count() >= count).then_some(())
-        });
-    }
+    eventually("both agents have updated", TIMEOUT, || {
+        (site.gateway.log().matches("agent updated").count() == 2).then_some(())
+    });
     assert_working(&mut sessions);
     assert_no_failure(load);
     let log = site.gateway.log();
