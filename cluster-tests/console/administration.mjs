@@ -8,13 +8,12 @@ import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { connect } from 'node:net';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 import { checkAccessibility } from './accessibility.mjs';
 
 const [url, adminToken] = process.argv.slice(2);
 const SCRIPT = '<img src=x onerror="document.title=1">';
-const executablePath = process.env.CHROMIUM ?? '/usr/bin/chromium';
-const browser = await chromium.launch({ executablePath, args: ['--no-sandbox'] });
+const browser = await launchChromium();
 const errors = [];
 let page;
 

@@ -1,12 +1,12 @@
 // Opens the sign-in link that `warren demo --target` prints: `node demo.mjs LINK`.
 
 import assert from 'node:assert/strict';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 
 const link = new URL(process.argv[2]);
 const token = link.hash.slice('#token='.length);
-const args = ['--no-sandbox', '--no-proxy-server', '--host-resolver-rules=MAP gateway.example 127.0.0.1'];
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args });
+const args = ['--no-proxy-server', '--host-resolver-rules=MAP gateway.example 127.0.0.1'];
+const browser = await launchChromium(...args);
 const context = await browser.newContext({ ignoreHTTPSErrors: true });
 context.setDefaultTimeout(90_000);
 const requested = [];

@@ -3,11 +3,10 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { createServer } from 'node:http';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 
 const [url, admin] = process.argv.slice(2);
 const PAGES = ['', 'groups', 'groups/site', 'sessions', 'callers', 'notifications', 'audit'];
-const launch = (...args) => chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox', ...args] });
 const button = (page, name) => page.getByRole('button', { name, exact: true });
 
 async function signedInContext(browser, token, options) {
@@ -27,7 +26,7 @@ async function visit(page, at) {
 
 // Twelve tabs all load, and a change in the first appears in the others.
 for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
-  const browser = await launch(...args);
+  const browser = await launchChromium(...args);
   const context = await signedInContext(browser, admin);
   const streams = context.waitForEvent('response', (response) => response.url().includes('/v1/events') && response.ok());
   const tabs = [];
@@ -43,7 +42,7 @@ for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
   await browser.close();
 }
 
-const browser = await launch();
+const browser = await launchChromium();
 // Bypass the Content Security Policy, which would mask an XSS bug.
 const page = await (await signedInContext(browser, admin, { bypassCSP: true })).newPage();
 const post = (what, data) => page.request.post(`${url}/v1/${what}`, { data, headers: { authorization: `Bearer ${admin}` } });

@@ -8,7 +8,7 @@ import fs from 'node:fs';
 import http from 'node:http';
 import net from 'node:net';
 import { promisify } from 'node:util';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 
 const [binary, mainPort, folder, attackerGroup] = process.argv.slice(2);
 const warren = async (line) => JSON.parse((await promisify(execFile)(binary, [...line.split(' '), '--output=json'])).stdout);
@@ -60,8 +60,8 @@ const tcp = await create(`tcp${suffix}`, attackerGroup, `--target 127.0.0.1:${re
 const { token } = await warren(`callers create ann${suffix} --allow acme/plant/*`);
 const { token: evilToken } = await warren(`callers create eve${suffix} --allow ${attackerGroup}/evil${suffix}`);
 
-const args = ['--no-sandbox', '--no-proxy-server', '--ignore-certificate-errors', '--host-resolver-rules=MAP *.example.com 127.0.0.1'];
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args });
+const args = ['--no-proxy-server', '--ignore-certificate-errors', '--host-resolver-rules=MAP *.example.com 127.0.0.1'];
+const browser = await launchChromium(...args);
 const context = await browser.newContext();
 context.setDefaultTimeout(60_000);
 const page = await context.newPage();

@@ -1,10 +1,10 @@
 // Tests console SSO in a browser. See identity_provider.mjs for the arguments.
 
 import assert from 'node:assert/strict';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 import { gate, groups, requestAction, stopProvider, url } from './identity_provider.mjs';
 
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
+const browser = await launchChromium();
 const sso = 'Sign in with SSO';
 const waitUntilSignedIn = (page) => page.getByRole('button', { name: 'Sign out' }).waitFor();
 const signInCookies = async (page) => (await page.context().cookies(url)).filter(({ name }) => name.includes('warren'));

@@ -4,7 +4,7 @@
 import assert from 'node:assert/strict';
 import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 import { checkAccessibility } from './accessibility.mjs';
 
 const FIRST_VIEW_BYTES = 200_000;
@@ -13,8 +13,7 @@ const HOSTILE = `<img src=x onerror=alert(1)>"'${'W'.repeat(33)}`;
 const LONG_NAME = 'w'.repeat(63);
 
 const [url, admin, echo, refusing] = process.argv.slice(2);
-const executablePath = process.env.CHROMIUM ?? '/usr/bin/chromium';
-const browser = await chromium.launch({ executablePath, args: ['--no-sandbox'] });
+const browser = await launchChromium();
 const context = await browser.newContext({ ignoreHTTPSErrors: true });
 context.setDefaultTimeout(90_000);
 await context.addInitScript((secret) => localStorage.setItem(`warren-session:${secret}`, 0), admin);

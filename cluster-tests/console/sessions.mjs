@@ -6,7 +6,7 @@ import { request } from 'node:https';
 import { connect, createServer } from 'node:net';
 import { text } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 import { checkAccessibility } from './accessibility.mjs';
 
 const [url, admin] = process.argv.slice(2);
@@ -57,8 +57,7 @@ for (let count = 0; count < REFUSED_SESSIONS; count += 1) await closed(openGone(
 await waitUntil('the token expires', async () => await connectAsCaller(caller.token) === 'token_expired');
 assert.equal(await connectAsCaller('wrn_guess'), 'invalid_token');
 
-const executablePath = process.env.CHROMIUM ?? '/usr/bin/chromium';
-const browser = await chromium.launch({ executablePath, args: ['--no-sandbox'] });
+const browser = await launchChromium();
 const context = await browser.newContext({ ignoreHTTPSErrors: true });
 context.setDefaultTimeout(TIMEOUT_MS);
 const errors = [];

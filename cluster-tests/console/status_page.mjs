@@ -2,11 +2,11 @@
 // The script requests actions from the test harness on stdout, one per line.
 
 import assert from 'node:assert/strict';
-import { chromium } from 'playwright-core';
+import { launchChromium } from './chromium.mjs';
 import { checkAccessibility } from './accessibility.mjs';
 
 const [own, other] = process.argv.slice(2);
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
+const browser = await launchChromium();
 const errors = [];
 
 // The page loads completely with the Content Security Policy enforced.

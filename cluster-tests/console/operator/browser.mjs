@@ -1,10 +1,9 @@
 // The browser tab that all steps share, and shorthands for using it.
 
-import { chromium } from 'playwright-core';
+import { launchChromium } from '../chromium.mjs';
 import { TIMEOUT_MS } from './harness.mjs';
 
-const executablePath = process.env.CHROMIUM ?? '/usr/bin/chromium';
-export const browser = await chromium.launch({ executablePath, args: ['--no-sandbox'] });
+export const browser = await launchChromium();
 // The browser does not trust the gateway's CA.
 const context = await browser.newContext({ ignoreHTTPSErrors: true, viewport: { width: 1440, height: 900 } });
 export const page = await context.newPage();

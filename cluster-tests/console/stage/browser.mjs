@@ -1,11 +1,10 @@
 // A browser that is signed in to a staged deployment.
 
-import { chromium } from 'playwright-core';
+import { launchChromium } from '../chromium.mjs';
 
 // Returns the browser and a page that shows the overview.
 export async function openConsole({ url, token }, options) {
-  const executablePath = process.env.CHROMIUM ?? '/usr/bin/chromium';
-  const browser = await chromium.launch({ executablePath, args: ['--no-sandbox'] });
+  const browser = await launchChromium();
   const page = await (await browser.newContext({ ignoreHTTPSErrors: true, ...options })).newPage();
   page.setDefaultTimeout(180_000);
   await page.goto(`${url}/console/#token=${token}`);
