@@ -1,11 +1,11 @@
 // Measures page load time with a cold cache: `node first_view.mjs URL TOKEN NAME=PAGE…`
 
-import { launchChromium } from './chromium.mjs';
+import { chromium } from 'playwright-core';
 
 const RUNS = Number(process.env.TIMES ?? 5);
 const WINDOW_STARTUP_MS = 1500;
 const [url, token, ...pages] = process.argv.slice(2);
-const browser = await launchChromium();
+const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
 
 // Returns the milliseconds until the page is fully rendered, and the bytes transferred.
 async function measureLoad(at) {
