@@ -137,23 +137,30 @@ impl BulkLoad {
 
     /// Waits for all sessions and returns the errors of both sides.
     pub fn finish(self, target: &BulkTarget) -> Vec<String> {
-        let errors =
-            self.sessions
-                .into_iter()
-                .zip(self.callers.join())
-                .flat_map(|(bulk, caller)| {
-                    let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
-                    let describe = move |side: &str, result: Result<(), String>| {
-                        result
-                            .err()
-                            .map(|reason| format!("{bulk:?}, at the {side}: {reason}"))
-                    };
-                    [
-                        describe("caller", at_caller),
-                        describe("target", target.wait_for_result(bulk.seed)),
-                    ]
-                });
-        errors.flatten().collect()
+        self.finish_timed(target).1
+    }
+
+    /// Like [`Self::finish`], but also returns the uptime when the wait for the callers ended.
+    pub fn finish_timed(self, target: &BulkTarget) -> (Duration, Vec<String>) {
+        let callers = self.callers.join();
+        let callers_ended = wait::uptime();
+        let errors = self
+            .sessions
+            .into_iter()
+            .zip(callers)
+            .flat_map(|(bulk, caller)| {
+                let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
+                let describe = move |side: &str, result: Result<(), String>| {
+                    result
+                        .err()
+                        .map(|reason| format!("{bulk:?}, at the {side}: {reason}"))
+                };
+                [
+                    describe("caller", at_caller),
+                    describe("target", target.wait_for_result(bulk.seed)),
+                ]
+            });
+        (callers_ended, errors.flatten().collect())
     }
 }
 

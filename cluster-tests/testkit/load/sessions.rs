@@ -106,7 +106,8 @@ impl SessionLoad {
     }
 
     /// Starts callers that speak another protocol. `run` performs one session with a unique seed,
-    /// and fills in what it observes. Such a load does not count its progress.
+    /// and fills in what it observes. Unless it sets `ended`, the session ends when it returns.
+    /// Such a load does not count its progress.
     pub fn start_with(
         profile: CallerProfile,
         run: impl Fn(&mut CallerSession, u64, &StopFlag) -> Result<(), SessionError>
@@ -126,7 +127,9 @@ impl SessionLoad {
                     let seed = (profile.seed << 32).wrapping_add(NEXT_SESSION.fetch_add(1, SeqCst));
                     let mut session = CallerSession::starting_at(uptime());
                     session.outcome = run(&mut session, seed, stop);
-                    session.ended = uptime();
+                    if session.ended == session.started {
+                        session.ended = uptime();
+                    }
                     sessions.push(session);
                     if profile.lifetime == Lifetime::WholeLoad {
                         break;
