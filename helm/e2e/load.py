@@ -1,5 +1,6 @@
 """The target and the caller."""
 
+import itertools
 import socket
 import socketserver
 import threading
@@ -9,6 +10,9 @@ from collections import Counter
 SESSIONS_PER_SECOND = 10
 POOLED_CONNECTIONS = 6
 TIMEOUT_SECONDS = 10
+# Pooled connections are reset when a drain times out. For 10 seconds, the node then routes their source ports to the
+# deleted pod (findings/conntrack-reset-keeps-backend.sh), so these are outside the range that new sessions use.
+POOL_PORTS = itertools.cycle(range(20_000, 30_000))
 
 
 class EchoTarget(socketserver.ThreadingTCPServer):
@@ -110,7 +114,7 @@ class Caller:
         while not self.stopped.wait(0.2):
             was_open = False
             try:
-                with socket.create_connection(self.address, TIMEOUT_SECONDS) as connection:
+                with socket.create_connection(self.address, TIMEOUT_SECONDS, ("", next(POOL_PORTS))) as connection:
                     while not self.stopped.wait(1 if was_open else 0):
                         round_trip(connection)
                         was_open = True
