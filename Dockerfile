@@ -1,6 +1,6 @@
 # A minimal image with the warren binary, for gateways, agents and the CLI. See docs/guides/containers.md.
 #
-#   docker build --tag warren .
+#   docker build --tag warren --tag warren:0.1.0 .
 #   docker build --tag warren --build-arg PROGRAM=prebuilt .    (uses the output of packaging/image/prebuild in target/image)
 #
 # The image is built for the host architecture (amd64 or arm64). Building for another --platform requires emulation.
