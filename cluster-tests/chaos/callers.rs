@@ -12,11 +12,9 @@ use std::{
 use warren_testkit::{
     Site, caller,
     load::{
-        BulkLoad, BulkSession, BulkTarget, CallerProfile, Lifetime, SessionError, SessionLoad,
-        TransferSizes,
+        BulkSession, BulkTarget, CallerProfile, Lifetime, SessionError, SessionLoad, TransferSizes,
     },
     target,
-    wait::uptime,
 };
 
 use super::{
@@ -127,26 +125,7 @@ fn start_bulk_callers(site: &Site, profile: CallerProfile, rate: u64) -> Session
     };
     SessionLoad::start_with(profile, move |session, seed, _| {
         let address = addresses[seed as usize % addresses.len()];
-        let transfer = BulkLoad::start(address, [BulkSession { seed, sizes, rate }]);
-        let opened = uptime();
-        let (caller_ended, errors) = transfer.finish_timed(&target);
-        let errors = errors.join("; ");
-        session.opened = (!errors.contains("not opened")).then_some(opened);
-        // The target of an isolated agent learns of a failure up to 30 s after the caller, which is
-        // too late to match it with its fault. A target that never learns of it gets no such excuse.
-        let is_left_open = session.opened.is_some() && errors.contains("did not finish");
-        if errors.contains("at the caller") && !is_left_open {
-            session.ended = caller_ended;
-        }
-        if errors.is_empty() {
-            Ok(())
-        } else if errors.contains("data mismatch") || errors.contains("excess data") {
-            Err(SessionError::Corrupted(errors))
-        } else if errors.contains("ended after") {
-            Err(SessionError::Truncated(errors))
-        } else {
-            Err(SessionError::Lost(errors))
-        }
+        BulkSession { seed, sizes, rate }.run_recorded(address, &target, session)
     })
 }
 

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{BytePattern, IO_TIMEOUT, SeededRng, pattern::splitmix64};
+use super::{BytePattern, CallerSession, IO_TIMEOUT, SeededRng, SessionError, pattern::splitmix64};
 use crate::{
     caller, eventually, poll_until, target,
     thread_group::{StopFlag, ThreadGroup, lock},
@@ -26,6 +26,7 @@ const MAX_CHUNK_LEN: u64 = 64 << 10;
 /// The caller's EOF may reach the target late, because a session waits up to 30 s to resume after
 /// its tunnel is lost.
 const TARGET_RESULT_TIMEOUT: Duration = Duration::from_secs(45);
+const NOT_FINISHED: &str = "session did not finish";
 
 /// Parameters of one bulk session.
 #[derive(Debug, Clone, Copy)]
@@ -96,10 +97,8 @@ impl BulkTarget {
     /// Waits for the session to end at the target, and returns the target's result.
     fn wait_for_result(&self, seed: u64) -> Result<(), String> {
         let take_result = || lock(&self.results).remove(&seed);
-        poll_until(TARGET_RESULT_TIMEOUT, take_result).map_or_else(
-            || Err("session did not finish".into()),
-            |(result, _)| result,
-        )
+        poll_until(TARGET_RESULT_TIMEOUT, take_result)
+            .map_or_else(|| Err(NOT_FINISHED.into()), |(result, _)| result)
     }
 }
 
@@ -113,7 +112,11 @@ impl BulkLoad {
         for &bulk in &sessions {
             let received = total_received.clone();
             let started = total_started.clone();
-            callers.spawn(move |stop| bulk.run(address, stop, &started, &received));
+            callers.spawn(move |stop| {
+                let opened = bulk.open(address, &mut None);
+                started.fetch_add(1, SeqCst);
+                bulk.exchange(&opened?, stop, &received)
+            });
         }
         let count = sessions.len() as u64;
         eventually("every session is open", IO_TIMEOUT, || {
@@ -137,43 +140,60 @@ impl BulkLoad {
 
     /// Waits for all sessions and returns the errors of both sides.
     pub fn finish(self, target: &BulkTarget) -> Vec<String> {
-        self.finish_timed(target).1
-    }
-
-    /// Like [`Self::finish`], but also returns the uptime when the wait for the callers ended.
-    pub fn finish_timed(self, target: &BulkTarget) -> (Duration, Vec<String>) {
-        let callers = self.callers.join();
-        let callers_ended = wait::uptime();
-        let errors = self
-            .sessions
-            .into_iter()
-            .zip(callers)
-            .flat_map(|(bulk, caller)| {
-                let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
-                let describe = move |side: &str, result: Result<(), String>| {
-                    result
-                        .err()
-                        .map(|reason| format!("{bulk:?}, at the {side}: {reason}"))
-                };
-                [
-                    describe("caller", at_caller),
-                    describe("target", target.wait_for_result(bulk.seed)),
-                ]
-            });
-        (callers_ended, errors.flatten().collect())
+        let mut errors = Vec::new();
+        for (bulk, caller) in self.sessions.into_iter().zip(self.callers.join()) {
+            let at_caller = caller.unwrap_or_else(|_| Err("the caller panicked".into()));
+            errors.extend(bulk.describe_errors(at_caller, target.wait_for_result(bulk.seed)));
+        }
+        errors
     }
 }
 
 impl BulkSession {
-    fn run(
+    /// Runs the session to its end on both sides, and records its address and times in `session`.
+    pub fn run_recorded(
         self,
         address: SocketAddr,
-        stop: &StopFlag,
-        started: &AtomicU64,
-        received: &AtomicU64,
-    ) -> Result<(), String> {
-        let Self { seed, sizes, rate } = self;
+        target: &BulkTarget,
+        session: &mut CallerSession,
+    ) -> Result<(), SessionError> {
+        let at_caller = self
+            .open(address, &mut session.local_addr)
+            .and_then(|socket| {
+                session.opened = Some(wait::uptime());
+                self.exchange(&socket, &StopFlag::default(), &AtomicU64::new(0))
+            });
+        let caller_ended = wait::uptime();
+        let at_target = target.wait_for_result(self.seed);
+
+        // The target of an isolated agent learns of a failure up to 30 s after the caller, which is
+        // too late to match it with its fault. A session that the target still holds ends now.
+        let is_left_open = session.opened.is_some() && at_target == Err(NOT_FINISHED.into());
+        if at_caller.is_err() && !is_left_open {
+            session.ended = caller_ended;
+        }
+
+        let errors = self.describe_errors(at_caller, at_target).join("; ");
+        if errors.is_empty() {
+            Ok(())
+        } else if errors.contains("data mismatch") || errors.contains("excess data") {
+            Err(SessionError::Corrupted(errors))
+        } else if errors.contains("ended after") {
+            Err(SessionError::Truncated(errors))
+        } else {
+            Err(SessionError::Lost(errors))
+        }
+    }
+
+    /// Sets `local_addr` once connected, even if the session then fails to open.
+    fn open(
+        self,
+        address: SocketAddr,
+        local_addr: &mut Option<SocketAddr>,
+    ) -> Result<TcpStream, String> {
+        let Self { seed, sizes, .. } = self;
         let opened = caller::connect(address).and_then(|mut socket| {
+            *local_addr = socket.local_addr().ok();
             socket.set_read_timeout(Some(IO_TIMEOUT))?;
             socket.set_write_timeout(Some(IO_TIMEOUT))?;
             let header = [seed, sizes.up, sizes.down].map(u64::to_be_bytes).concat();
@@ -182,16 +202,37 @@ impl BulkSession {
             uninterrupted(|| socket.peek(&mut [0]))?;
             Ok(socket)
         });
-        started.fetch_add(1, SeqCst);
-        let socket = opened.map_err(|error| format!("not opened: {error}"))?;
+        opened.map_err(|error| format!("not opened: {error}"))
+    }
+
+    fn exchange(
+        self,
+        socket: &TcpStream,
+        stop: &StopFlag,
+        received: &AtomicU64,
+    ) -> Result<(), String> {
+        let Self { seed, sizes, rate } = self;
         transfer(
-            &socket,
+            socket,
             up(seed, sizes),
             down(seed, sizes),
             rate,
             stop,
             received,
         )
+    }
+
+    fn describe_errors(
+        self,
+        at_caller: Result<(), String>,
+        at_target: Result<(), String>,
+    ) -> Vec<String> {
+        [("caller", at_caller), ("target", at_target)]
+            .into_iter()
+            .filter_map(|(side, result)| {
+                Some(format!("{self:?}, at the {side}: {}", result.err()?))
+            })
+            .collect()
     }
 }
 
@@ -323,5 +364,39 @@ fn receive(
                 "excess data: {received} bytes received, expected {length}"
             )));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn failed_session_has_the_address_and_end_of_its_caller() {
+        let target = BulkTarget::start(u64::MAX);
+        lock(&target.results).insert(1, Err("reset".into()));
+        let (sender, callers) = mpsc::channel();
+        let address = target::serve(move |mut socket| {
+            sender.send(socket.peer_addr()?).unwrap();
+            socket.read_exact(&mut [0; HEADER_LEN])
+        });
+        let sizes = TransferSizes { up: 0, down: 1 };
+        let bulk = BulkSession {
+            seed: 1,
+            sizes,
+            rate: u64::MAX,
+        };
+        let mut session = CallerSession::starting_at(Duration::MAX);
+
+        let outcome = bulk.run_recorded(address, &target, &mut session);
+
+        assert!(
+            matches!(outcome, Err(SessionError::Truncated(_))),
+            "{outcome:?}"
+        );
+        assert_eq!(session.local_addr, callers.recv().ok());
+        assert_ne!(session.ended, session.started);
     }
 }
