@@ -210,7 +210,11 @@ fn gateway_serves_a_port_that_it_has_lost_to_a_peer() {
 #[ignore = "needs PostgreSQL and PgBouncer"]
 fn gateways_work_through_pgbouncer_and_outlast_a_restart_of_the_store() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
-    let pooler = PgBouncer::start(&postgres, "warren", "secret");
+    // The password "secret", hashed with one iteration instead of 4,096. On a busy machine, a debug
+    // build cannot finish those for a whole pool within the connect timeout.
+    let verifier = "SCRAM-SHA-256$1:c2FsdA==$wN56iZgRmJc8bLR+mwOwuVJuCvu3CIrVguKdgdp7J6s=:\
+                    ywJYVz0nm/y3tcyI3qXB89hBjaX1PJEJLUzrN3+/5aM=";
+    let pooler = PgBouncer::start(&postgres, "warren", verifier);
     let store = format!(
         "postgres://warren@{}/postgres?sslmode=disable",
         pooler.address()
