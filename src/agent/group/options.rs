@@ -54,12 +54,11 @@ pub(crate) struct Tuning {
 }
 
 impl Default for Tuning {
-    /// Returns the production settings. A snapshot is taken every 1,000 entries, so that replaying
-    /// the log at startup takes well under a second. The log is kept in memory, at several times
-    /// its encoded size.
+    /// Returns the production settings. The log is kept in memory, where even a small config
+    /// change takes about 5 KiB, so snapshots are frequent.
     fn default() -> Self {
         Self {
-            snapshot_interval: 1_000,
+            snapshot_interval: 250,
             retained_entries: 100,
             max_log_bytes: 2 << 20,
             dead_voter_timeout: Duration::from_secs(15),
