@@ -11,8 +11,7 @@ const button = (page, name) => page.getByRole('button', { name, exact: true });
 
 async function signedInContext(browser, token, options) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
-  // Shorter than an event stream's lifetime, so a tab that is blocked on another tab's connection fails.
-  context.setDefaultTimeout(25_000);
+  context.setDefaultTimeout(90_000);
   await context.addInitScript((secret) => localStorage.setItem(`warren-session:${secret}`, 0), token);
   return context;
 }
@@ -24,15 +23,25 @@ async function visit(page, at) {
   return page;
 }
 
+// Runs in a tab. Ignores the timer that restarts an event stream, so that whatever a stream blocks stays blocked.
+function keepStreamsOpen() {
+  const { setTimeout } = globalThis;
+  globalThis.setTimeout = (callback, delay) => {
+    if (delay !== 30_000) return setTimeout(callback, delay);
+    globalThis.keepsStreamOpen = true;
+  };
+}
+
 // Twelve tabs all load, and a change in the first appears in the others.
 for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
   const browser = await launchChromium(...args);
   const context = await signedInContext(browser, admin);
-  const streams = context.waitForEvent('response', (response) => response.url().includes('/v1/events') && response.ok());
-  const tabs = [];
-  while (tabs.length < 12) tabs.push(await visit(await context.newPage(), 'groups'));
-  await streams;
-  const [first, ...others] = tabs;
+  await context.addInitScript(keepStreamsOpen);
+  const first = await context.newPage();
+  await Promise.all([first.waitForResponse((response) => response.url().includes('/v1/events') && response.ok()), visit(first, 'groups')]);
+  assert.ok(await first.evaluate(() => globalThis.keepsStreamOpen), 'MAX_STREAM_AGE_MS has changed');
+  const others = [];
+  while (others.length < 11) others.push(await visit(await context.newPage(), 'groups'));
   assert.deepEqual(await first.evaluate(() => [performance.getEntriesByType('navigation')[0].nextHopProtocol, document.hidden]), [protocol, false]);
   const name = protocol.replace('/', '-');
   await button(first, 'Create group').click();
