@@ -255,9 +255,9 @@ fn gateways_apply_their_file_and_follow_its_changes() {
 #[test]
 fn ports_of_the_whole_document_are_checked_before_anything_changes() {
     let site = Site::builder()
-        .gateway_config("ingress: {ports: 16400-16419}")
+        .gateway_config("ingress: {ports: 16500-16519}")
         .start();
-    let at = |host| format!("{{resources: {{db: {{target: 'x:1', listen: '{host}:16400'}}}}}}");
+    let at = |host| format!("{{resources: {{db: {{target: 'x:1', listen: '{host}:16500'}}}}}}");
     let document = format!(
         "groups: {{one: {}, two: {}}}",
         at("127.0.0.1"),
