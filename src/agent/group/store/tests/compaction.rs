@@ -20,7 +20,7 @@ use crate::{
 };
 
 const CHANGES: u64 = 100_000;
-const BATCH: u64 = 500;
+const BATCH: u64 = 250;
 const MAX_FILE_BYTES: u64 = 8 << 20;
 
 /// Returns an entry that changes the port of one of ten resources.
@@ -56,6 +56,7 @@ async fn file_stays_small_after_100k_changes() {
         retained_entries,
         ..
     } = Tuning::default();
+    assert!(snapshot_interval.is_multiple_of(BATCH));
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let mut largest = 0;
