@@ -12,6 +12,7 @@ const button = (page, name) => page.getByRole('button', { name, exact: true });
 async function signedInContext(browser, token, options) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
   context.setDefaultTimeout(90_000);
+  await context.addInitScript(keepStreamsOpen);
   await context.addInitScript((secret) => localStorage.setItem(`warren-session:${secret}`, 0), token);
   return context;
 }
@@ -36,7 +37,6 @@ function keepStreamsOpen() {
 for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
   const browser = await launchChromium(...args);
   const context = await signedInContext(browser, admin);
-  await context.addInitScript(keepStreamsOpen);
   const first = await context.newPage();
   await Promise.all([first.waitForResponse((response) => response.url().includes('/v1/events') && response.ok()), visit(first, 'groups')]);
   assert.ok(await first.evaluate(() => globalThis.keepsStreamOpen), 'MAX_STREAM_AGE_MS has changed');
