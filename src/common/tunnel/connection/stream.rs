@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::oneshot,
+    task::coop::poll_proceed,
     time::{sleep, timeout},
 };
 
@@ -34,6 +35,9 @@ pub(super) use compressed::CompressedSession;
 
 /// Maximum bytes returned by one read, so that a session cannot starve other tasks.
 const MAX_RECV_SIZE: usize = 64 * 1024;
+/// A read costs one unit of the task's cooperative budget, and another for each this many bytes.
+/// Tokio grants 128 units, so a task yields after about 512 KiB.
+const BYTES_PER_BUDGET_UNIT: usize = 4 * 1024;
 /// A graceful close gives up if the peer reads nothing for this long.
 const CLOSE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a retired session checks whether the peer has read all of its data.
@@ -65,6 +69,10 @@ impl From<SessionError> for io::Error {
 /// before both directions have closed resets the session.
 ///
 /// One reader and one writer may use it concurrently, including through shared references.
+///
+/// Reads use up the task's [cooperative budget](tokio::task::coop), so that a parser that discards
+/// its input cannot keep a thread from other sessions. A read can therefore be pending although
+/// data has arrived.
 #[derive(Debug)]
 pub struct SessionStream {
     shared: Arc<SharedBundle>,
@@ -107,9 +115,11 @@ impl SessionStream {
         self
     }
 
-    /// Waits until the bandwidth limits allow a read, and returns its size, which is at most `max`
-    /// bytes.
+    /// Waits until the task's budget and the bandwidth limits allow a read, and returns its size,
+    /// which is at most `max` bytes.
     fn poll_recv_turn(&self, state: &mut BundleState, cx: &Context<'_>, max: usize) -> Poll<usize> {
+        // Dropping the unit returns it. Only a read that gets data is charged.
+        drop(ready!(poll_proceed(&mut Context::from_waker(cx.waker()))));
         let Some(flow) = self
             .flows
             .as_ref()
@@ -131,6 +141,7 @@ impl SessionStream {
     }
 
     fn consume_recv_allowance(&self, count: usize) {
+        spend_task_budget(count);
         if let Some(flows) = self.flows.as_ref().filter(|flows| flows.recv.is_limited()) {
             flows.recv.consume(count);
         }
@@ -572,6 +583,17 @@ impl SessionStream {
                 Poll::Ready(Err(state.session_error(self.session).into()))
             }
         }
+    }
+}
+
+/// Charges the current task for processing `len` bytes, as far as its budget goes.
+fn spend_task_budget(len: usize) {
+    let mut cx = Context::from_waker(Waker::noop());
+    for _ in 0..=len / BYTES_PER_BUDGET_UNIT {
+        let Poll::Ready(unit) = poll_proceed(&mut cx) else {
+            return;
+        };
+        unit.made_progress();
     }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use warren_net::sampled;
 
-use super::{FirstRead, SessionError, SessionStream, now};
+use super::{FirstRead, SessionError, SessionStream, now, spend_task_budget};
 use crate::{
     compression::{BlockCodec, BlockError, MAX_BLOCK_LEN},
     frame::{OpenRequest, ResetReason},
@@ -227,6 +227,11 @@ impl SessionStream {
                 Err(error) => compressed.failure = Some(error),
             }
             self.record_blocks("in", compressed.unread.len(), wire_len);
+            // The read has paid only for the bytes in the tunnel.
+            let gained = compressed.unread.len().saturating_sub(wire_len);
+            if gained > 0 {
+                spend_task_budget(gained);
+            }
         }
         Poll::Ready(match &compressed.failure {
             Some(error) => Err(self.reset_as_corrupt(error)),

@@ -155,3 +155,44 @@ async fn response_that_fits_in_the_window_waits_for_its_reader() {
     assert_eq!(received.unwrap(), 500_000);
     closing.await.unwrap();
 }
+
+/// Reads up to `max` bytes at a time until a read is pending. Returns the total.
+async fn read_until_pending(stream: &SessionStream, max: usize) -> usize {
+    std::future::poll_fn(|cx| {
+        let mut len = 0;
+        while let Poll::Ready(Ok(Some(data))) = stream.poll_recv_bytes(cx, max) {
+            len += data.len();
+        }
+        Poll::Ready(len)
+    })
+    .await
+}
+
+#[tokio::test(start_paused = true)]
+async fn reader_yields_after_a_bounded_number_of_expanded_bytes() {
+    const LEN: usize = 8 << 20;
+    let pair = tunnel_pair(1 << 20);
+    let (mut gateway, agent) = pair.open_with_compression().await;
+    agent.start_compression();
+    agent.send_bytes(vec![0; LEN].into()).await.unwrap();
+    agent.finish();
+    sleep(SECOND).await;
+    let first = read_until_pending(&gateway, LEN).await;
+    assert!((1..1 << 20).contains(&first), "{first}");
+    let rest = gateway.read_to_end(&mut Vec::new()).await.unwrap();
+    assert_eq!(first + rest, LEN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reader_yields_after_a_bounded_number_of_tiny_reads() {
+    const COUNT: usize = 1_000;
+    let pair = tunnel_pair(1 << 20);
+    for (gateway, agent) in [pair.open().await, pair.open_with_compression().await] {
+        for _ in 0..COUNT {
+            agent.send_bytes("x".into()).await.unwrap();
+        }
+        sleep(SECOND).await;
+        let first = read_until_pending(&gateway, 1).await;
+        assert!((1..COUNT).contains(&first), "{first}");
+    }
+}
