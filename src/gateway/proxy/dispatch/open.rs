@@ -423,6 +423,11 @@ impl SessionOpener<'_> {
             Some((gateway, _)) => self.recorder.record_forwarded(*gateway, stream.meter()),
             None => self.recorder.record_opened(attempt, stream.meter()),
         }
+        if chosen.has_compression {
+            let group = self.access.request.key.group;
+            let budget = self.dispatcher.registry.tenant_report_budget(group);
+            stream.limit_expansion(budget.expansion.clone());
+        }
         if let Some((resource, group)) = chosen.shapers {
             stream = stream.with_shapers(resource, group);
         }

@@ -1,5 +1,5 @@
 //! Limits the CPU time, memory and store writes that the reports of one group or one tenant can
-//! cause.
+//! cause, and the rate at which a tenant's compressed data expands.
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +18,7 @@ use warren_core::{
     id::{AgentId, GroupId},
     limits::quota::{Quota, QuotaExceeded},
 };
+use warren_tunnel::shaper::Shaper;
 
 use super::Registry;
 
@@ -28,6 +29,9 @@ const PAUSE_THRESHOLD: Duration = Duration::from_millis(50);
 const GROUP_CPU_DIVISOR: u32 = 10;
 /// The same for all groups of a tenant.
 const TENANT_CPU_DIVISOR: u32 = 4;
+/// How many bytes per second a tenant's sessions may gain by decompression. Compression is for
+/// links that are much slower.
+const TENANT_EXPANSION_RATE: u64 = 125_000_000;
 /// How many configs the gateway fetches from a tenant's agents at once.
 const CONCURRENT_FETCHES: usize = 4;
 /// Minimum time between two store writes for one agent.
@@ -44,6 +48,7 @@ pub(crate) struct ReportBudget {
 #[derive(Debug)]
 pub(crate) struct TenantReportBudget {
     pub(crate) cpu: CpuShare,
+    pub(crate) expansion: Arc<Shaper>,
     reserved_bytes: AtomicU64,
     fetches: Arc<Semaphore>,
 }
@@ -71,8 +76,11 @@ impl Registry {
     pub(crate) fn tenant_report_budget(&self, group: GroupId) -> Arc<TenantReportBudget> {
         let tenant = self.directory().tenant(group);
         let create = || {
+            let expansion = Arc::<Shaper>::default();
+            expansion.set_rate(Some(TENANT_EXPANSION_RATE));
             Arc::new(TenantReportBudget {
                 cpu: CpuShare::new(TENANT_CPU_DIVISOR),
+                expansion,
                 reserved_bytes: AtomicU64::new(0),
                 fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
             })

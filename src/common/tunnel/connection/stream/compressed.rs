@@ -5,7 +5,7 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
@@ -19,7 +19,7 @@ use crate::{
     frame::{OpenRequest, ResetReason},
     machine::TunnelRole,
     metrics,
-    shaper::ShapedFlow,
+    shaper::{ShapedFlow, Shaper},
 };
 
 /// A write may take this many bytes if the send queue has any room. Smaller blocks compress poorly.
@@ -44,6 +44,10 @@ pub(in crate::connection) struct CompressedSession {
     /// was larger than expected.
     balance: isize,
     expected_ratio: usize,
+    /// See [`SessionStream::limit_expansion`].
+    expansion_limit: Option<Box<ShapedFlow>>,
+    /// Bytes that the last block gained, and that `expansion_limit` has not granted yet.
+    expansion_debt: usize,
 }
 
 impl CompressedSession {
@@ -62,6 +66,8 @@ impl CompressedSession {
             failure: None,
             balance: 0,
             expected_ratio: 1,
+            expansion_limit: None,
+            expansion_debt: 0,
         })
     }
 
@@ -75,6 +81,18 @@ impl CompressedSession {
             self.balance += granted as isize;
         }
         Poll::Ready(len.min(self.balance as usize * self.expected_ratio))
+    }
+
+    /// Waits until the expansion limit allows another block.
+    fn poll_expansion_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
+        while let Some(flow) = &self.expansion_limit
+            && self.expansion_debt > 0
+        {
+            let granted = ready!(flow.poll_allowance(cx, self.expansion_debt));
+            flow.consume(granted);
+            self.expansion_debt = self.expansion_debt.saturating_sub(granted);
+        }
+        Poll::Ready(())
     }
 
     fn encode(&mut self, data: Bytes, may_compress: bool) -> Bytes {
@@ -100,6 +118,15 @@ impl SessionStream {
         let _ = self.shared.with_session(self.session, |state| {
             state.bundle.send_all(self.session, block)
         });
+    }
+
+    /// Charges `limit` for the bytes that received data gains by decompression. They cost the peer
+    /// no bandwidth, so no link limits them.
+    pub fn limit_expansion(&self, limit: Arc<Shaper>) {
+        if let Some(compressed) = &self.compressed {
+            let flow = ShapedFlow::new([limit, Arc::default()]);
+            compressed.lock().expansion_limit = Some(Box::new(flow));
+        }
     }
 
     /// Waits for queue space, then queues the blocks for the result of `take`, which returns as many
@@ -212,6 +239,7 @@ impl SessionStream {
         compressed: &mut CompressedSession,
     ) -> Poll<Result<(), SessionError>> {
         while compressed.unread.is_empty() && compressed.failure.is_none() {
+            ready!(compressed.poll_expansion_turn(cx));
             let wanted = compressed.codec.wanted_len();
             let input = ready!(self.shared.with_session(self.session, |state| {
                 self.poll_recv_wire(state, cx, wanted)
@@ -231,6 +259,7 @@ impl SessionStream {
             let gained = compressed.unread.len().saturating_sub(wire_len);
             if gained > 0 {
                 spend_task_budget(gained);
+                compressed.expansion_debt = gained;
             }
         }
         Poll::Ready(match &compressed.failure {

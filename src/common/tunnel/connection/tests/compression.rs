@@ -3,7 +3,10 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::{compression::tests::rows, shaper::ShaperPair};
+use crate::{
+    compression::tests::rows,
+    shaper::{Shaper, ShaperPair},
+};
 
 impl TunnelPair {
     /// Opens a session with a preface. The agent has not started compression yet.
@@ -195,4 +198,26 @@ async fn reader_yields_after_a_bounded_number_of_tiny_reads() {
         let first = read_until_pending(&gateway, 1).await;
         assert!((1..COUNT).contains(&first), "{first}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sessions_share_a_limit_on_expanded_bytes() {
+    const RATE: u64 = 1 << 20;
+    let pair = tunnel_pair(1 << 20);
+    let limit = Arc::<Shaper>::default();
+    limit.set_rate(Some(RATE));
+    let mut meters = Vec::new();
+    let mut agents = Vec::new();
+    for _ in 0..2 {
+        let (gateway, agent) = pair.open_with_compression().await;
+        gateway.limit_expansion(limit.clone());
+        agent.start_compression();
+        agent.send_bytes(vec![0; 8 << 20].into()).await.unwrap();
+        meters.push(gateway.meter());
+        agents.push(agent);
+        tokio::spawn(async move { while let Ok(Some(_)) = gateway.recv_bytes().await {} });
+    }
+    sleep(4 * SECOND).await;
+    let received: u64 = meters.iter().map(|meter| meter.received()).sum();
+    assert!((3 * RATE..5 * RATE).contains(&received), "{received}");
 }
