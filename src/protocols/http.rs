@@ -31,6 +31,7 @@ mod expect_continue;
 mod origin_rewrite;
 mod replay_body;
 mod request_rewrite;
+mod response_head_limit;
 mod untrusted_headers;
 
 pub use auth_header_token::parse_token;
@@ -44,6 +45,7 @@ pub use expect_continue::{DeferredBody, defer_body_until_continue, expects_conti
 pub use origin_rewrite::{Origin, OriginRewriter};
 pub use replay_body::{BodyRecorder, RecordedBody, ReplayedBody, is_replayable, record_body};
 pub use request_rewrite::ForwardedCaller;
+pub use response_head_limit::{HeadLimitedStream, ResponseHeadLimit};
 pub use untrusted_headers::{
     find_method_override, is_refused_method, remove_header_all_spellings, remove_untrusted_headers,
 };

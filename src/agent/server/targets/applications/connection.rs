@@ -29,7 +29,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_net::tls::TlsPeer;
-use warren_protocols::http::{MAX_HEADERS, defer_body_until_continue, expects_continue};
+use warren_protocols::http::{
+    MAX_HEADERS, ResponseHeadLimit, defer_body_until_continue, expects_continue,
+};
 
 use super::{credentials::TlsSecrets, passive_close::PassiveClose};
 
@@ -65,6 +67,7 @@ struct UpstreamStream<S> {
 #[derive(Debug)]
 pub(super) struct UpstreamConnection {
     sender: RequestSender,
+    head_limit: ResponseHeadLimit,
     is_upgraded: Arc<AtomicBool>,
     opened_at: Instant,
     /// When the latest response began. The server's idle timer can start long before the agent has
@@ -178,8 +181,9 @@ impl UpstreamConnection {
         passive_close: Option<PassiveClose>,
     ) -> hyper::Result<Self> {
         let is_upgraded = Arc::new(AtomicBool::new(false));
+        let head_limit = ResponseHeadLimit::new(if is_http2 { HTTP2_WINDOW } else { 0 });
         let io = TokioIo::new(UpstreamStream {
-            stream,
+            stream: head_limit.wrap_stream(stream),
             is_write_closed: false,
             is_upgraded: is_upgraded.clone(),
             passive_close,
@@ -210,6 +214,7 @@ impl UpstreamConnection {
         };
         Ok(Self {
             sender,
+            head_limit,
             is_upgraded,
             opened_at: Instant::now(),
             responded_at: None,
@@ -264,9 +269,10 @@ impl UpstreamConnection {
                 .map(BodyExt::boxed_unsync);
         }
         let mut sending = pin!(async {
+            let limit = &self.head_limit;
             match &mut self.sender {
-                RequestSender::Http1(sender) => sender.send_request(request).await,
-                RequestSender::Http2(sender) => sender.send_request(request).await,
+                RequestSender::Http1(sender) => limit.enforce(sender.send_request(request)).await,
+                RequestSender::Http2(sender) => limit.enforce(sender.send_request(request)).await,
             }
         });
         let mut early = None;
@@ -480,6 +486,30 @@ mod tests {
                 .unwrap();
             let response = connection.send(request).await.unwrap();
             assert_eq!(response.status(), 413);
+        }
+    }
+
+    #[tokio::test]
+    async fn flood_of_interim_responses_fails_the_request() {
+        const BODY_LEN: usize = 1 << 20;
+        let interim = format!("HTTP/1.1 103 Early Hints\r\nLink: {:1000}\r\n\r\n", "</a>");
+        for (count, expected) in [(10, Some(BODY_LEN)), (1_000, None)] {
+            let (client, mut server) = tokio::io::duplex(64 << 10);
+            let mut response = interim.repeat(count);
+            response += &format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY_LEN}\r\n\r\n");
+            response += &"x".repeat(BODY_LEN);
+            tokio::spawn(async move {
+                server.read_u8().await?;
+                server.write_all(response.as_bytes()).await
+            });
+            let mut connection = UpstreamConnection::handshake(client, false, None)
+                .await
+                .unwrap();
+            let received = match connection.send(Request::new(full_body(""))).await {
+                Ok(response) => Some(response.collect().await.unwrap().to_bytes().len()),
+                Err(_) => None,
+            };
+            assert_eq!(received, expected);
         }
     }
 }

@@ -24,9 +24,10 @@ use warren_core::{
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
-        ConnectionReuse, ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER,
-        defer_body_until_continue, error_header_value, expects_continue, is_retryable,
-        is_service_failure, is_upgrade_request, record_body, requires_http2,
+        ConnectionReuse, ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS,
+        ResponseHeadLimit, SESSION_HEADER, defer_body_until_continue, error_header_value,
+        expects_continue, is_retryable, is_service_failure, is_upgrade_request, record_body,
+        requires_http2,
     },
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
@@ -350,8 +351,10 @@ impl HttpConnection {
             let classify = |result: &hyper::Result<_>, after| {
                 result.as_ref().ok().map(|head| classify_head(head, after))
             };
-            let result =
-                observe_response(&guard, session.sender.send_request(request), classify).await;
+            let head = session
+                .head_limit
+                .enforce(session.sender.send_request(request));
+            let result = observe_response(&guard, head, classify).await;
             *progress = match &result {
                 // hyper has not written the request, or the agent has closed the session cleanly.
                 Err(error) if error.is_canceled() || error.is_incomplete_message() => {
@@ -388,6 +391,7 @@ impl HttpConnection {
         let StartedRequest {
             response_future,
             sender,
+            head_limit,
             client,
             stall_detector,
         } = started.map_err(|error| UpstreamError::Lost {
@@ -403,13 +407,15 @@ impl HttpConnection {
         guard.recorder.set_request_summary(summary);
         drop(stream);
         let exchange = async {
-            let result = observe_response(&guard, response_future, classify_result).await;
+            let head = head_limit.enforce(response_future);
+            let result = observe_response(&guard, head, classify_result).await;
             *progress = RequestProgress::from_result(&result);
             match sender {
                 Some(sender) => {
                     let reuse_info = guard.reusable.clone();
                     let session = PooledSession {
                         sender,
+                        head_limit,
                         client,
                         stall_detector,
                         reuse_info,
@@ -595,6 +601,7 @@ struct StartedRequest {
     response_future: ResponseFuture,
     /// Sends the next request. `None` for HTTP/2, whose sessions are not reused.
     sender: Option<http1::SendRequest<Body>>,
+    head_limit: ResponseHeadLimit,
     /// The task that drives the connection. Dropping the handle aborts it.
     client: AbortOnDropHandle<()>,
     stall_detector: StallDetector,
@@ -608,6 +615,8 @@ async fn start_request(
 ) -> hyper::Result<StartedRequest> {
     let stall_detector = StallDetector::default();
     let reader = stall_detector.clone();
+    let head_limit = ResponseHeadLimit::new(if is_http2 { HTTP2_WINDOW } else { 0 });
+    let stream = head_limit.wrap_stream(stream);
     if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
@@ -628,6 +637,7 @@ async fn start_request(
         return Ok(StartedRequest {
             response_future,
             sender: None,
+            head_limit,
             client,
             stall_detector,
         });
@@ -643,6 +653,7 @@ async fn start_request(
     Ok(StartedRequest {
         response_future,
         sender: Some(sender),
+        head_limit,
         client,
         stall_detector,
     })

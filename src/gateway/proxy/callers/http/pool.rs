@@ -15,6 +15,7 @@ use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use warren_protocols::http::ResponseHeadLimit;
 
 use super::response_body::StallDetector;
 use crate::{
@@ -37,6 +38,7 @@ pub(in crate::callers) struct HttpSessionPool(Arc<Mutex<IdleSessions>>);
 /// An open session, on which the agent waits for the next request.
 pub(super) struct PooledSession {
     pub(super) sender: SendRequest<Body>,
+    pub(super) head_limit: ResponseHeadLimit,
     pub(super) client: AbortOnDropHandle<()>,
     pub(super) stall_detector: StallDetector,
     pub(super) reuse_info: ReusableSession,
