@@ -184,12 +184,13 @@ impl ProbeScheduler {
         });
     }
 
-    /// Makes every scheduled probe due now, for use after the destination rules have changed.
+    /// Makes every scheduled probe due now, for use after the destination rules have changed. A
+    /// probe that is already waiting keeps its turn.
     pub(super) fn make_all_due(&mut self, now: Instant) {
         self.resources
             .values_mut()
             .filter_map(|state| state.due.as_mut())
-            .for_each(|due| *due = now);
+            .for_each(|due| *due = now.min(*due));
     }
 
     /// Makes the probes of unhealthy resources with this target due now, for use after its last
@@ -201,13 +202,17 @@ impl ProbeScheduler {
         });
         unhealthy
             .filter_map(|state| state.due.as_mut())
-            .for_each(|due| *due = now);
+            .for_each(|due| *due = now.min(*due));
     }
 
-    /// Returns a resource whose probe is due at `now`, and marks its probe as running.
+    /// Returns the resource whose probe has been due for longest, and marks its probe as running.
+    /// Every resource therefore gets its turn, even if probes become due faster than they finish.
     pub(super) fn take_due_probe(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
-        let due = |state: &ResourceProbeState| state.due.is_some_and(|due| due <= now);
-        let (name, state) = self.resources.iter_mut().find(|(_, state)| due(state))?;
+        let (name, state) = self
+            .resources
+            .iter_mut()
+            .filter(|(_, state)| state.due.is_some_and(|due| due <= now))
+            .min_by_key(|(_, state)| state.due)?;
         state.due = None;
         Some((name.clone(), state.kind.clone()))
     }
@@ -785,5 +790,30 @@ mod tests {
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
         group.apply(GroupCommand::Leave { member: me() });
         assert_eq!(unreported_health(&scheduler, &group), []);
+    }
+
+    #[test]
+    fn every_resource_is_probed_in_turn_under_overload() {
+        const COUNT: u32 = 20;
+        for is_reloading in [false, true] {
+            let mut scheduler = ProbeScheduler::default();
+            let mut group = GroupFixture::new();
+            let start = Instant::now();
+            let device = |number| {
+                let name = format!("device-{number}").parse().unwrap();
+                testing::resource(name, Resource::new("db:1".parse().unwrap()))
+            };
+            testing::install(&mut group.state, (0..COUNT).map(device).collect());
+            scheduler.apply_config(&group.view(), start);
+            // Each probe takes so long that all earlier ones are due again.
+            for step in 1..=COUNT {
+                let now = start + 2 * step * INTERVAL;
+                if is_reloading {
+                    scheduler.make_all_due(now);
+                }
+                run_due_probe(&mut scheduler, CheckResult::Fail, now);
+            }
+            assert_eq!(scheduler.subscribe().borrow().health.len(), COUNT as usize);
+        }
     }
 }
