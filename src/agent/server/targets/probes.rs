@@ -182,7 +182,7 @@ impl HealthChecker {
                     self.publish_busy_targets();
                 }
                 drop(view);
-                self.scheduler.expire_session_failures(Instant::now());
+                self.scheduler.expire_results(Instant::now());
                 for name in self.scheduler.take_reset_resources() {
                     self.log_health_and_update_gauge(&name, None, "");
                 }

@@ -24,6 +24,11 @@ use crate::targets::DialOutcome;
 const FAST_PROBE_DIVISOR: u32 = 5;
 /// How long a failed session marks a resource as suspect when its probes are disabled.
 const SESSION_FAILURE_TTL: Duration = Duration::from_secs(30);
+/// A probe's result counts for this many intervals.
+const RESULT_TTL_INTERVALS: u32 = 3;
+/// A result counts for at least this long, because a probe can take longer than a short interval.
+const MIN_RESULT_TTL: Duration = Duration::from_secs(60);
+const OVERDUE_DETAIL: &str = "health is unknown, because the health check is overdue";
 
 /// The health and error message of each resource.
 pub(crate) type HealthByResource = BTreeMap<Name, (HealthState, String)>;
@@ -73,9 +78,8 @@ struct ResourceProbeState {
     /// Whether the resource's health has been determined at least once. Until then, there is
     /// nothing to report.
     is_evaluated: bool,
-    /// When the last failed session stops counting against the resource's health. Used only if
-    /// probes are disabled.
-    failure_expires_at: Option<Instant>,
+    /// When the last probe stops counting or, if probes are disabled, the last failed session.
+    expires_at: Option<Instant>,
 }
 
 impl ProbeScheduler {
@@ -125,13 +129,13 @@ impl ProbeScheduler {
                     tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
                     due: Some(now),
                     is_evaluated: false,
-                    failure_expires_at: None,
+                    expires_at: Some(now + MIN_RESULT_TTL),
                 });
             let before = std::mem::replace(&mut state.probe, resource.probe);
             if before != resource.probe {
-                state.failure_expires_at = None;
                 state.is_evaluated &= before != HealthCheckMode::Off;
                 state.due = Some(now).filter(|_| resource.probe != HealthCheckMode::Off);
+                state.expires_at = state.due.map(|due| due + MIN_RESULT_TTL);
                 if resource.probe == HealthCheckMode::Off {
                     // The results of earlier probes no longer count.
                     self.results.send_modify(|results| {
@@ -217,11 +221,11 @@ impl ProbeScheduler {
         Some((name.clone(), state.kind.clone()))
     }
 
-    /// Returns the earliest time at which a probe is due or a session failure expires.
+    /// Returns the earliest time at which a probe is due or a result expires.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.resources
             .values()
-            .flat_map(|state| [state.due, state.failure_expires_at])
+            .flat_map(|state| [state.due, state.expires_at])
             .flatten()
             .min()
     }
@@ -244,7 +248,7 @@ impl ProbeScheduler {
         } else {
             HealthState::Up
         };
-        state.failure_expires_at = outcome.failure.is_some().then(|| now + SESSION_FAILURE_TTL);
+        state.expires_at = outcome.failure.is_some().then(|| now + SESSION_FAILURE_TTL);
         let changed = state.tracker.status() != status;
         if changed {
             let detail = outcome.failure.as_deref().unwrap_or_default();
@@ -255,23 +259,27 @@ impl ProbeScheduler {
         changed.then_some(status)
     }
 
-    /// Expires old session failures. Without probes, the agent could not otherwise learn that a
-    /// target has recovered.
-    pub(super) fn expire_session_failures(&mut self, now: Instant) {
+    /// Expires old results. Without probes, the resource is up again, because the agent could not
+    /// otherwise learn that its target has recovered. With probes, it is reported as suspect until
+    /// the next one, which neither closes its port nor counts as healthy.
+    pub(super) fn expire_results(&mut self, now: Instant) {
         for (name, state) in &mut self.resources {
-            if state
-                .failure_expires_at
-                .take_if(|until| *until <= now)
-                .is_some()
-            {
-                self.results
-                    .send_modify(|results| state.set_health(name, HealthState::Up, "", results));
+            if state.expires_at.take_if(|until| *until <= now).is_some() {
+                self.results.send_modify(|results| {
+                    if state.probe == HealthCheckMode::Off {
+                        state.set_health(name, HealthState::Up, "", results);
+                    } else {
+                        // The tracker keeps its status, so that one more probe confirms it.
+                        let unknown = (HealthState::Suspect, OVERDUE_DETAIL.to_owned());
+                        results.health.insert(name.clone(), unknown);
+                    }
+                });
                 self.reset_resources.push(name.clone());
             }
         }
     }
 
-    /// Takes the resources whose health was reset by a config change or an expired failure.
+    /// Takes the resources whose health was reset by a config change or an expired result.
     pub(super) fn take_reset_resources(&mut self) -> Vec<Name> {
         std::mem::take(&mut self.reset_resources)
     }
@@ -292,6 +300,7 @@ impl ProbeScheduler {
         now: Instant,
         random: u64,
     ) -> Option<HealthState> {
+        let published = self.health_of(name);
         let state = self
             .resources
             .get_mut(name)
@@ -302,6 +311,7 @@ impl ProbeScheduler {
             HealthCheckMode::Interval(every) => every,
             HealthCheckMode::AgentDefault => interval,
         };
+        state.expires_at = Some(now + MIN_RESULT_TTL.max(interval * RESULT_TTL_INTERVALS));
         let changed = state.tracker.record_check(evidence);
         let interval = if state.tracker.may_change_on_next_check() {
             interval / FAST_PROBE_DIVISOR
@@ -317,9 +327,10 @@ impl ProbeScheduler {
                 .health
                 .get(name)
                 .is_none_or(|(_, known)| known != detail);
-        if changed.is_some() || is_new_error || !state.is_evaluated {
+        // The published status also differs after a result has expired.
+        let status = state.tracker.status();
+        if published != Some(status) || is_new_error || !state.is_evaluated {
             state.is_evaluated = true;
-            let status = state.tracker.status();
             self.results.send_modify(|results| {
                 results
                     .health
@@ -351,8 +362,16 @@ impl ProbeScheduler {
         });
     }
 
+    /// Returns the published health, or else the health that the resource started with.
     pub(super) fn health_of(&self, name: &Name) -> Option<HealthState> {
-        self.resources.get(name).map(|state| state.tracker.status())
+        let tracked = self.resources.get(name)?.tracker.status();
+        let results = self.results.borrow();
+        Some(
+            results
+                .health
+                .get(name)
+                .map_or(tracked, |(status, _)| *status),
+        )
     }
 }
 
@@ -745,11 +764,11 @@ mod tests {
             Some(HealthState::Up)
         );
         scheduler.record_dial_outcome(&outcome(Some("refused")), now);
-        scheduler.expire_session_failures(now);
+        scheduler.expire_results(now);
         assert_eq!(scheduler.health_of(&db()), Some(HealthState::Suspect));
         let expiry = scheduler.next_due().unwrap();
         assert_eq!(expiry, now + SESSION_FAILURE_TTL);
-        scheduler.expire_session_failures(expiry);
+        scheduler.expire_results(expiry);
         assert_eq!(
             (scheduler.next_due(), scheduler.health_of(&db())),
             (None, Some(HealthState::Up))
@@ -814,6 +833,31 @@ mod tests {
                 run_due_probe(&mut scheduler, CheckResult::Fail, now);
             }
             assert_eq!(scheduler.subscribe().borrow().health.len(), COUNT as usize);
+        }
+    }
+
+    #[test]
+    fn old_result_is_neither_up_nor_down_until_the_next_probe() {
+        for (evidence, status) in [
+            (CheckResult::Pass, HealthState::Up),
+            (CheckResult::PermanentFail, HealthState::Down),
+        ] {
+            let mut scheduler = ProbeScheduler::default();
+            let mut group = GroupFixture::new();
+            let now = Instant::now();
+            group.put("db:1");
+            scheduler.apply_config(&group.view(), now);
+            run_due_probe(&mut scheduler, evidence, now);
+            scheduler.expire_results(now + 2 * INTERVAL);
+            assert_eq!(scheduler.health_of(&db()), Some(status));
+            let late = now + MIN_RESULT_TTL;
+            scheduler.expire_results(late);
+            assert_eq!(
+                unreported_health(&scheduler, &group),
+                [HealthState::Suspect]
+            );
+            run_due_probe(&mut scheduler, evidence, late);
+            assert_eq!(scheduler.health_of(&db()), Some(status));
         }
     }
 }
