@@ -75,6 +75,7 @@ pub(crate) struct HealthChecker {
     scheduler: ProbeScheduler,
     in_flight: JoinSet<CompletedProbe>,
     dial_outcomes: mpsc::Receiver<DialOutcome>,
+    passed_tests: mpsc::Receiver<CompletedProbe>,
     report: watch::Sender<HealthReport>,
     /// The targets that had sessions at the last sample.
     in_use: BTreeMap<Target, Option<Occupancy>>,
@@ -110,6 +111,7 @@ impl HealthChecker {
         // A check must see the same config as the scheduler that started it.
         let view = targets.watch_view();
         let (outcomes_tx, dial_outcomes) = mpsc::channel(DIAL_OUTCOME_QUEUE_LEN);
+        let (passed_tests_tx, passed_tests) = mpsc::channel(MAX_CONCURRENT_PROBES);
         let (report, report_rx) = watch::channel(HealthReport::default());
         let scheduler = ProbeScheduler::default();
         let in_flight = JoinSet::new();
@@ -119,6 +121,7 @@ impl HealthChecker {
             applications,
             config: config.clone(),
             results: scheduler.subscribe(),
+            passed_tests: passed_tests_tx,
         };
         let checker = Self {
             group,
@@ -128,6 +131,7 @@ impl HealthChecker {
             scheduler,
             in_flight,
             dial_outcomes,
+            passed_tests,
             report,
             in_use: BTreeMap::new(),
         };
@@ -198,6 +202,7 @@ impl HealthChecker {
                         self.record_result(probe);
                     }
                 }
+                Some(probe) = self.passed_tests.recv() => self.record_result(probe),
                 Some(outcome) = self.dial_outcomes.recv() => {
                     let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
                     self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
@@ -344,10 +349,7 @@ impl HealthChecker {
                         truncate_message(failure.to_string()),
                     ),
                 };
-                let password = match &kind {
-                    ResourceKind::Login(server) => prober.logins.password_result(server).await,
-                    _ => None,
-                };
+                let password = prober.password_result(&kind).await;
                 CompletedProbe {
                     name,
                     kind,

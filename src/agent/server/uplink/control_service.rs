@@ -423,7 +423,7 @@ impl Control for ControlService {
         self.context
             .record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
-        let (result, detail) = match self.context.prober.probe_by_name(&name).await {
+        let (result, detail) = match self.context.prober.test_by_name(&name).await {
             Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
             Ok(failures) => {
                 let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();

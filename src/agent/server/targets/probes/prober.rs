@@ -6,16 +6,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
 use warren_core::{
-    config::{Resource, ResourceKind},
-    group::state::HealthState,
+    config::{HealthCheckMode, Resource, ResourceKind},
+    group::state::{HealthState, PasswordResult},
     id::Name,
     net::destination::Target,
-    status::target_usage::FailedCheckMeaning,
+    status::{target_health::CheckResult, target_usage::FailedCheckMeaning},
 };
 
-use super::scheduler::HealthResults;
+use super::{CompletedProbe, scheduler::HealthResults};
 use crate::{
     config::ReloadableConfig,
     sessions::local_services::LocalService,
@@ -44,11 +47,43 @@ pub(crate) struct Prober {
     pub(super) applications: ApplicationClient,
     pub(super) config: watch::Receiver<Arc<ReloadableConfig>>,
     pub(super) results: watch::Receiver<HealthResults>,
+    pub(super) passed_tests: mpsc::Sender<CompletedProbe>,
 }
 
 impl Prober {
+    /// Like [`Self::probe_by_name`], at an operator's request. A pass counts as a periodic check,
+    /// so that a port does not stay closed after a test has said that its target works.
+    pub(crate) async fn test_by_name(
+        &self,
+        name: &Name,
+    ) -> Result<Vec<LoginFailure>, LoginFailure> {
+        let Resource { kind, probe, .. } = self.targets.selected_resource(name)?;
+        let failures = Box::pin(self.probe_by_name(name)).await?;
+        if probe != HealthCheckMode::Off {
+            let password = self.password_result(&kind).await;
+            // If the queue is full, the next periodic check has the same effect.
+            let _ = self.passed_tests.try_send(CompletedProbe {
+                name: name.clone(),
+                kind,
+                evidence: CheckResult::Pass,
+                detail: String::new(),
+                cause: None,
+                password,
+            });
+        }
+        Ok(failures)
+    }
+
+    /// Returns what this agent has learned about the resource's password.
+    pub(super) async fn password_result(&self, kind: &ResourceKind) -> Option<PasswordResult> {
+        match kind {
+            ResourceKind::Login(server) => self.logins.password_result(server).await,
+            _ => None,
+        }
+    }
+
     /// Checks each of the resource's targets. If any passes, returns the failures of the others.
-    pub(crate) async fn probe_by_name(
+    pub(super) async fn probe_by_name(
         &self,
         name: &Name,
     ) -> Result<Vec<LoginFailure>, LoginFailure> {

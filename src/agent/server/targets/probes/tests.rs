@@ -9,7 +9,7 @@ use crate::{
     config::ReloadableConfig,
     sessions::local_services::LocalServices,
     targets::EgressPolicy,
-    testing::{TEST_TIMEOUT, TestSite, gateway::closed_port, permissive_config},
+    testing::{TEST_TIMEOUT, TestMember, TestSite, gateway::closed_port, permissive_config},
 };
 
 async fn wait_for_health(
@@ -21,6 +21,25 @@ async fn wait_for_health(
     let view = views.wait_for(|view| view.state.resource_status(me, &db) == health);
     let view = timeout(TEST_TIMEOUT, view).await.unwrap().unwrap();
     view.state.resource_health[&me][&db].detail.clone()
+}
+
+fn new_checker(
+    site: &TestSite,
+    member: &TestMember,
+    live: watch::Receiver<Arc<ReloadableConfig>>,
+) -> (HealthChecker, HealthCheckerChannels) {
+    let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
+    let secrets = SecretStore::new(
+        ReloadableConfig::secrets_reader(live.clone()),
+        member.sealed_secrets(),
+    );
+    let logins = LoginClient::new(targets.clone(), secrets.clone());
+    let applications = ApplicationClient::new(
+        targets.clone(),
+        secrets,
+        LocalServices::new(live.clone(), site.temp_dir.path(), member.group.clone()),
+    );
+    HealthChecker::new(member.group.clone(), targets, logins, applications, live)
 }
 
 #[tokio::test]
@@ -35,20 +54,8 @@ async fn health_changes_are_replicated_to_group() {
         ..permissive_config()
     };
     let (live_tx, live) = watch::channel(Arc::new(fast_probes.clone()));
-    let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
     let stop = CancellationToken::new();
-    let secrets = SecretStore::new(
-        ReloadableConfig::secrets_reader(live.clone()),
-        member.sealed_secrets(),
-    );
-    let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let applications = ApplicationClient::new(
-        targets.clone(),
-        secrets,
-        LocalServices::new(live.clone(), site.temp_dir.path(), member.group.clone()),
-    );
-    let (checker, mut channels) =
-        HealthChecker::new(member.group.clone(), targets, logins, applications, live);
+    let (checker, mut channels) = new_checker(&site, &member, live);
     let running = tokio::spawn(checker.run(stop.clone()));
 
     let address = closed_port();
@@ -97,6 +104,36 @@ async fn health_changes_are_replicated_to_group() {
         detail.contains("denied by the agent's egress policy"),
         "{detail}"
     );
+    stop.cancel();
+    timeout(TEST_TIMEOUT, running).await.unwrap().unwrap();
+    member.shutdown().await;
+}
+
+#[tokio::test]
+async fn passing_test_counts_as_a_health_check() {
+    let site = TestSite::new();
+    let member = site.start_member(1, 1).await;
+    member.group.bootstrap().await.unwrap();
+    crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id)
+        .await;
+    let (_live_tx, live) = watch::channel(Arc::new(ReloadableConfig {
+        probe_interval: Duration::from_secs(86_400),
+        ..permissive_config()
+    }));
+    let (checker, _channels) = new_checker(&site, &member, live);
+    let prober = checker.prober();
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(checker.run(stop.clone()));
+
+    let address = closed_port();
+    member.put_tcp_resource("db", &address.to_string()).await;
+    let mut views = member.group.watch_view();
+    wait_for_health(&mut views, member.id, HealthState::Suspect).await;
+    let _listener = TcpListener::bind(address).await.unwrap();
+    for _ in 0..warren_core::status::target_health::HEALTHY_THRESHOLD {
+        prober.test_by_name(&"db".parse().unwrap()).await.unwrap();
+    }
+    wait_for_health(&mut views, member.id, HealthState::Up).await;
     stop.cancel();
     timeout(TEST_TIMEOUT, running).await.unwrap().unwrap();
     member.shutdown().await;
