@@ -18,4 +18,5 @@ pub mod secret_policy;
 pub mod settings;
 pub mod status;
 pub mod trace;
+pub mod trusted_clock;
 pub mod uplink;

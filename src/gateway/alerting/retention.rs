@@ -4,7 +4,7 @@ use std::{error::Error, time::Duration};
 
 use tokio::time::sleep;
 use tracing::{debug, warn};
-use warren_store::{Result, Store, clock::now_ms};
+use warren_store::{Result, Store, clock::now_ms, log_purge};
 
 use crate::metrics;
 
@@ -37,7 +37,8 @@ async fn prune_periodically(store: &Store) {
 }
 
 async fn prune(store: &Store) -> Result<()> {
-    let before_ms = now_ms().saturating_sub(RETENTION_MS);
+    let trusted_ms = store.read_retention_time().await?.trusted_s * 1_000;
+    let before_ms = trusted_ms.saturating_sub(RETENTION_MS);
     loop {
         let deleted = store
             .lifecycle_events()
@@ -46,6 +47,7 @@ async fn prune(store: &Store) -> Result<()> {
         if deleted.events == 0 {
             return Ok(());
         }
+        log_purge("old lifecycle events", deleted.events);
         if deleted.pending_deliveries > 0 {
             metrics::count_abandoned_deliveries("evicted", deleted.pending_deliveries);
             warn!(

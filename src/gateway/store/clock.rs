@@ -1,4 +1,5 @@
-//! Wall-clock timestamps for records. Do not use them to measure durations.
+//! Wall-clock timestamps for records. Do not use them to measure durations, or to decide what
+//! to delete: see [`Store::read_retention_time`](crate::Store::read_retention_time).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -13,6 +13,7 @@ use std::sync::{
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use warren_net::line_appender::LineAppender;
 
@@ -28,6 +29,7 @@ mod model;
 mod monitor;
 pub mod repository;
 mod retention;
+mod retention_clock;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -47,6 +49,8 @@ pub use monitor::{StoreHealth, StoreMonitor};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::selection::{Page, Selection};
 pub use repository::usage::with_tenant_account;
+pub use retention::log_purge;
+use retention_clock::RetentionClock;
 pub use revocation_journal::RevocationJournal;
 
 /// A handle to the store. Clones share one connection pool.
@@ -58,6 +62,7 @@ pub struct Store {
     health: watch::Sender<StoreHealth>,
     audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     has_successor: Arc<AtomicBool>,
+    retention_clock: Arc<Mutex<RetentionClock>>,
 }
 
 impl Store {
@@ -108,6 +113,7 @@ impl Store {
             health: watch::Sender::default(),
             audit_file: Arc::default(),
             has_successor: Arc::default(),
+            retention_clock: Arc::default(),
         }
     }
 

@@ -3,9 +3,10 @@
 use std::{error::Error, time::Duration};
 
 use tokio::time::sleep;
+use tracing::info;
 use warren_net::sampled;
 
-use crate::{Result, Store, clock::now_s};
+use crate::{Result, Store, audit_writer, repository::daily_usage::SECONDS_PER_DAY};
 
 /// Number of rows deleted per statement, which keeps other writers waiting only for milliseconds.
 pub(crate) const DELETE_BATCH_SIZE: u64 = 1_000;
@@ -20,12 +21,27 @@ const LEASE_AUDIT_RETENTION_S: u64 = 7 * 86_400;
 /// A lease has two entries.
 const MAX_LEASE_AUDIT_ENTRIES: u64 = 1_000_000;
 
+/// Where a purge is recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PurgeRecord {
+    /// For records that expire all the time, and would flood the audit log.
+    Log,
+    LogAndAudit,
+}
+
+/// Logs that `count` records were deleted because of their age, unless there were none.
+pub fn log_purge(records: &str, count: u64) {
+    if count > 0 {
+        info!(records, count, "purged records");
+    }
+}
+
 impl Store {
     /// Never returns.
     pub(crate) async fn enforce_traffic_retention(&self) {
         loop {
             sleep(INTERVAL).await;
-            if let Err(error) = self.delete_expired_traffic(now_s()).await {
+            if let Err(error) = Box::pin(self.purge_expired()).await {
                 sampled!(
                     warn,
                     error = &error as &dyn Error,
@@ -35,33 +51,68 @@ impl Store {
         }
     }
 
+    pub(crate) async fn purge_expired(&self) -> Result<()> {
+        let now_s = self.read_retention_time().await?.trusted_s;
+        self.delete_expired_traffic(now_s).await
+    }
+
     pub(crate) async fn delete_expired_traffic(&self, now_s: u64) -> Result<()> {
+        use PurgeRecord::{Log, LogAndAudit};
+
         let before = |retention_s| now_s.saturating_sub(retention_s);
-        self.revocations()
-            .journal()
-            .forget_expired(before(REVOCATION_RETENTION_S));
-        loop {
-            let audit_before_ms = before(LEASE_AUDIT_RETENTION_S) * 1_000;
-            let deleted = [
-                self.callers()
-                    .delete_expired(before(CALLER_RETENTION_S), before(LEASE_RETENTION_S))
-                    .await?,
-                self.revocations()
-                    .delete_expired(before(REVOCATION_RETENTION_S))
-                    .await?,
-                self.idempotency_keys()
-                    .delete_expired(now_s * 1_000)
-                    .await?,
-                self.audit_log().delete_old_leases(audit_before_ms).await?,
-            ];
-            if !deleted.contains(&DELETE_BATCH_SIZE) {
-                break;
-            }
-            sleep(BATCH_PAUSE).await;
-        }
+        let revocations_s = before(REVOCATION_RETENTION_S);
+        self.revocations().journal().forget_expired(revocations_s);
+        let leases = || self.callers().delete_expired(0, before(LEASE_RETENTION_S));
+        self.purge("expired leases", Log, leases).await?;
+        let callers_s = before(CALLER_RETENTION_S);
+        let callers = || self.callers().delete_expired(callers_s, callers_s);
+        self.purge("expired callers", LogAndAudit, callers).await?;
+        let revocations = || self.revocations().delete_expired(revocations_s);
+        self.purge("expired revocations", Log, revocations).await?;
+        let keys = || self.idempotency_keys().delete_expired(now_s * 1_000);
+        self.purge("expired idempotency keys", Log, keys).await?;
+        let sessions = || self.console_sessions().delete_expired(now_s);
+        self.purge("expired console sessions", Log, sessions)
+            .await?;
+        let usage = || self.daily_usage().delete_expired(now_s / SECONDS_PER_DAY);
+        self.purge("old usage records", LogAndAudit, usage).await?;
+        let entries_ms = before(LEASE_AUDIT_RETENTION_S) * 1_000;
+        let entries = || self.audit_log().delete_old_leases(entries_ms);
+        self.purge("old audit log entries of leases", Log, entries)
+            .await?;
         self.audit_log()
             .evict_leases(MAX_LEASE_AUDIT_ENTRIES)
             .await
             .map(drop)
+    }
+
+    /// Runs `delete_batch` until a batch is not full. Records the total, also after an error.
+    pub(crate) async fn purge<F: Future<Output = Result<u64>>>(
+        &self,
+        records: &str,
+        record: PurgeRecord,
+        delete_batch: impl Fn() -> F,
+    ) -> Result<()> {
+        let mut total = 0;
+        let result = loop {
+            match delete_batch().await.inspect(|count| total += count) {
+                Ok(DELETE_BATCH_SIZE) => {}
+                other => break other.map(drop),
+            }
+            sleep(BATCH_PAUSE).await;
+        };
+        log_purge(records, total);
+        if total > 0 && record == PurgeRecord::LogAndAudit {
+            let subject = format!("{total} {records}");
+            Box::pin(audit_writer::write(
+                self,
+                "gateway",
+                "retention.purge",
+                &subject,
+                "ok",
+            ))
+            .await;
+        }
+        result
     }
 }

@@ -22,6 +22,7 @@ mod export_import;
 mod group_states;
 mod metadata;
 mod outage;
+mod retention;
 mod revocations;
 mod selection;
 mod tls;
@@ -45,6 +46,9 @@ use group_states::{
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
     resource_metadata_is_per_group,
+};
+use retention::{
+    clock_jump_releases_only_the_ports_of_later_callers, start_under_a_wrong_clock_deletes_nothing,
 };
 use revocations::{
     every_revocation_is_applied_again_after_a_restore,
@@ -189,6 +193,8 @@ on_each_store![
     long_lived_caller_with_the_name_of_a_lease_is_kept_like_others,
     cached_lists_reflect_changes_by_other_process,
     observations_are_deleted_with_their_gateway,
+    start_under_a_wrong_clock_deletes_nothing,
+    clock_jump_releases_only_the_ports_of_later_callers,
 ];
 
 /// Returns every token hash that the tests use.
@@ -350,6 +356,7 @@ async fn usage_is_added_up_per_customer_and_expires(fixture: TestStore) {
     assert_eq!(list(11).await, [(11, usage(2))].into());
     let later = 10 + u64::from(RETENTION_DAYS);
     add(later).await;
+    store.daily_usage().delete_expired(later).await.unwrap();
     assert_eq!(list(0).await, [(11, usage(2)), (later, usage(2))].into());
 }
 
@@ -1150,6 +1157,7 @@ async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore)
         ..ann(41, NOW + 100)
     };
     sessions.start_with_sso(&bob).await.unwrap();
+    sessions.delete_expired(NOW + 100).await.unwrap();
     assert_eq!(names().await, ["u1", "u3"]);
     sessions.end(&[41; 32]).await.unwrap();
     assert_eq!(names().await, ["u1"]);

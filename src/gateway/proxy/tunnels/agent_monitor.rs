@@ -215,7 +215,10 @@ impl AgentMonitor {
                 .into_iter()
                 .for_each(|group| self.review(group));
             self.forget_unneeded_groups(&local);
-            self.purge_swept().await?;
+            let time = self.store.read_retention_time().await?;
+            let agents_s = time.is_in_doubt().then(|| self.median_agent_time_s(&local));
+            self.store.set_agents_time(agents_s.flatten());
+            self.purge_swept(time.trusted_s).await?;
         }
         Ok(())
     }
@@ -228,9 +231,27 @@ impl AgentMonitor {
             .retain(|group, _| connected.contains(group) || self.watched.contains(group));
     }
 
+    /// Returns the median of the Unix times that the connected agents last reported, in seconds.
+    fn median_agent_time_s(&self, local: &LocalAgents) -> Option<u64> {
+        let groups: BTreeSet<_> = local.values().map(|tunnel| tunnel.group).collect();
+        let mut times_ms: Vec<u64> = Vec::new();
+        for observed in groups.into_iter().filter_map(|id| self.registry.group(id)) {
+            let connected = observed
+                .members
+                .iter()
+                .filter(|(id, _)| local.contains_key(*id));
+            let snapshots = connected.filter_map(|(_, member)| member.snapshot.as_deref());
+            times_ms.extend(snapshots.map(|snapshot| snapshot.self_report.time_ms));
+        }
+        times_ms.sort_unstable();
+        times_ms
+            .get(times_ms.len() / 2)
+            .map(|time_ms| time_ms / 1_000)
+    }
+
     /// Deletes the records of swept agents whose revocation no longer matters.
-    async fn purge_swept(&self) -> Result<()> {
-        let before_s = now_s().saturating_sub(SWEPT_RETENTION_S);
+    async fn purge_swept(&self, trusted_s: u64) -> Result<()> {
+        let before_s = trusted_s.saturating_sub(SWEPT_RETENTION_S);
         for agent in self.store.agents().list_swept(before_s, MAX_PURGES).await? {
             if !self
                 .registry
@@ -239,6 +260,7 @@ impl AgentMonitor {
                 .contains_key(&agent.id)
             {
                 self.store.agents().purge_swept(agent.id).await?;
+                info!(agent = %agent.id, "purged the record of a removed ephemeral agent");
             }
         }
         Ok(())

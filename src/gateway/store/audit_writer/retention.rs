@@ -9,7 +9,7 @@ use tracing::warn;
 use crate::{
     Result, Store,
     audit_writer::{AuditDropReason, count_dropped_entries},
-    clock::now_ms,
+    retention::PurgeRecord,
 };
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -26,10 +26,7 @@ pub async fn enforce_retention(store: Store, retention: Duration) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        match delete_expired_and_evict(&store, now_ms().saturating_sub(retention_ms), MAX_ENTRIES)
-            .await
-        {
+        match delete_expired_and_evict(&store, retention, MAX_ENTRIES).await {
             Ok(0) => {}
             Ok(evicted) => warn!(
                 entries = evicted,
@@ -44,11 +41,24 @@ pub async fn enforce_retention(store: Store, retention: Duration) {
     }
 }
 
-/// Deletes expired entries, then evicts any above the limit. Returns the number evicted.
-async fn delete_expired_and_evict(store: &Store, before_ms: u64, max_entries: u64) -> Result<u64> {
-    while store.audit_log().delete_expired(before_ms).await? > 0 {
-        sleep(BATCH_PAUSE).await;
+impl Store {
+    /// Deletes the audit entries that are older than `retention`.
+    pub(crate) async fn purge_audit_log(&self, retention: Duration) -> Result<()> {
+        let now_s = self.read_retention_time().await?.trusted_s;
+        let before_ms = now_s.saturating_sub(retention.as_secs()) * 1_000;
+        let entries = || self.audit_log().delete_expired(before_ms);
+        self.purge("old audit log entries", PurgeRecord::LogAndAudit, entries)
+            .await
     }
+}
+
+/// Deletes expired entries, then evicts any above the limit. Returns the number evicted.
+async fn delete_expired_and_evict(
+    store: &Store,
+    retention: Duration,
+    max_entries: u64,
+) -> Result<u64> {
+    store.purge_audit_log(retention).await?;
     let mut evicted = 0;
     loop {
         let deleted = store.audit_log().evict_over_limit(max_entries).await?;

@@ -31,17 +31,13 @@ pub struct Usage {
 }
 
 impl DailyUsageRepository<'_> {
-    /// Adds each group's counts to those of its customer, if it has one, and deletes the days that
-    /// have expired. Does nothing if `unsaved` is empty.
+    /// Adds each group's counts to those of its customer, if it has one.
     ///
     /// # Errors
     ///
     /// After an error, `unsaved` holds what remains to be added. If only the database's response
     /// was lost, that includes one batch that has been added.
     pub async fn add(self, unsaved: &mut UnsavedUsage) -> Result<()> {
-        let Some(&(first_day, _)) = unsaved.keys().next() else {
-            return Ok(());
-        };
         while !unsaved.is_empty() {
             let batch: UnsavedUsage = unsaved
                 .iter()
@@ -53,14 +49,18 @@ impl DailyUsageRepository<'_> {
                 unsaved.remove(key);
             }
         }
+        Ok(())
+    }
+
+    /// Deletes the days that are no longer kept on the day `today`. Returns the number of rows.
+    pub(crate) async fn delete_expired(self, today: u64) -> Result<u64> {
         sql(
             "delete expired usage",
             "DELETE FROM daily_usage WHERE day <= $1",
         )
-        .bind(first_day.saturating_sub(RETENTION_DAYS.into()))
+        .bind(today.saturating_sub(RETENTION_DAYS.into()))
         .execute(self.db)
         .await
-        .map(drop)
     }
 
     /// Returns a customer's usage on each day from `first_day` on that had any.

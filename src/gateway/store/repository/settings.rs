@@ -30,6 +30,14 @@ impl SettingRepository<'_> {
         stored.ok_or_else(|| StoreError::corrupt("settings", format!("`{key}` is missing")))
     }
 
+    /// Stores `value`, whatever the key's current value is.
+    pub(crate) async fn set(self, key: &str, value: &str) -> Result<()> {
+        let text = "INSERT INTO settings (key, value) VALUES ($1, $2) \
+                    ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+        let save = sql("save a setting", text).bind(key).bind(value);
+        save.execute(self.db).await.map(drop)
+    }
+
     /// Replaces the value `before` with `after`. Returns `false` if the
     /// current value is not `before`.
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {

@@ -139,7 +139,8 @@ pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
         &[(6, "a")],
     )
     .await;
-    ports.release_expired(NOW * 10).await.unwrap();
+    let time = store.read_retention_time().await.unwrap();
+    ports.release_expired(NOW * 10, time).await.unwrap();
     assert_eq!(
         (
             held_ports(store).await,
@@ -147,7 +148,7 @@ pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
         ),
         (vec![4, 5], 2)
     );
-    ports.release_expired(0).await.unwrap();
+    ports.release_expired(0, time).await.unwrap();
     assert_eq!(
         store.select_callers(&Scope::All).all().await.unwrap(),
         [rotated]

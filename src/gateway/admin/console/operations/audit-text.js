@@ -73,6 +73,7 @@ const ACTIONS_WITH_VALUE = {
   'resources.create': (name, target) => (target
     ? [t`created resource ${name} with target ${target}`, t`create resource ${name} with target ${target}`]
     : VERBS.create(t`resource ${name}`)),
+  'retention.purge': (count, records) => VERBS.delete(`${count} ${records}`),
   'tokens.create': (group) => VERBS.create(t`a registration token for ${group}`),
   'tokens.rotate': (group) =>
     [t`rotated the registration tokens of ${group}`, t`rotate the registration tokens of ${group}`],

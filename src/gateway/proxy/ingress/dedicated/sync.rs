@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use warren_net::sampled;
 use warren_store::{
-    Credential, Keys, PortHolder, PortRecord, Table, clock::now_s, with_cached_reads,
+    Credential, Keys, PortHolder, PortRecord, Table, clock::now_s, log_purge, with_cached_reads,
 };
 
 use super::{DedicatedState, LeasedPort, MAX_STALENESS, report_store_error};
@@ -162,13 +162,14 @@ impl Ingress {
             };
             if is_due {
                 purged_at = Instant::now();
-                if let Err(error) = self
-                    .store
-                    .dedicated_ports()
-                    .release_expired(EXPIRED_RETENTION_S)
-                    .await
-                {
-                    report_store_error(&error);
+                let release = async {
+                    let time = self.store.read_retention_time().await?;
+                    let ports = self.store.dedicated_ports();
+                    ports.release_expired(EXPIRED_RETENTION_S, time).await
+                };
+                match Box::pin(release).await {
+                    Ok(count) => log_purge("expired callers with dedicated ports", count),
+                    Err(error) => report_store_error(&error),
                 }
             }
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use warren_core::{
     group::signed_config::{Entry, SettingKey},
     id::{CallerId, GroupId, Name},
+    trusted_clock::ClockReading,
 };
 
 use super::{caller_from_row, encode_grants, insert, revocations};
@@ -103,20 +104,19 @@ impl DedicatedPortRepository<'_> {
     }
 
     /// Releases the ports of expired callers, and deletes the callers that expired `retention_s`
-    /// ago.
-    pub async fn release_expired(self, retention_s: u64) -> Result<()> {
+    /// before the trusted `time`. Returns how many it deleted.
+    pub async fn release_expired(self, retention_s: u64, time: ClockReading) -> Result<u64> {
         let op = "release expired dedicated ports";
         let mut tx = self.db.begin(op, WriteLock::None).await?;
-        let now = tx.unix_time_sql();
-        let query = format!(
-            "DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= {now} - $1"
-        );
-        let deleted = sql(op, query).bind(retention_s).execute(&mut tx).await?;
-        if deleted + release_invalid(&mut tx).await? > 0 {
-            tx.commit().await
+        let query = "DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= $1";
+        let before_s = time.trusted_s.saturating_sub(retention_s);
+        let deleted = sql(op, query).bind(before_s).execute(&mut tx).await?;
+        if deleted + release_invalid(&mut tx, time).await? > 0 {
+            tx.commit().await?;
         } else {
-            tx.rollback().await
+            tx.rollback().await?;
         }
+        Ok(deleted)
     }
 
     /// Lists the ports that these callers have.
@@ -233,15 +233,20 @@ fn read_activity(row: &DbRow, max_gap_s: u64) -> Result<PortActivity, StoreError
 }
 
 /// Releases the ports whose caller has expired or is gone. Returns how many.
-async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
+///
+/// A caller that was created since the clock last jumped expires by the wall clock. Otherwise,
+/// leases could use up the range while the trusted time is behind.
+async fn release_invalid(tx: &mut Transaction, time: ClockReading) -> Result<u64> {
     // If the statement has to wait for a port that another transaction gives to a new caller, the
     // outer condition is checked again, and no longer holds.
-    let condition = format!(
-        "caller IN (SELECT p.caller FROM ports p WHERE p.caller IS NOT NULL AND NOT EXISTS \
-         (SELECT 1 FROM callers u WHERE u.id = p.caller AND (u.expires_s IS NULL OR u.expires_s > {})))",
-        tx.unix_time_sql()
-    );
-    Ok(release(tx, &condition).fetch_rows(tx).await?.len() as u64)
+    let condition = "caller IN (SELECT p.caller FROM ports p WHERE p.caller IS NOT NULL AND NOT EXISTS \
+         (SELECT 1 FROM callers u WHERE u.id = p.caller AND (u.expires_s IS NULL \
+         OR u.expires_s > $1 OR (u.expires_s > $2 AND u.created_s < $3))))";
+    let statement = release(tx, condition)
+        .bind(time.wall_s)
+        .bind(time.trusted_s)
+        .bind(time.steady_since_s);
+    Ok(statement.fetch_rows(tx).await?.len() as u64)
 }
 
 /// Releases the ports that lead to a group.

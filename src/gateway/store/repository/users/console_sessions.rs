@@ -21,8 +21,7 @@ pub const MAX_SESSIONS_PER_USER: u32 = 32;
 
 impl ConsoleSessionRepository<'_> {
     /// Starts the session `user.token` of an SSO user, and creates the user if necessary. The
-    /// user's other sessions end only if its role or scope has changed. Also deletes SSO users
-    /// whose sessions have expired.
+    /// user's other sessions end only if its role or scope has changed.
     ///
     /// # Errors
     ///
@@ -35,14 +34,6 @@ impl ConsoleSessionRepository<'_> {
             .await?;
         // Another sign-in may give the same user another scope.
         tx.lock_value(&user.id.to_string()).await?;
-        let delete_expired = sql(
-            op,
-            "DELETE FROM users WHERE sso_subject IS NOT NULL AND expires_s <= $1",
-        );
-        delete_expired
-            .bind(user.token.created_s)
-            .execute(&mut tx)
-            .await?;
         if let Some(before) = fetch(&mut tx, user.id).await?
             && before.sso_name.is_some()
             && (before.role != user.role
@@ -75,6 +66,17 @@ impl ConsoleSessionRepository<'_> {
         }
         insert(&mut tx, op, user.id, &user.token, &[]).await?;
         tx.commit().await
+    }
+
+    /// Deletes the sessions that expired by `now_s`, and the SSO users that have no other. Returns
+    /// the number of sessions.
+    pub(crate) async fn delete_expired(self, now_s: u64) -> Result<u64> {
+        let op = "delete expired console sessions";
+        let sessions = sql(op, "DELETE FROM console_sessions WHERE expires_s <= $1");
+        let deleted = sessions.bind(now_s).execute(self.db).await?;
+        let users = "DELETE FROM users WHERE sso_subject IS NOT NULL AND expires_s <= $1";
+        sql(op, users).bind(now_s).execute(self.db).await?;
+        Ok(deleted)
     }
 
     /// Starts a session that is valid only as long as the user's API token with the hash
@@ -196,7 +198,7 @@ fn revocation_from_row(row: &DbRow) -> Result<Revocation> {
     ))
 }
 
-/// Inserts a session, after deleting all expired ones and making room among the user's own.
+/// Inserts a session, after making room among the user's own.
 async fn insert(
     tx: &mut Transaction,
     op: &'static str,
@@ -204,11 +206,10 @@ async fn insert(
     session: &UserToken,
     parent_hash: &[u8],
 ) -> Result<()> {
-    let delete = "DELETE FROM console_sessions WHERE expires_s <= $1 OR (user_id = $2 AND token_hash NOT IN \
-                  (SELECT token_hash FROM console_sessions WHERE user_id = $2 ORDER BY created_s DESC LIMIT $3)) \
+    let delete = "DELETE FROM console_sessions WHERE user_id = $1 AND token_hash NOT IN \
+                  (SELECT token_hash FROM console_sessions WHERE user_id = $1 ORDER BY created_s DESC LIMIT $2) \
                   RETURNING *";
     let mut ended = sql(op, delete)
-        .bind(session.created_s)
         .bind(user)
         .bind(MAX_SESSIONS_PER_USER - 1)
         .fetch_all(&mut *tx, revocation_from_row)

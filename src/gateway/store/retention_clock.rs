@@ -1,0 +1,85 @@
+//! The time by which records are deleted: the database's clock, as far as it can be
+//! [trusted](warren_core::trusted_clock). Never delete by [`crate::clock`] or by the time in SQL.
+
+use std::time::Instant;
+
+use tracing::{info, warn};
+use warren_core::trusted_clock::{ClockReading, TOLERANCE_S, TrustedClock};
+
+use crate::{
+    Result, Store, StoreError,
+    clock::{format_timestamp, now_s},
+};
+
+/// The setting from which a gateway that starts learns the last trusted time, in Unix seconds.
+pub(crate) const TRUSTED_TIME_KEY: &str = "trusted_time";
+/// How far the saved time may be off, in seconds. A quick restart must stay within the tolerance.
+const MAX_UNSAVED_S: u64 = TOLERANCE_S / 3;
+
+/// What one process knows about the database's clock.
+#[derive(Debug, Default)]
+pub(crate) struct RetentionClock {
+    /// `None` until the first reading.
+    clock: Option<TrustedClock>,
+    agents_s: Option<u64>,
+    saved_s: u64,
+    was_in_doubt: bool,
+}
+
+impl Store {
+    /// Returns the time by which expired records may be deleted.
+    pub async fn read_retention_time(&self) -> Result<ClockReading> {
+        let wall_s = self.now_s().await?;
+        let is_first = self.retention_clock.lock().clock.is_none();
+        if is_first {
+            let saved = self
+                .settings()
+                .get_or_insert(TRUSTED_TIME_KEY, &wall_s.to_string())
+                .await?;
+            let saved_s: u64 = saved
+                .parse()
+                .map_err(|_| StoreError::corrupt(TRUSTED_TIME_KEY, &saved))?;
+            self.retention_clock.lock().saved_s = saved_s;
+        }
+        let reading = self.retention_clock.lock().observe(wall_s);
+        let saved_s = self.retention_clock.lock().saved_s;
+        if reading.trusted_s.abs_diff(saved_s) > MAX_UNSAVED_S {
+            self.settings()
+                .set(TRUSTED_TIME_KEY, &reading.trusted_s.to_string())
+                .await?;
+            self.retention_clock.lock().saved_s = reading.trusted_s;
+        }
+        Ok(ClockReading {
+            // PostgreSQL runs on another host, whose clock may stay wrong.
+            trusted_s: reading.trusted_s.min(now_s()),
+            ..reading
+        })
+    }
+
+    /// Sets a recent Unix time in seconds by the agents' clocks. A jump of the database's clock is
+    /// not trusted beyond it.
+    pub fn set_agents_time(&self, time_s: Option<u64>) {
+        self.retention_clock.lock().agents_s = time_s;
+    }
+}
+
+impl RetentionClock {
+    fn observe(&mut self, wall_s: u64) -> ClockReading {
+        let now = Instant::now();
+        let reading = self
+            .clock
+            .get_or_insert(TrustedClock::new(self.saved_s, wall_s, now))
+            .observe(wall_s, self.agents_s, now);
+        let was_in_doubt = std::mem::replace(&mut self.was_in_doubt, reading.is_in_doubt());
+        match (was_in_doubt, self.was_in_doubt) {
+            (false, true) => warn!(
+                time = format_timestamp(wall_s),
+                trusted = format_timestamp(reading.trusted_s),
+                "store time jumped forward or gateways were stopped, delaying the deletion of expired records"
+            ),
+            (true, false) => info!("store time is trusted again"),
+            _ => {}
+        }
+        reading
+    }
+}
