@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
 use parking_lot::Mutex;
@@ -33,6 +33,7 @@ pub(crate) struct PortLease {
     pub(crate) protocol: Mutex<Option<Protocol>>,
     /// In Unix seconds. An update of the caller can change it.
     expires_s: AtomicU64,
+    was_expired: AtomicBool,
 }
 
 impl Port {
@@ -53,6 +54,7 @@ impl PortLease {
             key,
             protocol: Mutex::default(),
             expires_s: AtomicU64::new(caller.expires_s.unwrap_or(u64::MAX)),
+            was_expired: AtomicBool::new(false),
         }
     }
 
@@ -63,6 +65,7 @@ impl PortLease {
             credential: Credential::new(self.credential.principal()),
             protocol: Mutex::default(),
             expires_s: AtomicU64::new(self.expires_s.load(Relaxed)),
+            was_expired: AtomicBool::new(false),
         }
     }
 
@@ -78,8 +81,52 @@ impl PortLease {
         now_s < self.expires_s.load(Relaxed) && !self.credential.has_ended()
     }
 
+    /// Returns a replacement if the lease was expired at the previous call but is not at `now_s`,
+    /// as after a wrong clock has been corrected.
+    pub(crate) fn replace_if_unexpired(&self, now_s: u64) -> Option<Self> {
+        let is_expired = now_s >= self.expires_s.load(Relaxed);
+        let was_expired = self.was_expired.swap(is_expired, Relaxed);
+        (was_expired && !is_expired).then(|| self.detached_copy())
+    }
+
     /// Ends the lease's sessions.
     pub(crate) fn close(&self) {
         self.credential.end(super::Denial::PortClosed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::{name, test_group_id};
+
+    use super::*;
+
+    #[test]
+    fn lease_that_a_wrong_clock_closed_is_replaced() {
+        let key = ResourceKey {
+            group: test_group_id(),
+            resource: name("db"),
+        };
+        let caller = CallerRecord {
+            id: warren_core::id::CallerId::from_random(1),
+            name: name("run"),
+            scope: warren_store::Scope::All,
+            allow: Default::default(),
+            created_s: 1,
+            token_hash: [1; 32],
+            is_token_declared: false,
+            scram_verifier: None,
+            expires_s: Some(100),
+            creator: None,
+            dedicated_port: None,
+        };
+        let lease = PortLease::new(key, &caller);
+        lease.close();
+        assert!(
+            lease.replace_if_unexpired(10).is_none(),
+            "it did not expire"
+        );
+        assert!(lease.replace_if_unexpired(900).is_none());
+        assert!(lease.replace_if_unexpired(20).unwrap().is_valid(20));
     }
 }

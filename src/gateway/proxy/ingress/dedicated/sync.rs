@@ -126,6 +126,9 @@ impl Ingress {
                 self.bind_leased_ports(&mut state, ports);
             }
             for leased in state.leased.values_mut() {
+                if let Some(lease) = leased.lease.replace_if_unexpired(now_s) {
+                    leased.lease = Arc::new(lease);
+                }
                 // During an outage, the journal may know more than the copy of the table.
                 let token = Credential::Token(leased.lease.token_hash());
                 let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
