@@ -14,8 +14,8 @@ use std::{
     ffi::OsString,
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
-    time::{Duration, SystemTime},
+    sync::{Arc, LazyLock, OnceLock},
+    time::{Duration, Instant, SystemTime},
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -38,7 +38,7 @@ use tokio::{
     task::spawn_blocking,
     time::timeout,
 };
-use warren_core::{group::state::FolderIdentity, id::Name};
+use warren_core::{group::state::FolderIdentity, id::Name, trusted_clock::TrustedClock};
 use warren_protocols::{
     http::{ERROR_HEADER, error_header_value},
     rejection::MAX_MESSAGE_LEN,
@@ -364,6 +364,8 @@ struct ListedEntry {
 impl FolderConfig {
     /// Opens the directory and creates a request handler for it.
     fn create_handler(&self, shared: Arc<FolderShared>) -> io::Result<FolderHandler> {
+        // A jump can only be noticed after a first reading.
+        LazyLock::force(&CLOCK);
         let dir = Arc::new(self.open_dir()?);
         // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute
         // their own.
@@ -531,11 +533,27 @@ fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     }
 }
 
+/// Tells whether the ages of files can be trusted.
+static CLOCK: LazyLock<Mutex<TrustedClock>> = LazyLock::new(|| {
+    let now_s = wall_clock_s();
+    Mutex::new(TrustedClock::new(now_s, now_s, Instant::now()))
+});
+
+fn wall_clock_s() -> u64 {
+    let since_epoch = SystemTime::UNIX_EPOCH.elapsed();
+    since_epoch.unwrap_or_default().as_secs()
+}
+
 /// Removes a temporary file or directory that a killed agent or a client abandoned more than a day
 /// ago.
 fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     // Never remove the lock table, which may be in use, or the marker.
     if entry.file_name() == LOCK_DIR || entry.file_name() == MARKER_FILE {
+        return;
+    }
+    // After a jump of the clock, uploads that are in progress look abandoned.
+    let time = CLOCK.lock().observe(wall_clock_s(), None, Instant::now());
+    if time.is_in_doubt() {
         return;
     }
     let Ok(metadata) = entry.metadata() else {
@@ -546,11 +564,14 @@ fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
     let is_in_use =
         metadata.is_file() && age(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE);
     if !is_in_use && age(metadata.modified()).is_some_and(|age| age > ABANDONED_AGE) {
-        let _ = if metadata.is_dir() {
+        let removed = if metadata.is_dir() {
             dir.remove_dir_all(entry.file_name())
         } else {
             entry.remove_file()
         };
+        if removed.is_ok() {
+            tracing::info!(name = %entry.file_name().display(), "removed an abandoned upload");
+        }
     }
 }
 
