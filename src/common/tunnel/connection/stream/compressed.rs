@@ -22,6 +22,9 @@ use crate::{
     shaper::{ShapedFlow, Shaper},
 };
 
+/// A byte that the peer did not have to send costs more of the task's budget. The reader then
+/// yields after each block that expands to its full size.
+const GAINED_BYTE_WEIGHT: usize = 8;
 /// A write may take this many bytes if the send queue has any room. Smaller blocks compress poorly.
 const MIN_WRITE_LEN: usize = 16 * 1024;
 /// Under a bandwidth limit, a large write waits until it may send this many bytes.
@@ -258,7 +261,7 @@ impl SessionStream {
             // The read has paid only for the bytes in the tunnel.
             let gained = compressed.unread.len().saturating_sub(wire_len);
             if gained > 0 {
-                spend_task_budget(gained);
+                spend_task_budget(gained * GAINED_BYTE_WEIGHT);
                 compressed.expansion_debt = gained;
             }
         }

@@ -181,7 +181,7 @@ async fn reader_yields_after_a_bounded_number_of_expanded_bytes() {
     agent.finish();
     sleep(SECOND).await;
     let first = read_until_pending(&gateway, LEN).await;
-    assert!((1..1 << 20).contains(&first), "{first}");
+    assert!((1..=128 << 10).contains(&first), "{first}");
     let rest = gateway.read_to_end(&mut Vec::new()).await.unwrap();
     assert_eq!(first + rest, LEN);
 }
