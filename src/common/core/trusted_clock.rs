@@ -8,8 +8,9 @@
 
 use std::time::{Duration, Instant};
 
-/// How long a new time must last before it is trusted.
-pub const SETTLE_TIME: Duration = Duration::from_secs(86_400);
+/// How long a new time must last before it is trusted. It passes between daily restarts, and
+/// within a working day.
+pub const SETTLE_TIME: Duration = Duration::from_secs(6 * 3_600);
 /// A smaller difference is not a jump, in seconds. It covers drift and a restart.
 pub const TOLERANCE_S: u64 = 300;
 
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     const START_S: u64 = 1_800_000_000;
-    const DAY_S: u64 = SETTLE_TIME.as_secs();
+    const SETTLE_S: u64 = SETTLE_TIME.as_secs();
     const YEAR_S: i64 = 365 * 86_400;
 
     /// Starts a clock that is off by `error_s`. The result takes the elapsed time and the errors of
@@ -117,36 +118,40 @@ mod tests {
     #[test]
     fn jump_is_trusted_only_after_it_has_lasted() {
         let mut observe = start(0);
-        assert_eq!(observe(2 * DAY_S, 0, None), 0);
-        assert_eq!(observe(3 * DAY_S, YEAR_S, None), 0);
-        assert_eq!(observe(3 * DAY_S + 130, 0, None), 0);
-        assert_eq!(observe(4 * DAY_S, YEAR_S, None), 0, "the wait starts over");
-        assert_eq!(observe(5 * DAY_S - 1, YEAR_S, None), 0);
-        assert_eq!(observe(5 * DAY_S, YEAR_S, None), YEAR_S);
+        assert_eq!(observe(2 * SETTLE_S, 0, None), 0);
+        assert_eq!(observe(3 * SETTLE_S, YEAR_S, None), 0);
+        assert_eq!(observe(3 * SETTLE_S + 130, 0, None), 0);
+        assert_eq!(
+            observe(4 * SETTLE_S, YEAR_S, None),
+            0,
+            "the wait starts over"
+        );
+        assert_eq!(observe(5 * SETTLE_S - 1, YEAR_S, None), 0);
+        assert_eq!(observe(5 * SETTLE_S, YEAR_S, None), YEAR_S);
     }
 
     #[test]
     fn start_under_a_wrong_clock_is_a_jump() {
         let mut observe = start(YEAR_S);
         assert_eq!(observe(0, YEAR_S, None), 0);
-        assert_eq!(observe(DAY_S, YEAR_S, None), YEAR_S);
+        assert_eq!(observe(SETTLE_S, YEAR_S, None), YEAR_S);
     }
 
     #[test]
     fn jump_is_not_trusted_while_other_hosts_disagree() {
         let mut observe = start(YEAR_S);
-        assert_eq!(observe(DAY_S, YEAR_S, Some(0)), 0);
-        assert_eq!(observe(2 * DAY_S, YEAR_S, Some(-YEAR_S)), 0);
-        assert_eq!(observe(3 * DAY_S, YEAR_S, Some(2 * YEAR_S)), YEAR_S);
+        assert_eq!(observe(SETTLE_S, YEAR_S, Some(0)), 0);
+        assert_eq!(observe(2 * SETTLE_S, YEAR_S, Some(-YEAR_S)), 0);
+        assert_eq!(observe(3 * SETTLE_S, YEAR_S, Some(2 * YEAR_S)), YEAR_S);
     }
 
     #[test]
     fn correction_of_a_clock_that_was_set_back_is_a_jump() {
         let mut observe = start(0);
-        assert_eq!(observe(DAY_S, -YEAR_S, None), -YEAR_S);
+        assert_eq!(observe(SETTLE_S, -YEAR_S, None), -YEAR_S);
         // What was created in between looks a year old now.
-        assert_eq!(observe(DAY_S + 130, 0, None), -YEAR_S);
-        assert_eq!(observe(2 * DAY_S + 130, 0, None), 0);
+        assert_eq!(observe(SETTLE_S + 130, 0, None), -YEAR_S);
+        assert_eq!(observe(2 * SETTLE_S + 130, 0, None), 0);
     }
 
     #[test]

@@ -21,7 +21,9 @@ const MAX_UNSAVED_S: u64 = TOLERANCE_S / 3;
 pub(crate) struct RetentionClock {
     /// `None` until the first reading.
     clock: Option<TrustedClock>,
-    agents_s: Option<u64>,
+    /// Zero while no agent is connected. Silence is not agreement, because a large jump makes every
+    /// agent's certificate look expired.
+    agents_s: u64,
     saved_s: u64,
     was_in_doubt: bool,
 }
@@ -41,7 +43,7 @@ impl Store {
                 .map_err(|_| StoreError::corrupt(TRUSTED_TIME_KEY, &saved))?;
             self.retention_clock.lock().saved_s = saved_s;
         }
-        let reading = self.retention_clock.lock().observe(wall_s);
+        let reading = self.retention_clock.lock().observe(wall_s, Instant::now());
         let saved_s = self.retention_clock.lock().saved_s;
         if reading.trusted_s.abs_diff(saved_s) > MAX_UNSAVED_S {
             self.settings()
@@ -57,19 +59,18 @@ impl Store {
     }
 
     /// Sets a recent Unix time in seconds by the agents' clocks. A jump of the database's clock is
-    /// not trusted beyond it.
+    /// not trusted beyond it, and not at all without it.
     pub fn set_agents_time(&self, time_s: Option<u64>) {
-        self.retention_clock.lock().agents_s = time_s;
+        self.retention_clock.lock().agents_s = time_s.unwrap_or(0);
     }
 }
 
 impl RetentionClock {
-    fn observe(&mut self, wall_s: u64) -> ClockReading {
-        let now = Instant::now();
+    fn observe(&mut self, wall_s: u64, now: Instant) -> ClockReading {
         let reading = self
             .clock
             .get_or_insert(TrustedClock::new(self.saved_s, wall_s, now))
-            .observe(wall_s, self.agents_s, now);
+            .observe(wall_s, Some(self.agents_s), now);
         let was_in_doubt = std::mem::replace(&mut self.was_in_doubt, reading.is_in_doubt());
         match (was_in_doubt, self.was_in_doubt) {
             (false, true) => warn!(
@@ -81,5 +82,27 @@ impl RetentionClock {
             _ => {}
         }
         reading
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::trusted_clock::SETTLE_TIME;
+
+    use super::*;
+
+    #[test]
+    fn lasting_jump_is_trusted_only_once_an_agent_agrees() {
+        const WALL_S: u64 = 1_900_000_000;
+        let mut clock = RetentionClock {
+            saved_s: 1_800_000_000,
+            ..RetentionClock::default()
+        };
+        let started = Instant::now();
+        clock.observe(WALL_S, started);
+        let later_s = WALL_S + SETTLE_TIME.as_secs();
+        assert!(clock.observe(later_s, started + SETTLE_TIME).is_in_doubt());
+        clock.agents_s = later_s;
+        assert!(!clock.observe(later_s, started + SETTLE_TIME).is_in_doubt());
     }
 }

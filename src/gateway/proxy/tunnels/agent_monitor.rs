@@ -216,8 +216,9 @@ impl AgentMonitor {
                 .for_each(|group| self.review(group));
             self.forget_unneeded_groups(&local);
             let time = self.store.read_retention_time().await?;
-            let agents_s = time.is_in_doubt().then(|| self.median_agent_time_s(&local));
-            self.store.set_agents_time(agents_s.flatten());
+            if time.is_in_doubt() {
+                self.store.set_agents_time(self.median_agent_time_s(&local));
+            }
             self.purge_swept(time.trusted_s).await?;
         }
         Ok(())
