@@ -48,7 +48,9 @@ use metadata::{
     resource_metadata_is_per_group,
 };
 use retention::{
-    clock_jump_releases_only_the_ports_of_later_callers, start_under_a_wrong_clock_deletes_nothing,
+    clock_jump_releases_only_the_ports_of_later_callers,
+    port_released_under_a_wrong_clock_leaves_its_quarantine,
+    start_under_a_wrong_clock_deletes_nothing,
 };
 use revocations::{
     every_revocation_is_applied_again_after_a_restore,
@@ -195,6 +197,7 @@ on_each_store![
     observations_are_deleted_with_their_gateway,
     start_under_a_wrong_clock_deletes_nothing,
     clock_jump_releases_only_the_ports_of_later_callers,
+    port_released_under_a_wrong_clock_leaves_its_quarantine,
 ];
 
 /// Returns every token hash that the tests use.

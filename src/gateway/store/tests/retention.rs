@@ -74,3 +74,23 @@ pub(super) async fn clock_jump_releases_only_the_ports_of_later_callers(fixture:
     let callers = store.select_callers(&Scope::All).all().await.unwrap();
     assert_eq!(callers.len(), 2);
 }
+
+pub(super) async fn port_released_under_a_wrong_clock_leaves_its_quarantine(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let ports = store.dedicated_ports();
+    let claimed = [port(1, &site, "db")];
+    let holder = caller(1, &site, &["db"]);
+    ports.save_caller(None, &holder, &claimed, 0).await.unwrap();
+    let time = store.read_retention_time().await.unwrap();
+    let release = "UPDATE ports SET caller = NULL, released_s = $1";
+    let release = db::sql("release", release).bind(time.wall_s + 365 * DAY_S);
+    release.execute(&store.database).await.unwrap();
+    ports.release_expired(0, time).await.unwrap();
+    let late = db::sql("list", "SELECT port FROM ports WHERE released_s > $1");
+    let late = late
+        .bind(time.wall_s + DAY_S)
+        .fetch_rows(&store.database)
+        .await;
+    assert!(late.unwrap().is_empty());
+}

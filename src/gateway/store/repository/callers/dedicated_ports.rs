@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use warren_core::{
     group::signed_config::{Entry, SettingKey},
     id::{CallerId, GroupId, Name},
-    trusted_clock::ClockReading,
+    trusted_clock::{ClockReading, TOLERANCE_S},
 };
 
 use super::{caller_from_row, encode_grants, insert, revocations};
@@ -111,7 +111,12 @@ impl DedicatedPortRepository<'_> {
         let query = "DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= $1";
         let before_s = time.trusted_s.saturating_sub(retention_s);
         let deleted = sql(op, query).bind(before_s).execute(&mut tx).await?;
-        if deleted + release_invalid(&mut tx, time).await? > 0 {
+        // A port that was released while the clock was ahead would stay in quarantine until then.
+        let redated = release(&tx, "caller IS NULL AND released_s > $1")
+            .bind(time.wall_s + TOLERANCE_S)
+            .fetch_rows(&mut tx)
+            .await?;
+        if deleted + redated.len() as u64 + release_invalid(&mut tx, time).await? > 0 {
             tx.commit().await?;
         } else {
             tx.rollback().await?;
