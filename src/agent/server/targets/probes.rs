@@ -202,7 +202,12 @@ impl HealthChecker {
                         self.record_result(probe);
                     }
                 }
-                Some(probe) = self.passed_tests.recv() => self.record_result(probe),
+                Some(probe) = self.passed_tests.recv() => {
+                    // Recording schedules the next probe, which must not overlap a running one.
+                    if !self.scheduler.is_probe_running(&probe.name) {
+                        self.record_result(probe);
+                    }
+                }
                 Some(outcome) = self.dial_outcomes.recv() => {
                     let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
                     self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());

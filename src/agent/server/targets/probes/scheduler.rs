@@ -221,6 +221,13 @@ impl ProbeScheduler {
         Some((name.clone(), state.kind.clone()))
     }
 
+    /// Returns whether a resource with probes is waiting for the result of one.
+    pub(super) fn is_probe_running(&self, name: &Name) -> bool {
+        self.resources
+            .get(name)
+            .is_some_and(|state| state.due.is_none())
+    }
+
     /// Returns the earliest time at which a probe is due or a result expires.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.resources
