@@ -53,5 +53,26 @@ fn generate(proto: &Path) -> anyhow::Result<String> {
     fs::create_dir_all(&out)?;
     let builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::BoundedCodec");
     builder.out_dir(&out).compile_fds(descriptors)?;
-    Ok(fs::read_to_string(out.join("warren.v1.rs"))?)
+    use_native_async_traits(&fs::read_to_string(out.join("warren.v1.rs"))?)
+}
+
+/// Declares the server traits without `#[async_trait]`, so that they are implemented with plain `async fn`.
+///
+/// That macro adds lifetime bounds to each method, under which rustc does not reuse its proofs that a type is `Send`. It
+/// then walks all of a server's state again for each method.
+fn use_native_async_traits(code: &str) -> anyhow::Result<String> {
+    let mut parts = code.split("    #[async_trait]\n");
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (declaration, rest) = part.split_once("\n    }\n").context("a trait has no end")?;
+        let mut methods = declaration.split("        async fn ");
+        result += methods.next().unwrap_or_default();
+        for method in methods {
+            let (head, tail) = method.split_once(") -> ").context("a method returns nothing")?;
+            let (output, tail) = tail.split_once(';').context("a method has a body")?;
+            result += &format!("        fn {head}) -> impl Future<Output = {output}> + Send;{tail}");
+        }
+        result += &format!("\n    }}\n{rest}");
+    }
+    Ok(result)
 }

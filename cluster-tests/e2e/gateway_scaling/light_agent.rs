@@ -192,7 +192,6 @@ fn unsupported<T>() -> RpcResult<T> {
     Err(Status::unimplemented("a light agent cannot do this"))
 }
 
-#[tonic::async_trait]
 impl Control for LightAgent {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::GroupSnapshot, Status>> + Send>>;
 

@@ -1118,7 +1118,6 @@ pub mod control_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ControlServer.
-    #[async_trait]
     pub trait Control: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
@@ -1127,63 +1126,63 @@ pub mod control_server {
             + std::marker::Send
             + 'static;
         /// Streams the agent's view of the group: once immediately, and again after each change. Changes are coalesced.
-        async fn watch(
+        fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>> + Send;
         /// Has the group replicate a signed config. Any member accepts the request, and a follower forwards it to the leader.
-        async fn install_config(
+        fn install_config(
             &self,
             request: tonic::Request<super::InstallConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>> + Send;
         /// Returns a signed config that the agent has reported.
-        async fn export_config(
+        fn export_config(
             &self,
             request: tonic::Request<super::ExportConfigRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ExportConfigResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Permanently removes an agent from the group and from the Raft membership.
-        async fn remove_member(
+        fn remove_member(
             &self,
             request: tonic::Request<super::RemoveMemberRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>> + Send;
         /// Sends the gateway's trust data for the group, when the session starts and after each change. Returns once the agent
         /// has persisted the revocations.
-        async fn update_trust(
+        fn update_trust(
             &self,
             request: tonic::Request<super::UpdateTrustRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::UpdateTrustResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Checks a resource immediately, including its login if it has one.
-        async fn probe(
+        fn probe(
             &self,
             request: tonic::Request<super::ProbeRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>> + Send;
         /// Sends the busy targets that the group's other agents report, after each change.
-        async fn update_busy_targets(
+        fn update_busy_targets(
             &self,
             request: tonic::Request<super::UpdateBusyTargetsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::UpdateBusyTargetsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Returns recent lines of the agent's log, if the agent allows remote log access.
-        async fn log(
+        fn log(
             &self,
             request: tonic::Request<super::LogRequest>,
-        ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>> + Send;
         /// Sends a release binary. Returns once the agent has accepted or refused it. `SelfReport.update` has the outcome.
-        async fn install_release(
+        fn install_release(
             &self,
             request: tonic::Request<tonic::Streaming<super::InstallReleaseRequest>>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::InstallReleaseResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -2282,58 +2281,57 @@ pub mod peer_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
-    #[async_trait]
     pub trait Peer: std::marker::Send + std::marker::Sync + 'static {
         /// Raft messages. Payloads are the Raft library's types, encoded as JSON.
-        async fn append(
+        fn append(
             &self,
             request: tonic::Request<super::RaftMessage>,
-        ) -> std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>;
-        async fn vote(
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
+        fn vote(
             &self,
             request: tonic::Request<super::RaftMessage>,
-        ) -> std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>;
-        async fn snapshot(
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
+        fn snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
-        ) -> std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
         /// Forwards a proposal from a follower to the leader. Other followers respond with `not_leader`. A proposal from a
         /// gateway must carry the gateway's signature. Without one, an agent can only propose changes about itself.
-        async fn propose(
+        fn propose(
             &self,
             request: tonic::Request<super::PeerProposal>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::PeerProposalResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Requests to join the group, or announces a member's address. Followers respond with `not_leader` and the leader's
         /// address.
-        async fn join(
+        fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>> + Send;
         /// Announces that the leader is stopping and names its successor. The successor starts an election immediately, and
         /// other recipients promise it their vote. Only the leader can call this method.
-        async fn transfer_leadership(
+        fn transfer_leadership(
             &self,
             request: tonic::Request<super::TransferLeadershipRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TransferLeadershipResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Checks that the recipient is alive and returns its Raft status. Only members can call this method.
-        async fn ping(
+        fn ping(
             &self,
             request: tonic::Request<super::PingRequest>,
-        ) -> std::result::Result<tonic::Response<super::PingResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::PingResponse>, tonic::Status>> + Send;
         /// Reports how much of each bandwidth limit the sender needs. Only members can call this method.
-        async fn report_bandwidth(
+        fn report_bandwidth(
             &self,
             request: tonic::Request<super::ReportBandwidthRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ReportBandwidthResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -3161,45 +3159,44 @@ pub mod enrollment_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServer.
-    #[async_trait]
     pub trait Enrollment: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the gateway's CA certificates. A new agent calls it without verifying the gateway, and trusts only the
         /// certificate whose fingerprint it already knows.
-        async fn get_ca(
+        fn get_ca(
             &self,
             request: tonic::Request<super::GetCaRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetCaResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GetCaResponse>, tonic::Status>> + Send;
         /// Exchanges a registration token, or a Kubernetes ServiceAccount token, and a certificate signing request for an
         /// identity. While approval is pending, it returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent
         /// retries with the same key and token.
-        async fn enroll(
+        fn enroll(
             &self,
             request: tonic::Request<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>> + Send;
         /// Issues a new certificate for the agent's identity. Agents renew halfway through the certificate's lifetime.
         /// After the grace period, it returns `awaiting_approval` like `Enroll`.
-        async fn renew(
+        fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
-        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>> + Send;
         /// Confirms that the agent has saved the certificate it is presenting and will not use an earlier one again.
-        async fn confirm(
+        fn confirm(
             &self,
             request: tonic::Request<super::ConfirmRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfirmResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ConfirmResponse>, tonic::Status>> + Send;
         /// Registers the agent's peer address, and returns whether to bootstrap the group or which peers to join.
-        async fn discover(
+        fn discover(
             &self,
             request: tonic::Request<super::DiscoverRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DiscoverResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Reports that the agent has permanently left its group. The gateway then revokes its identity.
-        async fn leave(
+        fn leave(
             &self,
             request: tonic::Request<super::LeaveRequest>,
-        ) -> std::result::Result<tonic::Response<super::LeaveResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::LeaveResponse>, tonic::Status>> + Send;
     }
     #[derive(Debug)]
     pub struct EnrollmentServer<T> {
@@ -7935,57 +7932,56 @@ pub mod customers_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with CustomersServer.
-    #[async_trait]
     pub trait Customers: std::marker::Send + std::marker::Sync + 'static {
         /// Create a customer
         ///
         /// Creates a customer with no groups. The name must be unique.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateCustomerRequest>,
-        ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Customer>, tonic::Status>> + Send;
         /// List customers
         ///
         /// Returns the customers in your scope, each with the names of its groups.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListCustomersRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListCustomersResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a customer
         ///
         /// Returns a customer and the names of its groups.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetCustomerRequest>,
-        ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Customer>, tonic::Status>> + Send;
         /// Get a customer's usage
         ///
         /// Returns the daily sessions and bytes of a customer's groups, added up over all gateways. Gateways save their
         /// counts once a minute and when they stop. Days are kept for 400 days.
-        async fn get_usage(
+        fn get_usage(
             &self,
             request: tonic::Request<super::GetCustomerUsageRequest>,
-        ) -> std::result::Result<tonic::Response<super::CustomerUsage>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::CustomerUsage>, tonic::Status>> + Send;
         /// Update a customer
         ///
         /// Changes a customer's display name, external ID or labels. Omitted fields keep their values.
-        async fn update(
+        fn update(
             &self,
             request: tonic::Request<super::UpdateCustomerRequest>,
-        ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Customer>, tonic::Status>> + Send;
         /// Delete a customer
         ///
         /// Deletes a customer. The request fails if the customer still has groups.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteCustomerRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteCustomerResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Customers are the tenants of a gateway. Each customer owns groups, and can have its own users and callers.
     #[derive(Debug)]
@@ -8669,80 +8665,79 @@ pub mod groups_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with GroupsServer.
-    #[async_trait]
     pub trait Groups: std::marker::Send + std::marker::Sync + 'static {
         /// Create a group
         ///
         /// Creates an empty group. To add agents, create a registration token for the group.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::Group>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Group>, tonic::Status>> + Send;
         /// List groups
         ///
         /// Returns the groups in your scope, each with its current state.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListGroupsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListGroupsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a group
         ///
         /// Returns a group and its current state, without details of its agents and resources.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::Group>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Group>, tonic::Status>> + Send;
         /// Update a group
         ///
         /// Changes a group's display name, external ID, labels or expected number of agents. Omitted fields keep their values.
-        async fn update(
+        fn update(
             &self,
             request: tonic::Request<super::UpdateGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::Group>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Group>, tonic::Status>> + Send;
         /// Delete a group
         ///
         /// Deletes a group, revokes its agents and registration tokens, and closes its listeners. This cannot be undone. Refer
         /// to a group that belongs to a customer by its ID or as `CUSTOMER/GROUP`.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteGroupRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteGroupResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a group's status
         ///
         /// Returns the gateway's current view of a group: its state, leader, quorum and config revision, and the health of
         /// each agent and resource.
-        async fn get_status(
+        fn get_status(
             &self,
             request: tonic::Request<super::GetGroupStatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::GroupStatus>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GroupStatus>, tonic::Status>> + Send;
         /// Recover a group
         ///
         /// Restores quorum after a majority of the voters was lost for good. One connected agent continues as the only voter,
         /// and the others rejoin when they can. No session is interrupted. Fails while the group has quorum.
-        async fn recover(
+        fn recover(
             &self,
             request: tonic::Request<super::RecoverGroupRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RecoverGroupResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Rebalance a group
         ///
         /// Closes PostgreSQL and MySQL sessions of the agents that have more than their share, on all gateways. Each is closed
         /// between two transactions, and loses its session state. Its client reconnects to the least loaded agent.
-        async fn rebalance(
+        fn rebalance(
             &self,
             request: tonic::Request<super::RebalanceGroupRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RebalanceGroupResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// A group is a set of agents at one site that share a configuration and serve the same resources.
     #[derive(Debug)]
@@ -9584,107 +9579,106 @@ pub mod agents_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AgentsServer.
-    #[async_trait]
     pub trait Agents: std::marker::Send + std::marker::Sync + 'static {
         /// List agents
         ///
         /// Returns the agents in your scope, including revoked agents unless you exclude them.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListAgentsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListAgentsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get an agent
         ///
         /// Returns an agent and its current status. A revoked agent can be looked up only by its ID.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetAgentRequest>,
-        ) -> std::result::Result<tonic::Response<super::Agent>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Agent>, tonic::Status>> + Send;
         /// Update an agent
         ///
         /// Changes an agent's display name, external ID or labels. Omitted fields keep their values. Routing is not affected.
-        async fn update(
+        fn update(
             &self,
             request: tonic::Request<super::UpdateAgentRequest>,
-        ) -> std::result::Result<tonic::Response<super::Agent>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Agent>, tonic::Status>> + Send;
         /// Enable, drain or disable an agent
         ///
         /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions between
         /// transactions. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
-        async fn set_admin_state(
+        fn set_admin_state(
             &self,
             request: tonic::Request<super::SetAgentAdminStateRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>> + Send;
         /// Set an agent's weight
         ///
         /// Sets the agent's share of new sessions relative to the other agents in its tier.
-        async fn set_weight(
+        fn set_weight(
             &self,
             request: tonic::Request<super::SetAgentWeightRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>> + Send;
         /// Set an agent's tier
         ///
         /// Sets the failover priority of an agent. New sessions go to the lowest-numbered tier that has an available agent.
-        async fn set_tier(
+        fn set_tier(
             &self,
             request: tonic::Request<super::SetAgentTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>> + Send;
         /// Get an agent's log
         ///
         /// Returns the most recent lines of an agent's log. The agent must be connected, and its config file must allow remote
         /// log access.
-        async fn get_log(
+        fn get_log(
             &self,
             request: tonic::Request<super::GetAgentLogRequest>,
-        ) -> std::result::Result<tonic::Response<super::AgentLog>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::AgentLog>, tonic::Status>> + Send;
         /// Start or stop a failover drill
         ///
         /// Takes a healthy agent out of service for a limited time to test failover. The agent returns to service
         /// automatically. The request fails if the other agents cannot take over its traffic.
-        async fn drill(
+        fn drill(
             &self,
             request: tonic::Request<super::DrillAgentRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DrillAgentResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Approve an agent
         ///
         /// Lets an agent finish enrolling if its registration token requires approval, join its group through the gateway's
         /// relay if it cannot reach the other agents directly, and renew a certificate that expired longer ago than the grace
         /// period. Approving an agent again has no effect.
-        async fn approve(
+        fn approve(
             &self,
             request: tonic::Request<super::ApproveAgentRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ApproveAgentResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Clear an agent's clone flag
         ///
         /// Confirms that only one copy of the agent's identity remains, so that this copy can renew its certificate. The flag
         /// is set again if a second copy connects. If the flag is not set, the request has no effect.
-        async fn clear_clone(
+        fn clear_clone(
             &self,
             request: tonic::Request<super::ClearAgentCloneRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ClearAgentCloneResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Revoke an agent
         ///
         /// Closes the agent's tunnels, permanently rejects its certificate, and removes it from its group. This cannot be
         /// undone.
-        async fn revoke(
+        fn revoke(
             &self,
             request: tonic::Request<super::RevokeAgentRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RevokeAgentResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Agents run inside a private network and keep outbound tunnels open to the gateway.
     #[derive(Debug)]
@@ -10540,58 +10534,57 @@ pub mod resources_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ResourcesServer.
-    #[async_trait]
     pub trait Resources: std::marker::Send + std::marker::Sync + 'static {
         /// Create a resource
         ///
         /// Adds a resource to the group's config and opens a listener for it on the gateway. The request waits up to 3 seconds
         /// for the first health checks.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::Resource>,
-        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Resource>, tonic::Status>> + Send;
         /// List resources
         ///
         /// Returns the resources in your scope, each with its address and health.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListResourcesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListResourcesResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a resource
         ///
         /// Returns a resource's settings, address and health.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Resource>, tonic::Status>> + Send;
         /// Update a resource
         ///
         /// Changes the fields that are present in the request. Omitted fields keep their values.
-        async fn update(
+        fn update(
             &self,
             request: tonic::Request<super::Resource>,
-        ) -> std::result::Result<tonic::Response<super::Resource>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Resource>, tonic::Status>> + Send;
         /// Delete a resource
         ///
         /// Removes a resource from the group's config and closes its listener. Open sessions are not interrupted.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteResourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>> + Send;
         /// Test a resource
         ///
         /// Makes every agent in the group connect to the target, and returns the result for each agent. If the resource has a
         /// database login, the agents also log in.
-        async fn test(
+        fn test(
             &self,
             request: tonic::Request<super::TestResourceRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TestResourceResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// A resource is a service in a private network that callers reach through the gateway.
     #[derive(Debug)]
@@ -11178,49 +11171,48 @@ pub mod tokens_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TokensServer.
-    #[async_trait]
     pub trait Tokens: std::marker::Send + std::marker::Sync + 'static {
         /// Create a registration token
         ///
         /// Creates a token that agents use to enroll in a group, and returns install commands for Linux, Docker, Helm and
         /// Windows. The token appears only in this response and cannot be retrieved later.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateTokenRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::CreateTokenResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// List registration tokens
         ///
         /// Returns the state and use count of each registration token, newest first. Token values are never included.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListTokensRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListTokensResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Invalidate a group's registration tokens
         ///
         /// Invalidates every existing registration token of the group. Agents that have already enrolled are not affected.
-        async fn rotate(
+        fn rotate(
             &self,
             request: tonic::Request<super::RotateTokensRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RotateTokensResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Revoke a registration token
         ///
         /// Invalidates one registration token. Agents that have already enrolled with it are not affected.
-        async fn revoke(
+        fn revoke(
             &self,
             request: tonic::Request<super::RevokeTokenRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RevokeTokenResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Agents use a registration token to enroll in a group.
     #[derive(Debug)]
@@ -11760,55 +11752,54 @@ pub mod config_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ConfigServer.
-    #[async_trait]
     pub trait Config: std::marker::Send + std::marker::Sync + 'static {
         /// Get a group's config
         ///
         /// Returns the current config, or an earlier revision, as a YAML document.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigDocument>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ConfigDocument>, tonic::Status>> + Send;
         /// Replace a group's config
         ///
         /// Replaces the entire config. Resources that are missing from the document are deleted. The group must have quorum.
-        async fn set(
+        fn set(
             &self,
             request: tonic::Request<super::SetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>> + Send;
         /// Validate a config
         ///
         /// Returns the errors in a document that would replace the group's config. Nothing is changed.
-        async fn validate(
+        fn validate(
             &self,
             request: tonic::Request<super::ValidateConfigRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ValidateConfigResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a group's config history
         ///
         /// Returns recent revisions, newest first, each with its author and changes.
-        async fn get_history(
+        fn get_history(
             &self,
             request: tonic::Request<super::GetConfigHistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigHistory>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ConfigHistory>, tonic::Status>> + Send;
         /// Roll back a group's config
         ///
         /// Creates a new revision with the same content as an earlier one. The group must have quorum.
-        async fn rollback(
+        fn rollback(
             &self,
             request: tonic::Request<super::RollbackConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>> + Send;
         /// Apply a declarative setup
         ///
         /// Creates and updates the customers, groups, resources and callers that a document declares. If the document has
         /// an error, nothing is changed. Applying the same document again changes nothing. Changes for a group that has no
         /// agents or no quorum are saved, and take effect as soon as it has.
-        async fn apply(
+        fn apply(
             &self,
             request: tonic::Request<super::ApplyRequest>,
-        ) -> std::result::Result<tonic::Response<super::ApplyResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ApplyResponse>, tonic::Status>> + Send;
     }
     /// A group's config holds its resources and destination rules. Each change creates a new revision.
     #[derive(Debug)]
@@ -12396,46 +12387,45 @@ pub mod sessions_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SessionsServer.
-    #[async_trait]
     pub trait Sessions: std::marker::Send + std::marker::Sync + 'static {
         /// List sessions
         ///
         /// Returns sessions from all gateways. By default, only open sessions are included.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListSessionsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListSessionsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a session
         ///
         /// Returns a session, including which agents were considered for it and why one was selected.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetSessionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Session>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Session>, tonic::Status>> + Send;
         /// Terminate a session
         ///
         /// Terminates an open session. The connections to both the caller and the target are reset.
-        async fn terminate(
+        fn terminate(
             &self,
             request: tonic::Request<super::TerminateSessionRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TerminateSessionResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Terminate matching sessions
         ///
         /// Terminates the open sessions on all gateways that match every given filter. At least one filter is required. Callers
         /// can connect again, unless their access is removed or locked.
-        async fn batch_terminate(
+        fn batch_terminate(
             &self,
             request: tonic::Request<super::BatchTerminateSessionsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::BatchTerminateSessionsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// A session is one connection or HTTP request from a caller to a resource.
     #[derive(Debug)]
@@ -12936,36 +12926,35 @@ pub mod traffic_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TrafficServer.
-    #[async_trait]
     pub trait Traffic: std::marker::Send + std::marker::Sync + 'static {
         /// Get an overview
         ///
         /// Returns the total traffic of the groups in your scope, their latest changes and failures, and a page of groups.
-        async fn get_overview(
+        fn get_overview(
             &self,
             request: tonic::Request<super::GetOverviewRequest>,
-        ) -> std::result::Result<tonic::Response<super::Overview>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Overview>, tonic::Status>> + Send;
         /// Get a group's traffic history
         ///
         /// Returns the traffic of a group and of each of its agents over time, with the changes and failures that explain it.
-        async fn get_group(
+        fn get_group(
             &self,
             request: tonic::Request<super::GetGroupTrafficRequest>,
-        ) -> std::result::Result<tonic::Response<super::GroupTraffic>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GroupTraffic>, tonic::Status>> + Send;
         /// Get a group's topology
         ///
         /// Returns the tunnels between gateways and agents, the links between agents, and the current traffic to each resource.
-        async fn get_topology(
+        fn get_topology(
             &self,
             request: tonic::Request<super::GetTopologyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Topology>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Topology>, tonic::Status>> + Send;
         /// Get current traffic
         ///
         /// Returns the current traffic in your scope for each combination of gateway, agent and resource.
-        async fn get_current(
+        fn get_current(
             &self,
             request: tonic::Request<super::GetCurrentTrafficRequest>,
-        ) -> std::result::Result<tonic::Response<super::CurrentTraffic>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::CurrentTraffic>, tonic::Status>> + Send;
     }
     /// Each gateway keeps a day of traffic history in memory, and updates it every 2 seconds. Responses add up the
     /// histories of all gateways. A gateway's history starts over when it restarts.
@@ -13394,18 +13383,17 @@ pub mod gateways_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with GatewaysServer.
-    #[async_trait]
     pub trait Gateways: std::marker::Send + std::marker::Sync + 'static {
         /// List gateways
         ///
         /// Returns the gateways that share this gateway's store, including those that failed in the last day.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListGatewaysRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListGatewaysResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Gateways accept tunnels from agents and connections from callers. Several gateways can share one store.
     #[derive(Debug)]
@@ -13723,23 +13711,22 @@ pub mod updates_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with UpdatesServer.
-    #[async_trait]
     pub trait Updates: std::marker::Send + std::marker::Sync + 'static {
         /// Get the status of updates
         ///
         /// Returns the versions that are set, and the updates that are in progress or have failed.
-        async fn get_status(
+        fn get_status(
             &self,
             request: tonic::Request<super::GetUpdateStatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status>> + Send;
         /// Set the agents' version
         ///
         /// Older agents update to the version, and newer ones stay as they are. A version starts with a single agent, and
         /// stops if agents roll back. Setting it again resumes it, and retries the groups in which it has failed.
-        async fn set_version(
+        fn set_version(
             &self,
             request: tonic::Request<super::SetAgentVersionRequest>,
-        ) -> std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::UpdateStatus>, tonic::Status>> + Send;
     }
     /// Managed updates bring the agents of sites that have opted in to a version, one agent per group at a time.
     #[derive(Debug)]
@@ -14218,72 +14205,71 @@ pub mod users_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with UsersServer.
-    #[async_trait]
     pub trait Users: std::marker::Send + std::marker::Sync + 'static {
         /// Create a user
         ///
         /// Creates a user and an API token for that user. The token appears only in this response and cannot be retrieved
         /// later.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateUserRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::CreateUserResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// List users
         ///
         /// Returns the users in your scope. API tokens are never included.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListUsersRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListUsersResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a user
         ///
         /// Returns a user's role, scope and token expiration time.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::User>, tonic::Status>> + Send;
         /// Renew a user's API token
         ///
         /// Issues a new API token. The previous token expires immediately unless you set `overlap`.
-        async fn renew(
+        fn renew(
             &self,
             request: tonic::Request<super::RenewUserRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::RenewUserResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Delete a user
         ///
         /// Deletes a user and immediately invalidates the user's API token. The response lists the callers, registration
         /// tokens, webhooks and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteUserRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteUserResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get the current user
         ///
         /// Returns the authenticated user, the expiration time of the token, and the gateway's version. Every
         /// role and scope can call this method.
-        async fn whoami(
+        fn whoami(
             &self,
             request: tonic::Request<super::WhoamiRequest>,
-        ) -> std::result::Result<tonic::Response<super::WhoamiResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::WhoamiResponse>, tonic::Status>> + Send;
         /// Sign out
         ///
         /// Ends the console session whose token authenticates this request. Has no effect on API tokens.
-        async fn sign_out(
+        fn sign_out(
             &self,
             request: tonic::Request<super::SignOutRequest>,
-        ) -> std::result::Result<tonic::Response<super::SignOutResponse>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::SignOutResponse>, tonic::Status>> + Send;
     }
     /// Users access the admin API and the console. Each user has a role and a scope.
     #[derive(Debug)]
@@ -14948,7 +14934,6 @@ pub mod callers_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with CallersServer.
-    #[async_trait]
     pub trait Callers: std::marker::Send + std::marker::Sync + 'static {
         /// Create a caller
         ///
@@ -14957,55 +14942,55 @@ pub mod callers_server {
         ///
         /// With `dedicated_port`, the caller also gets its own port for each resource, on every gateway. If too few ports are
         /// free, the request fails with the reason `no_port_available` and nothing is created.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateCallerRequest>,
-        ) -> std::result::Result<tonic::Response<super::CallerToken>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::CallerToken>, tonic::Status>> + Send;
         /// Update a caller
         ///
         /// Replaces the list of resources that a caller can access. The token does not change. If the caller loses access to
         /// any resource, its open sessions are terminated. A caller with dedicated ports keeps the ports of the resources that
         /// remain, and gets a port for each new one.
-        async fn update(
+        fn update(
             &self,
             request: tonic::Request<super::UpdateCallerRequest>,
-        ) -> std::result::Result<tonic::Response<super::Caller>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Caller>, tonic::Status>> + Send;
         /// Rotate a caller's token
         ///
         /// Issues a new token. The previous token is invalidated immediately, and its open sessions are terminated. Dedicated
         /// ports are replaced too.
-        async fn rotate(
+        fn rotate(
             &self,
             request: tonic::Request<super::RotateCallerRequest>,
-        ) -> std::result::Result<tonic::Response<super::CallerToken>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::CallerToken>, tonic::Status>> + Send;
         /// List callers
         ///
         /// Returns the callers in your scope, including those that expired in the last 24 hours. A caller with dedicated ports
         /// is removed about a minute after it expires. Tokens are never included.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListCallersRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListCallersResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a caller
         ///
         /// Returns the resources that a caller can access and when its token expires.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetCallerRequest>,
-        ) -> std::result::Result<tonic::Response<super::Caller>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Caller>, tonic::Status>> + Send;
         /// Delete a caller
         ///
         /// Deletes a caller, invalidates its token, closes its dedicated ports and terminates its open sessions.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteCallerRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteCallerResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// A caller is an application or a person with a token that grants access to specific resources.
     #[derive(Debug)]
@@ -15568,36 +15553,35 @@ pub mod locks_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LocksServer.
-    #[async_trait]
     pub trait Locks: std::marker::Send + std::marker::Sync + 'static {
         /// Lock a target
         ///
         /// Ends the target's open sessions on all gateways, and refuses new ones until it is unlocked. If users of your scope
         /// have already locked the target, that lock is returned.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateLockRequest>,
-        ) -> std::result::Result<tonic::Response<super::Lock>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Lock>, tonic::Status>> + Send;
         /// List locks
         ///
         /// Returns the locks that apply within your scope, oldest first.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListLocksRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListLocksResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Unlock a target
         ///
         /// Removes the target's locks. Fails if a user with a wider scope than yours has created one of them.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteLockRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteLockResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Locks suspend access to a resource, a group or a customer, or by a caller. They need neither quorum nor an agent, and
     /// change no config or token.
@@ -16024,38 +16008,37 @@ pub mod secrets_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with SecretsServer.
-    #[async_trait]
     pub trait Secrets: std::marker::Send + std::marker::Sync + 'static {
         /// Set a secret
         ///
         /// Creates or replaces a secret. The value must already be sealed (encrypted) with the site's public key. Never send a
         /// plaintext value. A value that is not sealed, has no valid policy, or is sealed for a key that no connected agent has
         /// loaded is rejected, and the stored secret stays unchanged.
-        async fn set(
+        fn set(
             &self,
             request: tonic::Request<super::SetSecretRequest>,
-        ) -> std::result::Result<tonic::Response<super::Secret>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Secret>, tonic::Status>> + Send;
         /// List secrets
         ///
         /// Returns the names and policies of a group's secrets, and the public site key of each connected agent. Secret values
         /// are never included.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListSecretsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListSecretsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Delete a secret
         ///
         /// Deletes a secret from the group. The group must have quorum.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteSecretRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteSecretResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Secrets are credentials that agents use to access targets. The client encrypts them with the site's public key, so
     /// gateways cannot read them.
@@ -16467,28 +16450,27 @@ pub mod notifications_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NotificationsServer.
-    #[async_trait]
     pub trait Notifications: std::marker::Send + std::marker::Sync + 'static {
         /// List notification receivers
         ///
         /// Returns the configured receivers and the delivery status of each.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListReceiversRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListReceiversResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Send a test notification
         ///
         /// Sends a test notification to one receiver. The request fails if the notification cannot be delivered.
-        async fn test(
+        fn test(
             &self,
             request: tonic::Request<super::TestReceiverRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TestReceiverResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// The gateway sends alerts by webhook and email to the receivers defined in its config file.
     #[derive(Debug)]
@@ -17018,84 +17000,83 @@ pub mod webhooks_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WebhooksServer.
-    #[async_trait]
     pub trait Webhooks: std::marker::Send + std::marker::Sync + 'static {
         /// Create a webhook
         ///
         /// Creates a webhook that receives the events that occur from now on. The signing secret appears only in this response
         /// and cannot be retrieved later.
-        async fn create(
+        fn create(
             &self,
             request: tonic::Request<super::CreateWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status>> + Send;
         /// List webhooks
         ///
         /// Returns the webhooks in your scope. Signing secrets are never included.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListWebhooksRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListWebhooksResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Get a webhook
         ///
         /// Returns a webhook's settings and the number of its pending deliveries.
-        async fn get(
+        fn get(
             &self,
             request: tonic::Request<super::GetWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Webhook>, tonic::Status>> + Send;
         /// Update a webhook
         ///
         /// Changes the fields that are present in the request. Pending deliveries are retried immediately with the new settings.
-        async fn update(
+        fn update(
             &self,
             request: tonic::Request<super::UpdateWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Webhook>, tonic::Status>> + Send;
         /// Delete a webhook
         ///
         /// Deletes a webhook and its deliveries, including those that are pending.
-        async fn delete(
+        fn delete(
             &self,
             request: tonic::Request<super::DeleteWebhookRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::DeleteWebhookResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Rotate a webhook's signing secret
         ///
         /// Issues a new signing secret. During the overlap, each request is signed with both the new and the previous secret.
-        async fn rotate(
+        fn rotate(
             &self,
             request: tonic::Request<super::RotateWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status>> + Send;
         /// Send a test event
         ///
         /// Sends one signed event of type `warren.test`, without retries. The request fails if the event cannot be delivered.
-        async fn test(
+        fn test(
             &self,
             request: tonic::Request<super::TestWebhookRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::TestWebhookResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// List a webhook's deliveries
         ///
         /// Returns one delivery for each retained event that the webhook was subscribed to, newest first.
-        async fn list_deliveries(
+        fn list_deliveries(
             &self,
             request: tonic::Request<super::ListDeliveriesRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListDeliveriesResponse>,
             tonic::Status,
-        >;
+        >> + Send;
         /// Retry a delivery
         ///
         /// Sends an event again with the same ID and body, whether its delivery is pending, has failed or has succeeded.
-        async fn retry_delivery(
+        fn retry_delivery(
             &self,
             request: tonic::Request<super::RetryDeliveryRequest>,
-        ) -> std::result::Result<tonic::Response<super::Delivery>, tonic::Status>;
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Delivery>, tonic::Status>> + Send;
     }
     /// A webhook receives lifecycle events by HTTP POST: those of one customer, or those of all groups.
     #[derive(Debug)]
@@ -17752,19 +17733,18 @@ pub mod lifecycle_events_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LifecycleEventsServer.
-    #[async_trait]
     pub trait LifecycleEvents: std::marker::Send + std::marker::Sync + 'static {
         /// List lifecycle events
         ///
         /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook or
         /// open `/v1/events?watch=lifecycle-events`.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListLifecycleEventsRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListLifecycleEventsResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// Lifecycle events record when agents connect and disconnect, and when groups and resources change state.
     #[derive(Debug)]
@@ -18057,18 +18037,17 @@ pub mod audit_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AuditServer.
-    #[async_trait]
     pub trait Audit: std::marker::Send + std::marker::Sync + 'static {
         /// List audit log entries
         ///
         /// Returns the audit log entries in your scope, newest first.
-        async fn list(
+        fn list(
             &self,
             request: tonic::Request<super::ListAuditRequest>,
-        ) -> std::result::Result<
+        ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::ListAuditResponse>,
             tonic::Status,
-        >;
+        >> + Send;
     }
     /// The audit log records changes and denied requests.
     #[derive(Debug)]

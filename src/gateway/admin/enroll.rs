@@ -616,7 +616,6 @@ impl EnrollmentService {
     }
 }
 
-#[tonic::async_trait]
 impl Enrollment for EnrollmentService {
     async fn get_ca(&self, request: Request<GetCaRequest>) -> RpcResult<GetCaResponse> {
         mark_received_and_identify(&request)?;

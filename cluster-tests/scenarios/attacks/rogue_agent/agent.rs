@@ -152,7 +152,6 @@ type SnapshotReceiver = Arc<tokio::sync::Mutex<mpsc::Receiver<GroupSnapshot>>>;
 #[derive(Clone)]
 struct FakeControlService(SnapshotReceiver, String);
 
-#[tonic::async_trait]
 impl Control for FakeControlService {
     type WatchStream = ReceiverStream<Result<GroupSnapshot, Status>>;
 

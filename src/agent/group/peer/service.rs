@@ -438,7 +438,6 @@ impl PeerService {
     }
 }
 
-#[tonic::async_trait]
 impl Peer for PeerService {
     async fn append(
         &self,

@@ -236,7 +236,6 @@ fn authenticated_agent<T>(request: &tonic::Request<T>) -> Result<AgentId, Status
         .ok_or_else(|| Status::unauthenticated("no certificate"))
 }
 
-#[tonic::async_trait]
 impl v1::enrollment_server::Enrollment for Enrollment {
     async fn get_ca(
         &self,

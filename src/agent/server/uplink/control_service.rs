@@ -259,7 +259,6 @@ struct ControlService {
     other_agents: RemoteReports,
 }
 
-#[tonic::async_trait]
 impl Control for ControlService {
     type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
 

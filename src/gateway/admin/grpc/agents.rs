@@ -41,7 +41,6 @@ use drill::run_drill;
 use list::list_agents;
 use log::fetch_agent_log;
 
-#[tonic::async_trait]
 impl Agents for AdminServices {
     async fn list(&self, request: Request<ListAgentsRequest>) -> RpcResult<ListAgentsResponse> {
         let api = self.scoped_api(&request)?;

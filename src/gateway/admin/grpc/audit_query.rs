@@ -18,7 +18,6 @@ const MAX_PAGE_SIZE: u32 = 10_000;
 /// gRPC clients accept 4 MiB by default.
 const MAX_PAGE_BYTES: usize = 3 << 20;
 
-#[tonic::async_trait]
 impl Audit for AdminServices {
     async fn list(&self, request: Request<ListAuditRequest>) -> RpcResult<ListAuditResponse> {
         let api = self.scoped_api(&request)?;

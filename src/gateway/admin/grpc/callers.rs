@@ -45,7 +45,6 @@ pub(crate) const MAX_CALLER_LIFETIME: Duration = Duration::from_secs(3_650 * 86_
 pub(crate) const MAX_GRANTS: usize = 100;
 const MAX_NETWORKS: usize = 64;
 
-#[tonic::async_trait]
 impl Callers for AdminServices {
     async fn create(&self, request: Request<CreateCallerRequest>) -> RpcResult<CallerToken> {
         self.run_change(request, create_caller, |params| params.name.clone())

@@ -37,7 +37,6 @@ const DEFAULT_HISTORY_LIMIT: u32 = 20;
 /// Each entry has a whole document, and gRPC clients accept 4 MiB by default.
 const MAX_HISTORY_RESPONSE_BYTES: usize = 3 << 20;
 
-#[tonic::async_trait]
 impl Config for AdminServices {
     async fn get(&self, request: Request<GetConfigRequest>) -> RpcResult<ConfigDocument> {
         let api = self.scoped_api(&request)?;

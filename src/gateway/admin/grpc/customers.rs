@@ -34,7 +34,6 @@ const DEFAULT_USAGE_DAYS: u32 = 30;
 /// The names of each customer's groups.
 type GroupNames = BTreeMap<CustomerId, BTreeSet<String>>;
 
-#[tonic::async_trait]
 impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
         self.run_change(request, create_customer, |params| params.name.clone())

@@ -15,7 +15,6 @@ use warren_store::{GatewayRecord, clock::now_s};
 use super::{AdminServices, RpcResult};
 use crate::{api::ScopedApi, error::Problem, peers::fanout::PeerFailures};
 
-#[tonic::async_trait]
 impl Gateways for AdminServices {
     async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {
         let api = self.scoped_api(&request)?;

@@ -27,7 +27,6 @@ use list::list_groups;
 use rebalance::rebalance_group;
 use recover::recover_group;
 
-#[tonic::async_trait]
 impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
         self.run_change(request, create_group, |params| params.name.clone())

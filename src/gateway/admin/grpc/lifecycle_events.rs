@@ -20,7 +20,6 @@ const MAX_PAGE_SIZE: u32 = 1_000;
 /// stream.
 const MAX_PAGE_DATA_BYTES: usize = 512 << 10;
 
-#[tonic::async_trait]
 impl LifecycleEvents for AdminServices {
     async fn list(
         &self,

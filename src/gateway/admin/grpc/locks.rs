@@ -22,7 +22,6 @@ use crate::{
 
 const MAX_REASON_BYTES: usize = 500;
 
-#[tonic::async_trait]
 impl Locks for AdminServices {
     async fn create(&self, request: Request<CreateLockRequest>) -> RpcResult<Lock> {
         let subject =

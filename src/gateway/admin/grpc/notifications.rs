@@ -11,7 +11,6 @@ use warren_store::Scope;
 use super::{AdminServices, RpcResult};
 use crate::{api::ScopedApi, error::Problem};
 
-#[tonic::async_trait]
 impl Notifications for AdminServices {
     async fn list(
         &self,

@@ -60,7 +60,6 @@ const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PENDING_WARNING: &str = "the resource takes effect when the group's first agent joins";
 
-#[tonic::async_trait]
 impl Resources for AdminServices {
     async fn create(&self, request: Request<v1::Resource>) -> RpcResult<v1::Resource> {
         let subject = |params: &v1::Resource| {

@@ -26,7 +26,6 @@ use crate::{
     validate,
 };
 
-#[tonic::async_trait]
 impl Secrets for AdminServices {
     async fn set(&self, request: Request<SetSecretRequest>) -> RpcResult<Secret> {
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);

@@ -44,7 +44,6 @@ const MAX_SEARCH_BYTES: usize = 200;
 /// How many records are converted before yielding to other tasks.
 const RECORDS_PER_YIELD: usize = 200;
 
-#[tonic::async_trait]
 impl Sessions for AdminServices {
     async fn list(&self, request: Request<ListSessionsRequest>) -> RpcResult<ListSessionsResponse> {
         let api = self.scoped_api(&request)?;

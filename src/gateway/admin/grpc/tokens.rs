@@ -34,7 +34,6 @@ use crate::{
 
 pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
-#[tonic::async_trait]
 impl Tokens for AdminServices {
     async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
         self.run_change(request, create_token, |params| params.group.clone())

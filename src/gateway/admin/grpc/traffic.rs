@@ -35,7 +35,6 @@ use topology::load_topology;
 /// Maximum number of edges in a response, which keeps it below gRPC's default limit of 4 MiB.
 const MAX_EDGES: usize = 10_000;
 
-#[tonic::async_trait]
 impl Traffic for AdminServices {
     async fn get_overview(&self, request: Request<GetOverviewRequest>) -> RpcResult<Overview> {
         let api = self.scoped_api(&request)?;

@@ -23,7 +23,6 @@ use crate::{api::ScopedApi, error::Problem, validate};
 
 const MAX_GROUPS: usize = 1_000;
 
-#[tonic::async_trait]
 impl Updates for AdminServices {
     async fn get_status(
         &self,

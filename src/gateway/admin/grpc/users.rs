@@ -34,7 +34,6 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(3_650 * 86_4
 /// Maximum time for which a renewed user's previous token stays valid.
 pub(crate) const MAX_TOKEN_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 
-#[tonic::async_trait]
 impl Users for AdminServices {
     async fn create(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
         let subject = |params: &CreateUserRequest| {

@@ -40,7 +40,6 @@ const ALL_TYPES: &str = "*";
 const DEFAULT_OVERLAP_S: u64 = 86_400;
 const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 
-#[tonic::async_trait]
 impl Webhooks for AdminServices {
     async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
         self.run_change(request, create_webhook, |params| origin(&params.url))

@@ -278,7 +278,6 @@ impl FakeAgent {
     }
 }
 
-#[tonic::async_trait]
 impl Control for FakeAgent {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<GroupSnapshot, Status>> + Send>>;
 
