@@ -40,7 +40,8 @@ struct SessionOpener<'a> {
     access: &'a Access,
     options: SessionOpenOptions<'a>,
     forwarder: SessionForwarder<'a>,
-    arrived: Instant,
+    /// On the clock of the timeouts, which tests can pause.
+    arrived: tokio::time::Instant,
     early: EarlyData,
     /// The agent for the next attempt, if it has already been chosen.
     next: Option<Box<ChosenAgent>>,
@@ -87,7 +88,7 @@ impl Dispatcher {
             None
         };
         group.deposit_retry_budget();
-        let arrived = Instant::now();
+        let arrived = tokio::time::Instant::now();
         let mut opener = SessionOpener {
             dispatcher: self,
             group,
@@ -95,7 +96,12 @@ impl Dispatcher {
             recorder,
             access,
             options,
-            forwarder: self.forwarder(recorder, access, arrived + options.retry_window, options),
+            forwarder: self.forwarder(
+                recorder,
+                access,
+                (arrived + options.retry_window).into_std(),
+                options,
+            ),
             arrived,
             early: EarlyData::default(),
             next: routed,
@@ -191,7 +197,7 @@ impl SessionOpener<'_> {
         // Another thread may have changed the config since `open` last checked.
         self.access.check()?;
         let agent = chosen.session.agent;
-        let started = Instant::now();
+        let started = tokio::time::Instant::now();
         let mut number = None;
         let Some(outcome) = self.request_session(&chosen, &mut number).await.transpose() else {
             self.declined.push(agent);
@@ -217,7 +223,7 @@ impl SessionOpener<'_> {
             group: self.group.clone(),
             session: chosen.session.clone(),
             expectation: chosen.expectation,
-            started,
+            started: started.into_std(),
             meter: accepted.stream.meter(),
         };
         match self.wait_for_refusal(&accepted.stream, &observer).await {

@@ -472,3 +472,53 @@ async fn caller_over_session_limit_is_reset() {
         "session_limit"
     );
 }
+
+/// Opens a session without a socket, so that the clock can be paused. Returns its record.
+async fn open_on_paused_clock(fixture: &DispatchFixture) -> SessionRecord {
+    let access = loopback_access(&fixture.dispatcher, ([127, 0, 0, 1], 1).into(), "");
+    let opening = fixture
+        .dispatcher
+        .open_session(access, SessionPurpose::Plain);
+    drop(opening.await);
+    fixture.first_record().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_agent_is_given_up_after_the_open_timeout_and_another_is_tried() {
+    let (fixture, _members) = DispatchFixture::with_agents(&[never_respond, never_respond]).await;
+    let record = open_on_paused_clock(&fixture).await;
+    assert_eq!(record.outcome.as_str(), "agent_timeout");
+    let [first, second] = &record.attempts[..] else {
+        panic!("{:?}", record.attempts);
+    };
+    assert_ne!(first.chosen, second.chosen);
+    let limits = DispatchLimits::default();
+    let timeout = limits.open_timeout + limits.response_grace;
+    assert_eq!(first.took.as_secs(), timeout.as_secs());
+}
+
+/// Rejects the session as an agent does whose target drops packets.
+fn reject_after_dial_timeout(incoming: IncomingSession) {
+    tokio::spawn(async move {
+        sleep(incoming.request().deadline).await;
+        incoming.reject(OpenResult::Timeout, "no response");
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_retry_starts_after_the_retry_window() {
+    let members = [reject_after_dial_timeout as fn(IncomingSession); 3];
+    let (fixture, _members) = DispatchFixture::with_agents(&members).await;
+    let record = open_on_paused_clock(&fixture).await;
+    assert_eq!(attempt_results(&record), ["timeout", "timeout"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn caller_waits_for_an_agent_no_longer_than_the_timeout() {
+    const TIMEOUT: Duration = Duration::from_secs(3_600);
+    let fixture = DispatchFixture::with_agent_wait_timeout(TIMEOUT);
+    let started = tokio::time::Instant::now();
+    let record = open_on_paused_clock(&fixture).await;
+    assert_eq!(record.outcome.as_str(), "no_agent_available");
+    assert_eq!(started.elapsed().as_secs(), TIMEOUT.as_secs());
+}

@@ -1,5 +1,7 @@
 //! Tests for authorizing and verifying agent tunnels.
 
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
 use warren_store::testing::{enroll_agents, open_test_store, test_agent_id, test_group_id};
 use warren_tunnel::{OpenResult, SessionKind, echo::serve_echo};
 
@@ -20,49 +22,64 @@ async fn new_tunnels(dir: &tempfile::TempDir) -> Arc<AgentTunnels> {
     AgentTunnels::new(registry, store, relay, limits, CancellationToken::new())
 }
 
-/// Plays an agent that passes this many echo checks, and afterward only answers pings.
-fn serve_limited_echoes(far: TunnelHandle, mut times: u32) {
+/// How an agent fails an echo check, although it answers pings.
+#[derive(Clone, Copy)]
+enum EchoFault {
+    IgnoresOpen,
+    SendsNoData,
+}
+
+/// Plays an agent that treats each echo check as `script` says, and all later ones as its last item.
+/// Returns the number of checks so far.
+fn serve_echoes(far: TunnelHandle, script: Vec<Option<EchoFault>>) -> Arc<AtomicUsize> {
+    let checks = Arc::new(AtomicUsize::new(0));
+    let count = checks.clone();
     tokio::spawn(async move {
-        let mut held = Vec::new();
+        let mut ignored = Vec::new();
+        let mut silent = Vec::new();
         while let Some(incoming) = far.accept().await {
             if incoming.request().kind != SessionKind::Echo {
                 incoming.reject(OpenResult::Unknown, "nothing here");
-            } else if times > 0 {
-                times -= 1;
-                tokio::spawn(serve_echo(incoming.accept()));
-            } else {
-                held.push(incoming);
+                continue;
+            }
+            match script[count.fetch_add(1, SeqCst).min(script.len() - 1)] {
+                None => drop(tokio::spawn(serve_echo(incoming.accept()))),
+                Some(EchoFault::IgnoresOpen) => ignored.push(incoming),
+                Some(EchoFault::SendsNoData) => silent.push(incoming.accept()),
             }
         }
     });
+    checks
 }
 
 #[tokio::test]
-async fn tunnel_failing_echo_checks_is_closed() {
-    let dir = tempfile::tempdir().unwrap();
-    let tunnels = new_tunnels(&dir).await;
-    let (near, far) = tunnel_pair(Hello::new(1, 1, 0));
-    serve_limited_echoes(far.clone(), 3);
-    let served = tunnels.clone();
-    tokio::spawn(async move {
-        served
-            .run_test_tunnel(near, identity(test_agent_id(1)))
+async fn tunnel_is_closed_after_two_missed_echo_checks_in_a_row() {
+    let check = async |fault| {
+        let dir = tempfile::tempdir().unwrap();
+        let tunnels = new_tunnels(&dir).await;
+        let (near, far) = tunnel_pair(Hello::new(1, 1, 0));
+        let checks = serve_echoes(far.clone(), vec![None, Some(fault), None, Some(fault)]);
+        let served = tunnels.clone();
+        tokio::spawn(async move {
+            served
+                .run_test_tunnel(near, identity(test_agent_id(1)))
+                .await
+        });
+        let registry = &tunnels.registry;
+        wait_until("it is verified", || {
+            registry.group(test_group_id()).is_some()
+        })
+        .await;
+        let closed = timeout(Duration::from_secs(30), far.closed())
             .await
-    });
-    let registry = &tunnels.registry;
-    wait_until("it is verified", || {
-        registry.group(test_group_id()).is_some()
-    })
-    .await;
-    // Two echo checks time out, after two seconds each.
-    let closed = timeout(Duration::from_secs(30), far.closed())
-        .await
-        .unwrap();
-    assert_eq!(
-        (closed.reason, closed.detail.as_str()),
-        (CloseReason::ConnectionLost, "echo check failed")
-    );
-    wait_until("it is forgotten", || registry.tunnels().is_empty()).await;
+            .unwrap();
+        assert_eq!(
+            (closed.reason, closed.detail.as_str(), checks.load(SeqCst)),
+            (CloseReason::ConnectionLost, "echo check failed", 5)
+        );
+        wait_until("it is forgotten", || registry.tunnels().is_empty()).await;
+    };
+    tokio::join!(check(EchoFault::IgnoresOpen), check(EchoFault::SendsNoData));
 }
 
 #[tokio::test]
@@ -70,12 +87,7 @@ async fn tunnel_failing_first_echo_is_not_registered() {
     let dir = tempfile::tempdir().unwrap();
     let tunnels = new_tunnels(&dir).await;
     let (near, far) = tunnel_pair(Hello::new(1, 1, 0));
-    let refusing = far.clone();
-    tokio::spawn(async move {
-        while let Some(incoming) = refusing.accept().await {
-            incoming.reject(OpenResult::Internal, "broken");
-        }
-    });
+    let checks = serve_echoes(far.clone(), vec![Some(EchoFault::IgnoresOpen)]);
     tunnels
         .run_test_tunnel(near, identity(test_agent_id(1)))
         .await;
@@ -85,6 +97,11 @@ async fn tunnel_failing_first_echo_is_not_registered() {
             .unwrap()
             .reason,
         CloseReason::ConnectionLost
+    );
+    assert_eq!(
+        checks.load(SeqCst),
+        1,
+        "it never got to the periodic checks"
     );
     assert!(tunnels.registry.group(test_group_id()).is_none());
 }
