@@ -1,4 +1,5 @@
-// The browser of all tests. Set CHROMIUM if its executable is not /usr/bin/chromium.
+// The browser of all tests. Set CHROMIUM to use another executable than chromium-headless-shell, which has the
+// same engine as the full browser but draws no windows, tabs or toolbars.
 
 import { fileURLToPath } from 'node:url';
 import { chromium } from 'playwright-core';

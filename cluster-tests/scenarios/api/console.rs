@@ -77,7 +77,7 @@ pub(crate) fn browser_test_command(script: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     require(&[
         Requirement::Program("node"),
-        Requirement::Program("chromium"),
+        Requirement::Program("chromium-headless-shell"),
     ]);
     assert!(
         folder.join("node_modules").exists(),
