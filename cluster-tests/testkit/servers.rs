@@ -1,6 +1,7 @@
 //! Real and mock servers that tests put behind, or in front of, Warren.
 
 pub mod alert_receivers;
+mod data_dir_cache;
 pub mod http_app;
 pub(crate) mod kubernetes;
 pub mod load_balancer;

@@ -29,8 +29,8 @@ mod tests;
 pub use connection::{CloseMode, Direction, RelayConnection};
 pub use cutter::Cutter;
 
-/// Polling interval, which bounds how long a fault takes to affect traffic.
-const TICK: Duration = Duration::from_millis(4);
+/// How long it may take to accept a connection, or to notice that a black hole has healed.
+const TICK: Duration = Duration::from_millis(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 128;

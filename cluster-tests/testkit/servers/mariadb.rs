@@ -12,10 +12,13 @@ use std::{
 
 use tempfile::TempDir;
 
+use super::data_dir_cache;
 use crate::{eventually, thread_group::lock};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const MARIADBD_PATH: &str = "/usr/sbin/mariadbd";
+/// MariaDB's default is 96 MB for each server. `loose` lets versions without the option start.
+const SMALL_LOG: &str = "--loose-innodb-log-file-size=4M";
 const MYSQLD_ENV_VAR: &str = "WARREN_MYSQLD";
 
 /// A server on loopback, with TLS. It stops on drop, or when the test process dies and its wrapper
@@ -64,11 +67,15 @@ impl MariaDb {
         };
         init.args([
             "--user=root",
+            SMALL_LOG,
             &format!("--datadir={}", server.path("data").display()),
         ]);
         init.env("TMPDIR", server.dir.path());
-        let output = init.output().expect("initialize data directory");
-        assert!(output.status.success(), "{output:?}");
+        fs::create_dir(server.path("data")).expect("set up temporary directory");
+        data_dir_cache::fill(&server.path("data"), &server_binary(), || {
+            let output = init.output().expect("initialize data directory");
+            assert!(output.status.success(), "{output:?}");
+        });
         let certified = rcgen::generate_simple_self_signed(["db.corp.internal".to_owned()]);
         let certified = certified.expect("a certificate");
         fs::write(server.path("cert"), certified.cert.pem()).expect("write temporary file");
@@ -90,6 +97,7 @@ impl MariaDb {
             "--user=root",
             "--bind-address=127.0.0.1",
             "--innodb-buffer-pool-size=16M",
+            SMALL_LOG,
         ]);
         serve.args([
             "--innodb-flush-log-at-trx-commit=0",

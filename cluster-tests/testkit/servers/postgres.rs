@@ -4,16 +4,16 @@
 use std::{
     env,
     fs::{self, File, Permissions},
-    io::Write,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::{Mutex, OnceLock},
+    sync::Mutex,
     time::Duration,
 };
 
 use tempfile::TempDir;
 
+use super::data_dir_cache;
 use crate::{eventually, thread_group::lock};
 
 /// Major versions to look for in Debian's install paths. The newest installed one is used.
@@ -73,10 +73,8 @@ impl Postgres {
         server
     }
 
-    /// Unpacks a copy of the process's first data directory, which is much faster than initdb.
     fn init_data_dir(&self) {
-        static ARCHIVE: OnceLock<Vec<u8>> = OnceLock::new();
-        let archive = ARCHIVE.get_or_init(|| {
+        data_dir_cache::fill(&self.data_dir(), &self.bin.join("postgres"), || {
             let mut initdb = self.command_as_server_user(&self.bin.join("initdb"));
             initdb.args([
                 "--no-sync",
@@ -89,21 +87,7 @@ impl Postgres {
             initdb.arg("-D").arg(self.data_dir());
             let output = initdb.output().expect("initdb runs");
             assert!(output.status.success(), "{output:?}");
-            let output = self.tar().args(["-c", "."]).output().expect("tar runs");
-            assert!(output.status.success(), "tar failed to pack");
-            output.stdout
         });
-        let unpacking = self.tar().arg("-xp").stdin(Stdio::piped()).spawn();
-        let mut unpacking = unpacking.expect("tar runs");
-        let input = unpacking.stdin.as_mut().expect("a pipe");
-        input.write_all(archive).expect("tar reads its input");
-        assert!(unpacking.wait().expect("tar exits").success());
-    }
-
-    fn tar(&self) -> Command {
-        let mut tar = Command::new("tar");
-        tar.args(["-f", "-", "-C"]).arg(self.data_dir());
-        tar
     }
 
     /// Starts or restarts the server process, and waits until it accepts connections.

@@ -3,12 +3,18 @@
 use std::{
     io,
     net::TcpStream,
+    os::fd::OwnedFd,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     thread,
     time::Duration,
+};
+
+use rustix::{
+    event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
+    io::retry_on_intr,
 };
 
 use super::{lock, pump};
@@ -42,6 +48,8 @@ struct ConnectionInner {
     number: usize,
     directions: [Mutex<DirectionState>; 2],
     close_mode: Mutex<Option<CloseMode>>,
+    /// Becomes readable when the connection is cut, which wakes both directions.
+    cut_event: OwnedFd,
     /// Directions that have not ended.
     open_directions: AtomicUsize,
 }
@@ -74,6 +82,7 @@ impl RelayConnection {
             number,
             directions: faults.map(|faults| Mutex::new(DirectionState { faults, bytes: 0 })),
             close_mode: Mutex::new(None),
+            cut_event: eventfd(0, EventfdFlags::CLOEXEC).expect("an eventfd"),
             open_directions: AtomicUsize::new(Direction::BOTH.len()),
         }));
         let sockets = Arc::new([agent, gateway]);
@@ -108,6 +117,23 @@ impl RelayConnection {
     /// Closes the connection immediately.
     pub fn cut(&self, close_mode: CloseMode) {
         lock(&self.0.close_mode).get_or_insert(close_mode);
+        rustix::io::write(&self.0.cut_event, &1_u64.to_ne_bytes()).expect("an eventfd counts");
+    }
+
+    /// Waits until `socket` is readable, the connection is cut, or `timeout` has passed. Returns
+    /// whether `socket` is readable.
+    pub(super) fn wait_readable(
+        &self,
+        socket: &TcpStream,
+        timeout: Option<Duration>,
+    ) -> io::Result<bool> {
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        let mut sources = [
+            PollFd::new(socket, PollFlags::IN),
+            PollFd::new(&self.0.cut_event, PollFlags::IN),
+        ];
+        retry_on_intr(|| poll(&mut sources, timeout.as_ref()))?;
+        Ok(!sources[0].revents().is_empty())
     }
 
     /// Closes the connection after exactly `bytes` more bytes in this direction, even within a TLS

@@ -76,15 +76,15 @@ fn copy_with_faults(
         if at_eof && delayed.is_empty() {
             return to.shutdown(Shutdown::Write);
         }
-        let next = delayed
-            .front()
-            .map_or(now + TICK, |(due, _)| (now + TICK).min(*due));
+        let next_due = delayed.front().map(|(due, _)| *due);
         if at_eof || delayed_bytes >= MAX_DELAYED_BYTES {
-            wait::sleep_until(next);
+            wait::sleep_until(next_due.unwrap_or(now).min(now + TICK));
             continue;
         }
-        if !delayed.is_empty() {
-            from.set_read_timeout(Some((next - now).max(Duration::from_micros(1))))?;
+        let is_readable = connection.wait_readable(from, next_due.map(|due| due - now))?;
+        // A black hole that began during the wait must hide a reset too.
+        if !is_readable || connection.faults(direction).black_holed {
+            continue;
         }
         match from.read(&mut buffer) {
             Ok(0) => at_eof = true,
