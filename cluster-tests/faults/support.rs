@@ -120,7 +120,7 @@ pub(super) fn wait_for_no_quorum_error(site: &Site, name: &str) -> Duration {
 
 /// Returns the names of the group's resources.
 pub(super) fn resource_names(site: &Site) -> Vec<String> {
-    let listed = site.run_list(&["resources", "list", "--group", GROUP]);
+    let listed = site.api.list(&format!("resources?group={GROUP}"));
     let names = listed
         .as_array()
         .into_iter()

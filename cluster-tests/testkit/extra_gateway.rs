@@ -1,6 +1,6 @@
 //! Additional gateways for tests with several gateways.
 
-use crate::{LaunchEnv, Process, Site};
+use crate::{LaunchEnv, Process, RestClient, Site};
 
 /// An additional gateway that shares a site's store. Its resource ports use a separate loopback
 /// address.
@@ -9,6 +9,8 @@ pub struct ExtraGateway {
     pub process: Process,
     /// The URL for agents and for the CLI.
     pub url: String,
+    /// The first admin's connection to this gateway.
+    pub api: RestClient,
     name: String,
     args: Vec<String>,
 }
@@ -41,9 +43,11 @@ impl ExtraGateway {
             .as_str()
             .expect("ready file has the gateway's URL")
             .to_owned();
+        let api = site.rest_client(&ready);
         Self {
             process,
             url,
+            api,
             name,
             args,
         }

@@ -27,6 +27,8 @@ mod process;
 pub mod release_fixtures;
 pub mod requirements;
 #[cfg(feature = "cluster")]
+mod rest;
+#[cfg(feature = "cluster")]
 pub mod rpc;
 pub mod servers;
 #[cfg(feature = "cluster")]
@@ -47,6 +49,8 @@ pub use faults::clock::FakeClock;
 pub use faults::relay::Relay;
 pub use launch_env::LaunchEnv;
 pub use process::{Process, child::ChildGuard, usage};
+#[cfg(feature = "cluster")]
+pub use rest::RestClient;
 pub use servers::kubernetes::FakeKubernetesApi;
 pub use servers::mariadb::{MariaDb, is_mysql, mysql_client, mysql_shell_command};
 pub use servers::openbao::OpenBao;

@@ -1,7 +1,9 @@
-//! A test deployment: a gateway, a group and its agents, controlled through the CLI.
+//! A test deployment: a gateway, a group and its agents.
+//!
+//! Tests read the gateway's state through [`Site::api`], and run the CLI for everything else.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env::consts::ARCH,
     fs,
     io::ErrorKind,
@@ -14,11 +16,12 @@ use std::{
 };
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    LaunchEnv, Process, Relay, eventually, faults::netns, poll_until, rpc::RpcClient, warren,
+    LaunchEnv, Process, Relay, RestClient, eventually, faults::netns, poll_until, rest::list_items,
+    rpc::RpcClient, warren,
 };
 
 /// Longer than a process needs to drain and exit.
@@ -32,6 +35,8 @@ pub const GROUP: &str = "site";
 pub struct Site {
     dir: TempDir,
     pub gateway: Process,
+    /// The first admin's connection to the gateway.
+    pub api: RestClient,
     gateway_args: Vec<String>,
     gateway_env: LaunchEnv,
     gateway_ready: Value,
@@ -145,12 +150,13 @@ impl SiteBuilder {
         let site = Site {
             dir,
             gateway,
+            api: admin_rest_client(&gateway_ready, &gateway_ready),
             gateway_args,
             gateway_env: launch_env,
             gateway_ready,
             agents,
         };
-        site.run(&["groups", "create", GROUP]).assert_success();
+        site.api.post("groups", &json!({ "name": GROUP }));
         site
     }
 }
@@ -182,7 +188,7 @@ impl Site {
             &format!("{count} tunnels through the relay"),
             Duration::from_secs(40),
             || {
-                let status = self.run(&["groups", "status", GROUP]).try_json()?;
+                let status = self.try_status()?;
                 let agent = status["members"]
                     .as_array()?
                     .iter()
@@ -353,8 +359,14 @@ impl Site {
 
     /// Creates a registration token for `group`.
     pub fn create_token_for(&self, group: &str, extra_args: &[&str]) -> String {
+        let org_only = !group.contains('/');
+        if extra_args.is_empty() {
+            let request = json!({ "group": group, "org_only": org_only });
+            let created = self.with_empty_release(|| self.api.post("tokens", &request));
+            return string_field(&created, "token");
+        }
         let mut args = vec!["tokens", "create", "--group", group];
-        args.extend((!group.contains('/')).then_some("--org-only"));
+        args.extend(org_only.then_some("--org-only"));
         args.extend(extra_args);
         string_field(&self.run_json(&args), "token")
     }
@@ -457,7 +469,23 @@ impl Site {
 
     /// `groups status` of the site's group.
     pub fn status(&self) -> Value {
-        self.run_json(&["groups", "status", GROUP])
+        self.api.get(&format!("groups/{GROUP}/status"))
+    }
+
+    /// Like [`Self::status`], but returns `None` if the request fails.
+    pub fn try_status(&self) -> Option<Value> {
+        self.api.try_get(&format!("groups/{GROUP}/status"))
+    }
+
+    /// `resources show` of a resource in the site's group.
+    pub fn resource(&self, name: &str) -> Value {
+        self.api.get(&format!("groups/{GROUP}/resources/{name}"))
+    }
+
+    /// Like [`Self::resource`], but returns `None` if the request fails.
+    pub fn try_resource(&self, name: &str) -> Option<Value> {
+        self.api
+            .try_get(&format!("groups/{GROUP}/resources/{name}"))
     }
 
     /// The member in `groups status`, or null.
@@ -481,26 +509,24 @@ impl Site {
     /// `port_closed` records, which are not sessions and can appear whenever a resource is briefly
     /// unreachable.
     pub fn sessions(&self, resource: &str) -> Vec<Value> {
-        let list = [
-            "sessions",
-            "list",
-            "--group",
-            GROUP,
-            "--resource",
-            resource,
-            "--all",
-            "--limit",
-            "10000",
-        ];
-        let listed = self.run_list(&list);
-        let records = listed
-            .as_array()
-            .unwrap_or_else(|| panic!("no list: {listed}"));
+        let list = format!("sessions?group={GROUP}&resource={resource}&include_closed=true");
+        let mut records = Vec::new();
+        let mut token = String::new();
+        loop {
+            let page = self
+                .api
+                .get(&format!("{list}&page_size=1000&page_token={token}"));
+            records.extend_from_slice(page["sessions"].as_array().expect("a list"));
+            token = string_field(&page, "next_page_token");
+            if token.is_empty() {
+                break;
+            }
+        }
+        // A session that ends between two pages is on both.
+        let mut seen = BTreeSet::new();
+        records.retain(|record| seen.insert(string_field(record, "id")));
+        records.retain(|record| record["outcome"] != "port_closed");
         records
-            .iter()
-            .filter(|record| record["outcome"] != "port_closed")
-            .cloned()
-            .collect()
     }
 
     /// Counts the resource's sessions by agent ID.
@@ -518,7 +544,7 @@ impl Site {
     /// revision.
     pub fn wait_for_members(&self, count: usize) {
         let ready = poll_until(Duration::from_secs(60), || {
-            let status = self.run(&["groups", "status", GROUP]).try_json()?;
+            let status = self.try_status()?;
             let members = status["members"].as_array()?;
             let is_ready = |member: &&Value| {
                 member["status"] == "active"
@@ -537,9 +563,7 @@ impl Site {
     /// The index of the agent that leads the group.
     pub fn leader_index(&self) -> usize {
         let (leader, _) = eventually("the group has a leader", Duration::from_secs(20), || {
-            let leader = self.run(&["groups", "status", GROUP]).try_json()?["leader"]
-                .as_str()?
-                .to_owned();
+            let leader = self.try_status()?["leader"].as_str()?.to_owned();
             self.agents.iter().position(|agent| agent.id == leader)
         });
         leader
@@ -570,6 +594,7 @@ impl Site {
             &self.gateway_env,
         );
         self.gateway_ready = self.gateway.wait_ready();
+        self.api = self.rest_client(&self.gateway_ready);
     }
 
     /// Runs the CLI as an admin.
@@ -664,19 +689,23 @@ impl Site {
     /// The admin API without the CLI, for tests with many calls.
     pub fn admin_client(&self) -> RpcClient {
         let token = self.admin_token();
-        let url = self.url();
-        let name = url
-            .trim_start_matches("https://")
-            .rsplit_once(':')
-            .map_or(&*url, |(host, _)| host);
-        RpcClient::to_gateway(self.listen_addr(), name, Path::new(&self.ca_path()), &token)
+        let name = host_name(&self.gateway_ready);
+        RpcClient::to_gateway(
+            self.listen_addr(),
+            &name,
+            Path::new(&self.ca_path()),
+            &token,
+        )
+    }
+
+    /// Returns the first admin's client for the gateway with this ready file.
+    pub(crate) fn rest_client(&self, ready: &Value) -> RestClient {
+        admin_rest_client(ready, &self.gateway_ready)
     }
 
     /// The first admin's bearer token.
     pub fn admin_token(&self) -> String {
-        let token = fs::read_to_string(string_field(&self.gateway_ready, "token"))
-            .expect("the first admin's token");
-        token.trim().to_owned()
+        read_admin_token(&self.gateway_ready)
     }
 
     pub fn url(&self) -> String {
@@ -750,12 +779,7 @@ impl CliOutput {
 
     /// Returns the array of items in the JSON of a list, such as `agents`.
     pub fn try_list(&self) -> Option<Value> {
-        const PAGE_SUMMARIES: [&str; 3] = ["counts", "site_keys", "unreachable"];
-        let json = self.try_json()?;
-        let mut fields = json.as_object()?.iter();
-        let (_, items) = fields
-            .find(|(name, value)| value.is_array() && !PAGE_SUMMARIES.contains(&name.as_str()))?;
-        Some(items.clone())
+        list_items(&self.try_json()?)
     }
 }
 
@@ -792,6 +816,33 @@ pub fn raise_open_file_limit() {
     // macOS refuses an unlimited soft limit.
     let current = maximum.or(Some(10_240));
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).expect("the soft limit can be raised");
+}
+
+/// Returns a client for the gateway with the ready file `ready`. Only the first gateway of a store
+/// has the admin's token.
+fn admin_rest_client(ready: &Value, first: &Value) -> RestClient {
+    let address = string_field(ready, "listen").parse();
+    RestClient::new(
+        address.expect("the gateway has an address"),
+        &host_name(ready),
+        string_field(first, "ca"),
+        &read_admin_token(first),
+    )
+}
+
+fn read_admin_token(ready: &Value) -> String {
+    let token = fs::read_to_string(string_field(ready, "token")).expect("the first admin's token");
+    token.trim().to_owned()
+}
+
+/// Returns the host in the gateway's URL, without the brackets of an IPv6 address.
+fn host_name(ready: &Value) -> String {
+    let url = string_field(ready, "url");
+    let (_, authority) = url.split_once("://").expect("a URL has a scheme");
+    let host = authority
+        .rsplit_once(':')
+        .map_or(authority, |(host, _)| host);
+    host.trim_matches(['[', ']']).to_owned()
 }
 
 /// Returns the launch environment that matches this thread's network namespace.

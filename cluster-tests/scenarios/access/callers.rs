@@ -79,7 +79,7 @@ fn caller_reaches_only_allowed_resources_by_name() {
     site.run(&["sessions", "terminate", &id]).assert_success();
     caller::wait_for_close(&mut to_terminate, TIMEOUT).unwrap();
     let (ended, _) = eventually("the session's end is recorded", TIMEOUT, || {
-        Some(site.run_json(&["sessions", "show", &id])).filter(|record| record["outcome"] != "open")
+        Some(site.api.get(&format!("sessions/{id}"))).filter(|record| record["outcome"] != "open")
     });
     assert_eq!(ended["outcome"], "terminated");
     assert_eq!(
@@ -191,7 +191,7 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
             connected.log()
         );
     }
-    let audit = site.run_list(&["audit", "list"]).to_string();
+    let audit = site.api.list("audit").to_string();
     assert!(
         ["callers.create", "callers.rotate", "callers.delete"]
             .iter()
@@ -225,7 +225,7 @@ fn resource_port_enforces_allowed_callers() {
     eventually("a caller from another network is denied", TIMEOUT, || {
         let socket = caller::connect(address).ok()?;
         caller::expect_reset(socket, TIMEOUT);
-        Some(site.run_list(&["sessions", "list", "--failed"])[0]["outcome"] == "caller_denied")
+        Some(site.api.list("sessions?failed=true")[0]["outcome"] == "caller_denied")
             .filter(|denied| *denied)
     });
     let is_listed =

@@ -68,6 +68,6 @@ fn unprotected_port_on_the_network_takes_a_choice() {
     eventually("the port is closed", TIMEOUT, || {
         caller::connect(address).err()
     });
-    let shown = site.run_json(&["resources", "show", "db", "--group", GROUP]);
+    let shown = site.resource("db");
     assert_eq!(shown["listen"], loopback.to_string());
 }

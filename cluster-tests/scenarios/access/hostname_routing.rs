@@ -118,7 +118,7 @@ fn tcp_resource_by_hostname_requires_allowed_source_network() {
     }
     let agent = AgentCredentials::load(&site.agents[0].data_dir());
     let host_of = |name: &str| {
-        let resource = site.run_json(&["resources", "show", name, "--group", "site"]);
+        let resource = site.resource(name);
         resource["host"]
             .as_str()
             .unwrap()

@@ -149,7 +149,7 @@ fn agents_are_subject_to_quotas() {
             .contains("quota `config_bytes` exceeded")
             .then_some(())
     });
-    assert_eq!(site.run_list(&["resources", "list"]), json!([]));
+    assert_eq!(site.api.list("resources"), json!([]));
 
     site.run(&["agents", "revoke", "agent-1", "--force"])
         .assert_success();
@@ -230,7 +230,7 @@ fn gateway_copies_its_audit_log_to_a_file() {
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    let stored = site.run_list(&["audit", "list"]);
+    let stored = site.api.list("audit");
     let summarize = |entry: &Value| {
         ["actor", "action", "subject", "outcome", "changes"].map(|key| entry[key].to_string())
     };

@@ -148,7 +148,8 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     }
     wait_for_condition(&mut peer.process, "store_rolled_back");
     assert!(
-        site.run_list(&["audit", "list"])
+        site.api
+            .list("audit")
             .to_string()
             .contains("revocations.reapply")
     );

@@ -76,7 +76,7 @@ fn run_sso_script(mut command: Command) {
                     users.contains(":ann@example.com") && !users.contains(":bob@"),
                     "{users}"
                 );
-                let audit = site.run_list(&["audit", "list"]);
+                let audit = site.api.list("audit");
                 let is_caller_creation =
                     |entry: &&serde_json::Value| entry["action"] == "callers.create";
                 let entry = audit.as_array().unwrap().iter().find(is_caller_creation);

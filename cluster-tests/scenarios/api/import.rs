@@ -117,7 +117,7 @@ command_line_scripts:
 
     let token = create_caller_token(&site, "etl", "site/*");
     let address = |name: &str| {
-        let shown = || site.run(&["resources", "show", name]).try_json();
+        let shown = || site.try_resource(name);
         let listen =
             || Some(shown()?["listen"].as_str()?.to_owned()).filter(|listen| !listen.is_empty());
         eventually("the resource has a port", TIMEOUT, listen).0
@@ -240,7 +240,7 @@ fn imported_tls_requirement_allows_md5_and_refuses_an_unverified_server() {
             &format!("a login to `{name}` prints `{expected}`"),
             TIMEOUT,
             || {
-                let shown = site.run(&["resources", "show", name]).try_json()?;
+                let shown = site.try_resource(name)?;
                 let url = format!(
                     "postgresql://etl@{}?sslmode=require",
                     shown["listen"].as_str()?

@@ -191,10 +191,7 @@ fn files_from_windows_are_read_everywhere() {
         &to_utf16("resources:\n  db:\n    target: db:1\n    description: 1.10"),
     );
     site.run_json(&["config", "set", "--group", GROUP, "--file", &document]);
-    assert_eq!(
-        site.run_json(&["resources", "show", "db"])["description"],
-        "1.10"
-    );
+    assert_eq!(site.resource("db")["description"], "1.10");
     let caller = site.run_json(&["callers", "create", "etl", "--allow", "site/*"]);
     for name in ["local", "sealed"] {
         let address =
@@ -261,10 +258,7 @@ fn absolute_host_names_are_resolved_as_written() {
     let app = http_app::mirror().port();
     let absolute = format!("db.corp.example.:{echo}");
     caller::verify_echo(site.create_resource("db", &absolute), 10).unwrap();
-    assert_eq!(
-        site.run_json(&["resources", "show", "db"])["target"],
-        absolute
-    );
+    assert_eq!(site.resource("db")["target"], absolute);
     let web =
         site.create_resource_with("web", format!("db.corp.example.:{app}"), &["--http", "on"]);
     let (_, head) = http::get(web, "/").unwrap();

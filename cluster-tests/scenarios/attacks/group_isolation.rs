@@ -59,7 +59,7 @@ fn peers_reject_certificate_of_another_group() {
     // The agent appears only in its own group.
     let members = site.status()["members"].as_array().unwrap().len();
     assert_eq!(members, 2);
-    let other = site.run_json(&["groups", "status", "other"]);
+    let other = site.api.get("groups/other/status");
     assert_eq!(
         other["members"].as_array().map(Vec::len),
         Some(1),

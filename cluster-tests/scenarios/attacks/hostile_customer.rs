@@ -133,7 +133,7 @@ fn hostile_customer_cannot_affect_another() {
         "evil",
     ]);
     let token = admin["token"].as_str().unwrap();
-    let status = site.run_json(&["groups", "status", "good/plant"]);
+    let status = site.api.get("groups/good%2Fplant/status");
     let pool = [
         &status["group_id"],
         &status["members"][0]["id"],

@@ -273,7 +273,7 @@ fn attack_as_operator(plan: &Plan, servers: &Servers, site: &mut Site, cases: &[
         "--allow",
         &format!("{GROUP}/*"),
     ]);
-    let resources = site.run_list(&["resources", "list", "--group", GROUP]);
+    let resources = site.api.list(&format!("resources?group={GROUP}"));
     let url = |resource: &Value| {
         let name = resource["name"].as_str()?;
         let is_http = plan.cases[cases::find_label(name.as_bytes())?]

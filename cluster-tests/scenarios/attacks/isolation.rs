@@ -43,7 +43,8 @@ fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
     );
     agent.process.wait_ready();
     eventually("the group has a leader", TIMEOUT, || {
-        site.run(&["groups", "status", &group]).try_json()?["leader"]
+        site.api
+            .try_get(&format!("groups/{}/status", group.replace('/', "%2F")))?["leader"]
             .as_str()
             .filter(|leader| !leader.is_empty())
             .map(drop)
@@ -181,7 +182,9 @@ fn customer_cannot_claim_or_disable_a_host_name() {
     );
     assert!(response.contains("GET /tunneled HTTP/1.1"), "{response}");
     eventually("the session is recorded for acme", TIMEOUT, || {
-        let sessions = site.run_list(&["sessions", "list", "--group", "acme/plant", "--all"]);
+        let sessions = site
+            .api
+            .list("sessions?group=acme/plant&include_closed=true");
         sessions.to_string().contains("GET /tunneled").then_some(())
     });
 

@@ -120,7 +120,7 @@ fn false_reports_from_non_member_agent_have_no_effect() {
     // Admins' edits still reach the real members.
     let late = site.create_resource("late", target::echo());
     caller::open_echo(late).unwrap();
-    let audit = site.run_list(&["audit", "list"]).to_string();
+    let audit = site.api.list("audit").to_string();
     assert!(!audit.contains(&format!("agent {}", rogue.id)), "{audit}");
 }
 
@@ -203,7 +203,8 @@ fn snapshot_that_would_expand_in_memory_is_rejected_before_decoding() {
         (count > 0.0 && site.gateway.log().contains("too many fields")).then_some(())
     });
     eventually("status names the cause", Duration::from_secs(30), || {
-        site.run_json(&["agents", "show", &rogue.id])
+        site.api
+            .get(&format!("agents/{}", rogue.id))
             .to_string()
             .contains("report_rejected")
             .then_some(())

@@ -194,7 +194,7 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
     restart_with("no-inodes", &|| disk.exhaust_inodes(), &|| {
         disk.remount("nr_inodes=1000")
     });
-    let audit = site.run_list(&["audit", "list"]).to_string();
+    let audit = site.api.list("audit").to_string();
     assert!(!audit.contains("-detected"), "{audit}");
 }
 

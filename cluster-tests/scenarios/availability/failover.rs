@@ -122,7 +122,7 @@ fn quorum_loss_blocks_config_changes_but_not_traffic() {
     site.wait_for_members(3);
     let third = site.create_resource("third", third);
     caller::open_echo(third).unwrap();
-    let resources = site.run_list(&["resources", "list", "--group", GROUP]);
+    let resources = site.api.list(&format!("resources?group={GROUP}"));
     assert_eq!(
         resources.as_array().map(Vec::len),
         Some(3),

@@ -104,9 +104,7 @@ fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
         promises.violations
     );
     wait_until_converged(&cluster);
-    let listed = cluster
-        .site
-        .run_list(&["resources", "list", "--group", GROUP]);
+    let listed = cluster.site.api.list(&format!("resources?group={GROUP}"));
     let ports = listed.as_array().unwrap().iter().map(|resource| {
         (
             resource["name"].as_str().unwrap(),
@@ -383,7 +381,7 @@ fn wait_until_converged(cluster: &GatewayCluster) {
         "db:1",
     ];
     eventually("the group converges", CONVERGENCE_TIMEOUT, || {
-        let status = site.run(&["groups", "status", GROUP]).try_json()?;
+        let status = site.try_status()?;
         let voters = status["members"]
             .as_array()?
             .iter()

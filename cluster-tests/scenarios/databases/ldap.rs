@@ -204,7 +204,7 @@ impl Fixture {
     }
 
     fn problems(&self, resource: &str) -> String {
-        self.site.run_json(&["resources", "show", resource])["problems"].to_string()
+        self.site.resource(resource)["problems"].to_string()
     }
 }
 
@@ -519,7 +519,7 @@ fn mistyped_password_is_tried_once_for_all_agents_and_targets() {
     let wait_until_checked = |healthy_agents: u32| {
         for name in ["dir", "ldaps"] {
             eventually("all agents have checked the password", TIMEOUT, || {
-                let resource = site.run_json(&["resources", "show", name]);
+                let resource = site.resource(name);
                 (resource["pending_agents"] == 0 && resource["healthy_agents"] == healthy_agents)
                     .then_some(())
             });

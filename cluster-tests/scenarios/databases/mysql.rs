@@ -245,7 +245,7 @@ fn agent_authenticates_with_ed25519() {
 fn mariadb_logins_avoid_agent_with_wrong_password() {
     let fixture = MysqlFixture::new(&[PASSWORD, "wrong"]);
     eventually("the agent is reported as unhealthy", TIMEOUT, || {
-        let details = fixture.site.run_json(&["resources", "show", "shop"]);
+        let details = fixture.site.resource("shop");
         (details["healthy_agents"] == 1
             && details["problems"]
                 .to_string()

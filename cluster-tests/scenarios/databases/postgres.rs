@@ -269,7 +269,7 @@ fn agent_with_wrong_password_becomes_unhealthy() {
     // agent.
     (0..6).for_each(|_| assert_eq!(fixture.query("SELECT 1"), "1"));
     let (message, _) = eventually("the agent is reported as unhealthy", TIMEOUT, || {
-        let details = fixture.site.run_json(&["resources", "show", "shop"]);
+        let details = fixture.site.resource("shop");
         (details["healthy_agents"] == 1).then(|| details["problems"].to_string())
     });
     assert!(
@@ -293,7 +293,7 @@ fn agent_with_wrong_password_becomes_unhealthy() {
 fn login_failure_is_reported_to_callers_without_locking_account() {
     let fixture = PostgresFixture::new(&["wrong"]);
     eventually("the agent becomes unhealthy", TIMEOUT, || {
-        (fixture.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == 0).then_some(())
+        (fixture.site.resource("shop")["healthy_agents"] == 0).then_some(())
     });
     // The port stays open, so that callers get an error message instead of a reset.
     for _ in 0..5 {
@@ -511,7 +511,7 @@ fn sealed_secret_is_usable_only_by_agents_with_site_key() {
     let plain = fixture.site.path("plain");
     fs::write(&plain, format!("{PASSWORD}\n")).unwrap();
     let file = plain.to_str().unwrap();
-    let server = fixture.site.run_json(&["resources", "show", "shop"])["target"]
+    let server = fixture.site.resource("shop")["target"]
         .as_str()
         .unwrap()
         .to_owned();
@@ -551,8 +551,7 @@ fn sealed_secret_is_usable_only_by_agents_with_site_key() {
     });
     (0..4).for_each(|_| assert_eq!(fixture.query("SELECT 1"), "1"));
     let (message, _) = eventually("the agent without a key becomes unhealthy", TIMEOUT, || {
-        let problems =
-            fixture.site.run_json(&["resources", "show", "shop"])["problems"].to_string();
+        let problems = fixture.site.resource("shop")["problems"].to_string();
         (problems != "[]").then_some(problems)
     });
     assert!(message.contains("this agent has no site key"), "{message}");

@@ -141,7 +141,7 @@ fn server_at_connection_limit_stays_healthy() {
         );
     }
     assert_holds("the resource stays up", Duration::from_secs(4), || {
-        fixture.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == 3
+        fixture.site.resource("shop")["healthy_agents"] == 3
     });
     assert!(
         sleepers[0].try_wait().unwrap().is_none(),

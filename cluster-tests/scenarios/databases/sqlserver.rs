@@ -229,7 +229,7 @@ fn sql_server_login_is_routed_by_hostname_and_rejects_windows_auth() {
 fn sql_server_logins_avoid_agent_with_wrong_password() {
     let fixture = SqlServerFixture::new(SqlServer::start("app", PASSWORD), &[PASSWORD, "wrong"]);
     eventually("the agent is reported as unhealthy", TIMEOUT, || {
-        let details = fixture.site.run_json(&["resources", "show", "shop"]);
+        let details = fixture.site.resource("shop");
         let problems = details["problems"].to_string();
         (details["healthy_agents"] == 1 && problems.contains("rejected the login for user `app`"))
             .then_some(())

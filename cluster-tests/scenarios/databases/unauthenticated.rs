@@ -38,7 +38,7 @@ fn mysql_is_contacted_only_for_valid_tokens_and_cancellation_works_across_gatewa
         SocketAddr::from(([127, 0, 0, 2], fixture.address.port())),
     ];
     eventually("all agents have checked the database", TIMEOUT, || {
-        (fixture.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == 3).then_some(())
+        (fixture.site.resource("shop")["healthy_agents"] == 3).then_some(())
     });
     let version = fixture.database.sql("SELECT VERSION()");
     for address in gateways {

@@ -109,6 +109,6 @@ fn agent_with_certificate_from_other_ca_is_rejected() {
             .then_some(())
     });
     assert!(!agent.process.is_ready());
-    let agents = other_site.run_list(&["agents", "list"]).to_string();
+    let agents = other_site.api.list("agents").to_string();
     assert!(!agents.contains("agt-"), "{agents}");
 }

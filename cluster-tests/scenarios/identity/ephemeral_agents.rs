@@ -103,10 +103,7 @@ fn swept_agent_enrolls_again_but_revoked_one_does_not() {
             .contains("gateway refused to renew")
             .then_some(())
     });
-    assert_eq!(
-        site.run_list(&["agents", "list"]).as_array().unwrap().len(),
-        4
-    );
+    assert_eq!(site.api.list("agents").as_array().unwrap().len(), 4);
 }
 
 #[test]
@@ -120,10 +117,7 @@ fn outage_of_the_whole_site_removes_nobody() {
     });
     site.agents.iter_mut().for_each(AgentProcess::restart);
     wait_until_only_members(&mut site);
-    assert_eq!(
-        site.run_list(&["agents", "list"]).as_array().unwrap().len(),
-        2
-    );
+    assert_eq!(site.api.list("agents").as_array().unwrap().len(), 2);
 }
 
 /// Starts `count` ephemeral agents, and returns their token too.

@@ -158,9 +158,7 @@ fn new_agent_does_not_bootstrap_while_a_forgotten_agent_awaits_approval() {
 
     site.run(&["agents", "approve", &id]).assert_success();
     eventually("both agents serve the resource", TIMEOUT, || {
-        let resource = site
-            .run(&["resources", "show", "echo", "--group", "later"])
-            .try_json()?;
+        let resource = site.api.try_get("groups/later/resources/echo")?;
         (resource["healthy_agents"] == 2).then_some(())
     });
     assert!(!has_bootstrapped(), "the group has two Raft logs");
@@ -382,7 +380,7 @@ fn ambiguous_name_says_which_agent_is_offline() {
     for scope in [&[][..], &["--group", GROUP][..]] {
         let args = [&["agents", "revoke", "agent-1"][..], scope].concat();
         eventually("both agents are listed", TIMEOUT, || {
-            let has_namesake = site.run_list(&["agents", "list"]).as_array()?.len() == 2;
+            let has_namesake = site.api.list("agents").as_array()?.len() == 2;
             let error = has_namesake.then(|| site.run(&args).stderr)?;
             (error.contains(&format!("{old} (offline, last seen ")) && error.contains("(online"))
                 .then_some(())
@@ -468,8 +466,8 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 fn show(site: &Site, id: &str) -> Value {
-    site.run(&["agents", "show", id])
-        .try_json()
+    site.api
+        .try_get(&format!("agents/{id}"))
         .unwrap_or_default()
 }
 
@@ -486,7 +484,7 @@ fn wait_for_status(site: &Site, id: &str, status: &str) {
 }
 
 fn audit_log(site: &Site) -> String {
-    site.run_list(&["audit", "list"]).to_string()
+    site.api.list("audit").to_string()
 }
 
 fn wait_for_audit(site: &Site, action: &str) {

@@ -54,7 +54,7 @@ fn advertised_host_is_in_every_endpoint_and_checked_against_the_certificate() {
 
     site.add_agent("agent-1", &[]);
     let port = site.create_resource("echo", target::echo()).port();
-    let resource = site.run_json(&["resources", "show", "echo", "--group", GROUP]);
+    let resource = site.resource("echo");
     assert_eq!(resource["host"], format!("localhost:{port}"));
     let allow = format!("{GROUP}/echo");
     let lease = ["lease", "--expires", "5m", "--dedicated-port"];

@@ -30,10 +30,7 @@ fn environment_variables_alone_publish_one_resource() {
 
     let (resource, _) = eventually("the application is a resource", TIMEOUT, || {
         // The agent is ready shortly before the gateway receives the group's state.
-        let resource = site
-            .run(&["resources", "list", "--group", GROUP])
-            .try_list()?[0]
-            .clone();
+        let resource = site.api.try_list(&format!("resources?group={GROUP}"))?[0].clone();
         (!resource["listen"].as_str()?.is_empty()).then_some(resource)
     });
     assert_eq!(resource["name"], "acme-sql-server");

@@ -99,7 +99,7 @@ fn agent_waits_for_approval_before_joining() {
     let token = site.create_token(&["--require-approval"]);
     let mut newcomer = site.start_agent("agent-2", &token, &[]);
     let (id, _) = eventually("it is listed as waiting", Duration::from_secs(30), || {
-        let agents = site.run_list(&["agents", "list"]);
+        let agents = site.api.list("agents");
         let pending = agents
             .as_array()?
             .iter()

@@ -66,7 +66,7 @@ pub(crate) fn wait_for_one_process(process: &Process) {
 
 #[track_caller]
 pub(crate) fn assert_no_identity_event(site: &Site) {
-    let audit = site.run_list(&["audit", "list"]).to_string();
+    let audit = site.api.list("audit").to_string();
     assert!(
         !audit.contains("clone-detected") && !audit.contains("restore-detected"),
         "{audit}"

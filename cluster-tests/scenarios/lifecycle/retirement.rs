@@ -309,10 +309,7 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
     eventually("the new sessions are listed", TIMEOUT, || {
         (count_on("agent-1") == 2).then_some(())
     });
-    assert_contains(
-        &site.run_list(&["audit", "list"]).to_string(),
-        "groups.rebalance",
-    );
+    assert_contains(&site.api.list("audit").to_string(), "groups.rebalance");
 
     site.run_json(&["resources", "update", "shop", "--max-session-age", "1s"]);
     eventually("all sessions are retired", TIMEOUT, || {
@@ -349,12 +346,7 @@ fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
     for shell in &mut shells {
         assert_eq!(shell.run("SELECT 2"), "2");
     }
-    let open_count = || {
-        site.run_list(&["sessions", "list"])
-            .as_array()
-            .unwrap()
-            .len()
-    };
+    let open_count = || site.api.list("sessions").as_array().unwrap().len();
     assert_eq!(open_count(), 4);
     let rebalance = |flags: &[&str]| {
         site.run_json(&[&["groups", "rebalance", GROUP], flags].concat())["count"].clone()

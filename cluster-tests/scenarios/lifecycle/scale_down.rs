@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the IDs of the agents that the gateway has revoked.
 fn revoked_agent_ids(site: &Site) -> Vec<String> {
-    let agents = site.run_list(&["agents", "list", "--group", GROUP]);
+    let agents = site.api.list(&format!("agents?group={GROUP}"));
     let agents = agents
         .as_array()
         .unwrap()

@@ -152,7 +152,7 @@ fn wait_for_version(site: &Site, agent: usize, version: &str) {
 #[track_caller]
 fn wait_for_failure(site: &Site, state: &str, message: &str) {
     let (attempt, _) = eventually("the update fails", TIMEOUT, || {
-        let attempt = site.run_json(&["updates", "status"])["attempts"][0].clone();
+        let attempt = site.api.get("updates")["attempts"][0].clone();
         (attempt.is_object() && attempt["state"] != "in_progress").then_some(attempt)
     });
     assert_eq!(attempt["state"], state, "{attempt}");
@@ -161,7 +161,7 @@ fn wait_for_failure(site: &Site, state: &str, message: &str) {
         "{attempt}"
     );
     eventually("the gateway has audited the failure", TIMEOUT, || {
-        let audit = site.run_list(&["audit", "list", "--action", "agents.upgrade"]);
+        let audit = site.api.list("audit?action=agents.upgrade");
         audit.to_string().contains(message).then_some(())
     });
 }

@@ -105,6 +105,6 @@ fn successor_that_cannot_connect_starts_no_recovery() {
             .contains("no_tunnel")
     );
     write_config(&site, "later");
-    let audit = site.run_list(&["audit", "list"]).to_string();
+    let audit = site.api.list("audit").to_string();
     assert!(!audit.contains("start-epoch"), "{audit}");
 }

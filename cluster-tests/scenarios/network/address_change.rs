@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use warren_testkit::{
-    GROUP, Site, assert_holds, eventually,
+    Site, assert_holds, eventually,
     faults::netns::{self, Lan},
     target,
 };
@@ -15,7 +15,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the number of agents that are active at the gateway and reachable from both of their
 /// peers.
 fn fully_connected_agents(site: &Site) -> usize {
-    let status = site.run_json(&["groups", "status", GROUP]);
+    let status = site.status();
     let members = status["members"].as_array().expect("a list");
     members
         .iter()

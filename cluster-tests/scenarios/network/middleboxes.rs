@@ -78,7 +78,7 @@ pub(crate) fn assert_client_address_is_recorded(site: &Site, env: &[(&str, &str)
     site.run_with_env(&["groups", "create", "behind"], env)
         .assert_success();
     eventually("the audit log names the client", TIMEOUT, || {
-        let records = site.run_list(&["audit", "list"]);
+        let records = site.api.list("audit");
         let mut records = records.as_array()?.iter().map(ToString::to_string);
         records
             .any(|record| record.contains("behind") && record.contains(CLIENT_ADDRESS))

@@ -192,7 +192,8 @@ fn only_trusted_proxies_name_the_client() {
     site.run_with_env(&["groups", "create", "behind"], &[("WARREN_API", &url)])
         .assert_success();
     eventually("the audit log names the client", TIMEOUT, || {
-        site.run_list(&["audit", "list"])
+        site.api
+            .list("audit")
             .to_string()
             .contains("192.0.2.1")
             .then_some(())

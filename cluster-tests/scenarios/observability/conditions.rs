@@ -26,9 +26,7 @@ fn condition(subject: &Value, code: &str) -> Option<Value> {
 
 fn wait_for_resource_condition(site: &Site, resource: &str, code: &str) -> Value {
     let found = eventually(&format!("{resource} has {code}"), TIMEOUT, || {
-        let list = site
-            .run(&["resources", "list", "--group", GROUP])
-            .try_list()?;
+        let list = site.api.try_list(&format!("resources?group={GROUP}"))?;
         condition(
             list.as_array()?
                 .iter()

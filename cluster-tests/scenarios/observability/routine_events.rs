@@ -111,12 +111,12 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
     ];
     ports.extend(local);
     let logs = || [&site.gateway, &site.agents[0].process, &connect].map(Process::log);
-    let audit = site.run_list(&["audit", "list"]);
+    let audit = site.api.list("audit");
     let before = logs();
     let settle = || {
         caller::open_echo(tcp).unwrap();
         eventually("every check has ended", TIMEOUT, || {
-            (site.run_list(&["sessions", "list", "--group", GROUP]) == json!([])).then_some(())
+            (site.api.list(&format!("sessions?group={GROUP}")) == json!([])).then_some(())
         });
     };
 
@@ -174,5 +174,5 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
             .map(Value::to_string),
     );
     assert!(traces.is_empty(), "{}", traces.join("\n"));
-    assert_eq!(site.run_list(&["audit", "list"]), audit);
+    assert_eq!(site.api.list("audit"), audit);
 }

@@ -143,9 +143,7 @@ fn add_customer(site: &mut Site) -> String {
     // A resource that was created before the agent joined reaches the group's config a moment
     // later.
     let (address, _) = eventually("the resource has a port", TIMEOUT, || {
-        let resource = site
-            .run(&["resources", "show", "erp", "--group", "acme/plant"])
-            .try_json()?;
+        let resource = site.api.try_get("groups/acme%2Fplant/resources/erp")?;
         resource["listen"].as_str()?.parse::<SocketAddr>().ok()
     });
     eventually("a session opens", TIMEOUT, || {

@@ -53,7 +53,7 @@ fn admin_recovers_a_group_of_five_without_interrupting_sessions() {
     sessions
         .iter_mut()
         .for_each(|session| caller::round_trip(session, b"still there?").unwrap());
-    let audit = site.run_list(&["audit", "list"]).to_string();
+    let audit = site.api.list("audit").to_string();
     assert!(
         audit.contains("groups.recover") && audit.contains("groups.start-epoch"),
         "{audit}"

@@ -56,10 +56,11 @@ fn config_and_ports_are_restored_after_only_agent_loses_its_disk() {
     eventually("the port serves again", TIMEOUT, || {
         caller::open_echo(echo).ok()
     });
-    let status = site.run_json(&["groups", "status", GROUP]);
+    let status = site.status();
     assert_eq!(status["members"].as_array().unwrap().len(), 1, "{status}");
     eventually("the restore is audited", TIMEOUT, || {
-        site.run_list(&["audit", "list"])
+        site.api
+            .list("audit")
             .to_string()
             .contains("config.restore")
             .then_some(())

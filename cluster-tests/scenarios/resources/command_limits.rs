@@ -42,7 +42,7 @@ fn response_links_to_session_record_with_command_and_exit_code() {
             .find_map(|line| line.strip_prefix("warren-session: "))
             .expect(&response);
         let (record, _) = eventually("the session has ended", TIMEOUT, || {
-            Some(fixture.site.run_json(&["sessions", "show", session]))
+            Some(fixture.site.api.get(&format!("sessions/{session}")))
                 .filter(|record| record["outcome"] == "closed")
         });
         assert_eq!(

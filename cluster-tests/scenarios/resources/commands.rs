@@ -260,7 +260,7 @@ fn commands_are_routed_to_agent_that_has_the_executable() {
         assert_eq!(fixture.post("where", &Value::Null).1["stdout"], "here\n");
     }
     let (problems, _) = eventually("the unhealthy agents report a reason", TIMEOUT, || {
-        let problems = fixture.site.run_json(&["resources", "show", "tools"])["problems"].clone();
+        let problems = fixture.site.resource("tools")["problems"].clone();
         (problems.as_array().unwrap().len() == 2).then(|| problems.to_string())
     });
     assert!(

@@ -141,8 +141,7 @@ impl MountedShare {
     }
 
     fn resource(&self) -> Value {
-        self.site
-            .run_json(&["resources", "show", "drop", "--group", "site"])
+        self.site.resource("drop")
     }
 
     fn wait_for_condition(&self, code: &str) -> String {

@@ -45,9 +45,7 @@ fn quick_start(
 }
 
 fn show(site: &Site, resource: &str) -> Value {
-    site.run(&["resources", "show", resource, "--group", GROUP])
-        .try_json()
-        .unwrap_or_default()
+    site.try_resource(resource).unwrap_or_default()
 }
 
 /// Waits until the resource's port leads to a target, and returns the port's address.

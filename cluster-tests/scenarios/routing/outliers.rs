@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{GROUP, Site, caller, eventually, http, target};
+use warren_testkit::{Site, caller, eventually, http, target};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The source address of the first agent.
@@ -124,10 +124,7 @@ fn agent_whose_sessions_fail_is_ejected_named_and_readmitted() {
             about_resource.split(';').next().unwrap().contains(evidence),
             "{message}"
         );
-        assert_eq!(
-            site.run_json(&["resources", "show", name, "--group", GROUP])["healthy_agents"],
-            2
-        );
+        assert_eq!(site.resource(name)["healthy_agents"], 2);
         addresses.push(address);
     }
     assert!(

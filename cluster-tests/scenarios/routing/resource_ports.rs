@@ -86,11 +86,8 @@ fn ports_of_changes_that_timed_out_are_kept_until_the_group_has_quorum() {
     });
     site.agents[0].restart();
     site.agents[0].process.wait_ready();
-    assert_eq!(
-        site.run_json(&["resources", "show", "new", "--group", GROUP])["listen"],
-        created
-    );
-    let resource = site.run_json(&["resources", "show", "moved", "--group", GROUP]);
+    assert_eq!(site.resource("new")["listen"], created);
+    let resource = site.resource("moved");
     assert_eq!(
         resource["listen"], moved,
         "the old address must not become open if the update is applied"
@@ -182,7 +179,7 @@ fn changing_resource_port_keeps_open_sessions() {
 fn resource_that_is_only_leased_takes_no_port() {
     let site = Site::with_agents(1);
     site.create_token_resource("db", target::echo());
-    assert_eq!(site.run_json(&["resources", "show", "db"])["listen"], "");
+    assert_eq!(site.resource("db")["listen"], "");
     let opened = site.run_json(&["resources", "update", "db", "--callers", "open"]);
     let address = opened["listen"].as_str().unwrap().parse().unwrap();
     eventually("the port is served", TIMEOUT, || {

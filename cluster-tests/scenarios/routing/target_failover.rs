@@ -37,7 +37,7 @@ fn sessions_use_the_first_working_target() {
     let address = site.create_resource_with("guarded", denied, &["--target", &fallback]);
     assert_eq!(responses(address), ["fallback"]);
     eventually("the resource is healthy", TIMEOUT, || {
-        (site.run_json(&["resources", "show", "guarded"])["healthy_agents"] == 1).then_some(())
+        (site.resource("guarded")["healthy_agents"] == 1).then_some(())
     });
 
     // Without health checks, only the first session waits for a target that does not respond.
@@ -204,7 +204,7 @@ fn sessions_follow_the_writable_server() {
     };
     let wait_for_failing = |target: &str, code: &str| {
         eventually("status shows the failing target", TIMEOUT, || {
-            let resource = site.run_json(&["resources", "show", "shop"]);
+            let resource = site.resource("shop");
             let failing = resource["failing_targets"].as_array()?;
             let is_shown =
                 failing.len() == 1 && failing[0]["target"] == target && failing[0]["code"] == code;

@@ -143,7 +143,7 @@ fn secrets_are_used_only_as_their_policies_allow() {
         ) >= 2.0
     );
     eventually("the resource's status names the rule", TIMEOUT, || {
-        site.run_json(&["resources", "show", "case-1"])["problems"]
+        site.resource("case-1")["problems"]
             .to_string()
             .contains("this use")
             .then_some(())

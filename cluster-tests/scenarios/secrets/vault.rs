@@ -104,8 +104,7 @@ impl VaultFixture {
 
     fn wait_for_healthy_agents(&self, up: u64) {
         eventually("members log in", TIMEOUT, || {
-            (self.site.run_json(&["resources", "show", "shop"])["healthy_agents"] == up)
-                .then_some(())
+            (self.site.resource("shop")["healthy_agents"] == up).then_some(())
         });
     }
 }
