@@ -18,7 +18,8 @@ use crate::{
     binary::{warren, warren_in},
     eventually, http,
     launch_env::PIN_GATEWAYS_VARIABLE,
-    poll_until,
+    poll_until, ports,
+    timers::is_measuring,
 };
 
 pub(crate) mod child;
@@ -63,6 +64,10 @@ impl Process {
             .all(|(name, _)| name != PIN_GATEWAYS_VARIABLE)
         {
             command.env(PIN_GATEWAYS_VARIABLE, "true");
+        }
+        // Load tests run alone, and need the whole default ranges.
+        if args[0] == "gateway" && !is_measuring() {
+            command.envs(port_range_variables(args));
         }
         command.args(args).arg("--ready-file").arg(&ready_file);
         command
@@ -257,13 +262,17 @@ impl Process {
         self.signal(Signal::HUP);
     }
 
-    /// Returns the contents of all writable memory mappings, for tests that search for secrets.
+    /// Returns the writable memory that the process has used, for tests that search for secrets.
     /// Requires root.
     pub fn dump_writable_memory(&self) -> Vec<u8> {
         let maps =
             fs::read_to_string(format!("/proc/{}/maps", self.pid())).expect("a process has maps");
         let memory =
             File::open(format!("/proc/{}/mem", self.pid())).expect("open process memory as root");
+        let pagemap =
+            File::open(format!("/proc/{}/pagemap", self.pid())).expect("open page map as root");
+        let page_len = rustix::param::page_size() as u64;
+        let mut page = vec![0; page_len as usize];
         let mut all = Vec::new();
         for line in maps.lines().filter(|line| line.contains(" rw")) {
             let (from, to) = line
@@ -272,12 +281,18 @@ impl Process {
                 .and_then(|range| range.split_once('-'))
                 .expect("a range");
             let read = |text| u64::from_str_radix(text, 16).expect("an address");
-            let from = read(from);
-            let to = read(to);
-            let mut part = vec![0; usize::try_from(to - from).expect("mapping size fits in usize")];
-            // Some parts, such as the kernel's own, cannot be read.
-            if memory.read_exact_at(&mut part, from).is_ok() {
-                all.extend(part);
+            let pages = read(from) / page_len..read(to) / page_len;
+            let mut entries = vec![0; pages.clone().count() * 8];
+            let listed = pagemap.read_exact_at(&mut entries, pages.start * 8);
+            listed.expect("the page map covers every mapping");
+            for (number, entry) in pages.zip(entries.as_chunks().0) {
+                // The allocator reserves a gigabyte that it never touches. The top two bits say
+                // that a page is present or swapped (proc_pid_pagemap(5)).
+                let is_used = u64::from_ne_bytes(*entry) >> 62 != 0;
+                // Some parts, such as the kernel's own, cannot be read.
+                if is_used && memory.read_exact_at(&mut page, number * page_len).is_ok() {
+                    all.extend_from_slice(&page);
+                }
             }
         }
         all
@@ -326,4 +341,26 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Keeps a gateway out of the port ranges of other tests. Variables override the config file, so a
+/// range that the file sets is left out.
+fn port_range_variables(args: &[String]) -> Vec<(&'static str, String)> {
+    let file = args.iter().skip_while(|arg| *arg != "--config").nth(1);
+    let config = file.and_then(|file| fs::read_to_string(file).ok());
+    let config = config.unwrap_or_default();
+    let is_set = |key| config.split([' ', '{', '\n']).any(|word| word == key);
+    let ranges = ports::gateway_ranges();
+    [
+        ("ports:", "WARREN_INGRESS_PORTS", ranges.resources),
+        (
+            "dedicated_ports:",
+            "WARREN_DEDICATED_PORTS",
+            ranges.dedicated,
+        ),
+    ]
+    .into_iter()
+    .filter(|(key, ..)| !is_set(*key))
+    .map(|(_, variable, range)| (variable, range.to_string()))
+    .collect()
 }

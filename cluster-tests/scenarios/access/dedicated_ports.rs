@@ -1,7 +1,4 @@
 //! Dedicated ports, which belong to one caller and close with it.
-//!
-//! Each test has its own port range, so that no other gateway listens on a port that must refuse
-//! connections.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +15,7 @@ use serde_json::Value;
 use warren_testkit::{
     ExtraGateway, GROUP, Postgres, Relay, Site, caller, eventually,
     faults::relay::Direction,
-    http,
+    http, ports,
     rpc::{
         RpcError,
         admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
@@ -77,8 +74,9 @@ fn assert_unserved_after_one_second(addresses: &[SocketAddr]) {
 
 #[test]
 fn dedicated_port_follows_its_caller() {
+    let range = ports::reserve_range(8).to_string();
     let mut site = Site::builder()
-        .gateway_args(&["--dedicated-ports", "16000-16007"])
+        .gateway_args(&["--dedicated-ports", &range])
         .start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
@@ -159,7 +157,7 @@ fn dedicated_port_follows_its_caller() {
     });
     let (name, error) = exhausted.expect("the range is exhausted");
     assert!(
-        error.contains("port range 16000-16007 is exhausted"),
+        error.contains(&format!("port range {range} is exhausted")),
         "{error}"
     );
     assert_ne!(site.run(&["callers", "show", &name]).code, 0);
@@ -178,7 +176,7 @@ fn dedicated_port_follows_its_caller() {
 #[test]
 fn deleting_a_group_does_not_reset_its_customers_quota() {
     let mut site = Site::builder()
-        .gateway_args(&["--dedicated-ports", "16310-16314"])
+        .gateway_args(&["--dedicated-ports", &ports::reserve_range(5).to_string()])
         .start();
     let try_lease = |site: &Site, name: &str, group: &str| {
         site.run(&[
@@ -222,12 +220,13 @@ struct TwoGateways {
 }
 
 impl TwoGateways {
-    fn start(ports: &str) -> Self {
-        Self::start_with(ports, "dedicated_port_quarantine: 10s")
+    fn start(port_count: u16) -> Self {
+        Self::start_with(port_count, "dedicated_port_quarantine: 10s")
     }
 
     /// `setting` is another key of `ingress`.
-    fn start_with(ports: &str, setting: &str) -> Self {
+    fn start_with(port_count: u16, setting: &str) -> Self {
+        let ports = ports::reserve_range(port_count);
         let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
         let store = postgres.create_database("warren");
         let [key, config] =
@@ -277,7 +276,7 @@ fn dedicated_port_closes_at_every_gateway() {
         store_relay,
         postgres,
         ..
-    } = &TwoGateways::start("16100-16199");
+    } = &TwoGateways::start(100);
     site.create_token_resource("echo", target::echo());
     let open_at_both = |address| {
         [address, at_second_gateway(address)].map(|address| {
@@ -342,7 +341,7 @@ fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
         store_relay,
         postgres,
         ..
-    } = &TwoGateways::start("16300-16309");
+    } = &TwoGateways::start(10);
     let server = format!("127.0.0.1:{}", postgres.port());
     eventually("the password is set", TIMEOUT, || {
         (site
@@ -393,7 +392,7 @@ fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
 #[ignore = "needs PostgreSQL, and waits for the outage timeout"]
 fn lease_outlasts_only_a_short_outage_of_the_store() {
     let TwoGateways { site, postgres, .. } =
-        &TwoGateways::start_with("16320-16329", "dedicated_port_outage_timeout: 30s");
+        &TwoGateways::start_with(10, "dedicated_port_outage_timeout: 30s");
     site.create_token_resource("echo", target::echo());
     let address = lease(site, "run", "site/echo", &[]);
     let open = || {
@@ -418,7 +417,7 @@ fn lease_outlasts_only_a_short_outage_of_the_store() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn running_gateways_notice_that_the_store_went_back_in_time() {
-    let TwoGateways { site, postgres, .. } = &TwoGateways::start("16330-16339");
+    let TwoGateways { site, postgres, .. } = &TwoGateways::start(10);
     let run_sql = |statements: &str| {
         let mut psql = Command::new(postgres.tool_path("psql"));
         let output = psql
@@ -465,8 +464,9 @@ fn running_gateways_notice_that_the_store_went_back_in_time() {
 #[ignore = "waits for the quarantine twice"]
 fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
     const QUARANTINE: Duration = Duration::from_secs(10);
-    let config = "ingress: {dedicated_ports: 16340-16340, dedicated_port_quarantine: 10s}";
-    let mut site = Site::builder().gateway_config(config).start();
+    let range = ports::reserve_range(1);
+    let config = format!("ingress: {{dedicated_ports: {range}, dedicated_port_quarantine: 10s}}");
+    let mut site = Site::builder().gateway_config(&config).start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
     for name in ["first", "second"] {
@@ -532,13 +532,7 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
-    let shared = [
-        "--operator-key-file",
-        key.to_str().unwrap(),
-        "--dedicated-ports",
-        "16350-16359",
-        "--store",
-    ];
+    let shared = ["--operator-key-file", key.to_str().unwrap(), "--store"];
     let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
     let relayed = format!(
         "postgres://warren@{}/warren?sslmode=disable",
@@ -621,7 +615,7 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
 #[test]
 #[ignore = "needs PostgreSQL, and waits for the quarantine"]
 fn reused_port_never_leads_to_another_customer() {
-    let TwoGateways { site, second, .. } = &TwoGateways::start("16200-16211");
+    let TwoGateways { site, second, .. } = &TwoGateways::start(12);
     site.run_json(&["customers", "create", "acme"]);
     site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
     let token = site.run_json(&["tokens", "create", "--group", "acme/plant"]);

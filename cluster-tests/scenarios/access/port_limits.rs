@@ -1,6 +1,6 @@
 //! Only global admins can bind gateway ports outside the configured ranges.
 
-use std::{fs, net::TcpListener};
+use std::fs;
 
 use warren_testkit::{GROUP, Site, target};
 
@@ -10,10 +10,7 @@ fn free_port() -> u16 {
 
 #[test]
 fn only_global_admins_bind_ports_outside_the_configured_ranges() {
-    // Below the ephemeral range and `ingress.ports`, so no other test uses it.
-    let listed = (15_000..16_000)
-        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .unwrap();
+    let listed = free_port();
     let mut site = Site::builder()
         .gateway_config(&format!("ingress: {{allowed_ports: [{listed}]}}"))
         .start();
@@ -118,7 +115,8 @@ fn only_global_admins_bind_ports_outside_the_configured_ranges() {
         .unwrap()
         .parse()
         .unwrap();
-    assert!((20_000..30_000).contains(&port), "{created}");
+    let range = warren_testkit::ports::gateway_ranges().resources;
+    assert!((range.low..=range.high).contains(&port), "{created}");
     site.run_with_env(
         &[
             "resources",

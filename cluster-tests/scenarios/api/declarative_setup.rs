@@ -46,7 +46,7 @@ fn list_names(site: &Site, kind: &str) -> Vec<String> {
 }
 
 fn find_listen_address(site: &Site, resource: &str) -> Option<SocketAddr> {
-    let all = site.run(&["resources", "list"]).try_list()?;
+    let all = site.api.try_list("resources")?;
     all.as_array()?.iter().find(|one| one["name"] == resource)?["listen"]
         .as_str()?
         .parse()
@@ -254,10 +254,12 @@ fn gateways_apply_their_file_and_follow_its_changes() {
 
 #[test]
 fn ports_of_the_whole_document_are_checked_before_anything_changes() {
+    let range = warren_testkit::ports::reserve_range(20);
     let site = Site::builder()
-        .gateway_config("ingress: {ports: 16500-16519}")
+        .gateway_config(&format!("ingress: {{ports: {range}}}"))
         .start();
-    let at = |host| format!("{{resources: {{db: {{target: 'x:1', listen: '{host}:16500'}}}}}}");
+    let port = range.low;
+    let at = |host| format!("{{resources: {{db: {{target: 'x:1', listen: '{host}:{port}'}}}}}}");
     let document = format!(
         "groups: {{one: {}, two: {}}}",
         at("127.0.0.1"),

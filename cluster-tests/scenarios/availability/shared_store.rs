@@ -7,7 +7,7 @@ use std::{
 
 use warren_api::v1;
 use warren_testkit::{
-    Deployment, GROUP, PgBouncer, Postgres, caller, eventually,
+    Deployment, GROUP, PgBouncer, Postgres, caller, eventually, ports,
     rpc::{RpcClient, RpcError, admin::EmptyResponse},
     target,
 };
@@ -108,8 +108,9 @@ fn racing_writers_never_share_a_name_or_exceed_a_quota() {
 fn racing_writers_never_share_a_port() {
     let postgres = Postgres::start(&[]);
     let store = postgres.create_database("warren");
-    let config = "ingress: {dedicated_ports: 17800-17807, ports: 17810-17817}";
-    let mut deployment = Deployment::start(&store, 3, config);
+    let [dedicated, listed] = [8; 2].map(ports::reserve_range);
+    let config = format!("ingress: {{dedicated_ports: {dedicated}, ports: {listed}}}");
+    let mut deployment = Deployment::start(&store, 3, &config);
     deployment.site.add_agent("agent", &[]);
     deployment.site.wait_for_members(1);
     let deployment = &deployment;
@@ -150,7 +151,7 @@ fn racing_writers_never_share_a_port() {
                 group: format!("group-{number}"),
                 name: "db".to_owned(),
                 target: Some("db.internal:5432".to_owned()),
-                listen: Some(format!(":{}", 17_810 + number % 2)),
+                listen: Some(format!(":{}", usize::from(listed.low) + number % 2)),
                 ..Default::default()
             };
             let created: v1::Resource = api.call("Resources/Create", resource, TIMEOUT)?;
@@ -173,8 +174,9 @@ fn racing_writers_never_share_a_port() {
 #[ignore = "needs PostgreSQL"]
 fn gateway_serves_a_port_that_it_has_lost_to_a_peer() {
     let postgres = Postgres::start(&["max_prepared_transactions=1"]);
-    let config = "ingress: {dedicated_ports: 17840-17840}";
-    let mut deployment = Deployment::start(&postgres.url("postgres"), 2, config);
+    let range = ports::reserve_range(1);
+    let config = format!("ingress: {{dedicated_ports: {range}}}");
+    let mut deployment = Deployment::start(&postgres.url("postgres"), 2, &config);
     deployment.site.add_agent("agent", &[]);
     deployment.site.wait_for_members(1);
     let deployment = &deployment;
@@ -191,7 +193,7 @@ fn gateway_serves_a_port_that_it_has_lost_to_a_peer() {
         "BEGIN; INSERT INTO callers (id, sort_key, name, allowed_resources, created_s, token_hash) \
          VALUES ('', '', 'lease-slow', '', 0, ''); PREPARE TRANSACTION 'held'",
     );
-    let port = Deployment::port_address(0, 17_840);
+    let port = Deployment::port_address(0, range.low);
 
     thread::scope(|scope| {
         let slow = scope.spawn(|| lease(0, "lease-slow"));
@@ -221,10 +223,7 @@ fn gateways_work_through_pgbouncer_and_outlast_a_restart_of_the_store() {
     );
     let mut password = tempfile::NamedTempFile::new().unwrap();
     password.write_all(b"secret").unwrap();
-    let config = format!(
-        "store_password_file: {}\ningress: {{dedicated_ports: 17820-17839}}",
-        password.path().display()
-    );
+    let config = format!("store_password_file: {}", password.path().display());
     let mut deployment = Deployment::start(&store, 2, &config);
     deployment.site.add_agent("agent", &[]);
     deployment.site.wait_for_members(1);

@@ -206,8 +206,6 @@ impl Fixture {
             &key,
             "--config",
             &config,
-            "--dedicated-ports",
-            "16400-16499",
         ];
         let mut site = Site::builder().gateway_args(&shared).start();
         let second = ExtraGateway::start(&site, 2, &shared);
