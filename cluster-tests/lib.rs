@@ -1,4 +1,4 @@
-//! The fault harness that the scenarios and the `e2e` binary share.
+//! The scenarios' [`runner`], and the fault harness that they share with the `e2e` binary.
 //!
 //! A [`cluster::Cluster`] injects and records faults while a [`SessionLoad`] runs, and the oracle
 //! decides whether those faults explain what callers observed. [`chaos`] draws the faults at
@@ -10,3 +10,4 @@ pub mod chaos;
 pub mod cluster;
 pub mod faults;
 mod oracle;
+pub mod runner;

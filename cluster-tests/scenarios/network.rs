@@ -2,6 +2,7 @@
 
 mod address_change;
 mod address_families;
+mod bandwidth_limits;
 mod black_hole;
 mod bulk_connections;
 mod compression;

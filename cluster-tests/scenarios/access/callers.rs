@@ -33,7 +33,7 @@ pub(crate) fn listen_address(ready: &Value, number: usize) -> SocketAddr {
         .unwrap()
 }
 
-#[test]
+#[test(quick)]
 fn caller_reaches_only_allowed_resources_by_name() {
     let mut site = Site::with_agents(2);
     let echo = target::echo();
@@ -136,7 +136,7 @@ fn caller_reaches_only_allowed_resources_by_name() {
     });
 }
 
-#[test]
+#[test(quick)]
 fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
     let site = Site::with_agents(1);
     site.create_resource("echo", target::echo());
@@ -200,7 +200,7 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
     );
 }
 
-#[test]
+#[test(quick)]
 fn resource_port_enforces_allowed_callers() {
     let site = Site::with_agents(1);
     let address = site.create_resource_with("echo", target::echo(), &[]);

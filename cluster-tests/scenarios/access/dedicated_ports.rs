@@ -72,7 +72,7 @@ fn assert_unserved_after_one_second(addresses: &[SocketAddr]) {
     }
 }
 
-#[test]
+#[test(quick)]
 fn dedicated_port_follows_its_caller() {
     let range = ports::reserve_range(8).to_string();
     let mut site = Site::builder()

@@ -157,7 +157,7 @@ fn removals() -> Vec<Removal> {
     ]
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs curl, PostgreSQL, MariaDB, FreeTDS and OpenLDAP"]
 fn removed_access_ends_open_sessions_and_refuses_new_ones() {
     let mut fixture = Fixture::start();
@@ -243,7 +243,7 @@ fn target_change_reports_the_sessions_that_it_leaves_behind() {
     caller::round_trip(&mut new, b"unaffected").unwrap();
 }
 
-#[test]
+#[test(quick)]
 fn lock_needs_no_quorum_and_outlasts_a_restart() {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());

@@ -237,7 +237,7 @@ fn gateway_without_the_store_learns_of_callers_revocations_and_locks_from_its_pe
     });
 }
 
-#[test]
+#[test(quick)]
 fn revocations_survive_a_restore() {
     let mut site = start_site(&[]);
     let kept = Tokens::create(&site, "kept");

@@ -113,7 +113,7 @@ fn any_agent_with_the_site_key_resumes_the_group() {
     );
 }
 
-#[test]
+#[test(quick)]
 fn stopped_agent_is_paused_before_it_serves() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());

@@ -14,7 +14,7 @@ use warren_testkit::{
 
 use crate::api::console::browser_test_command;
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn users_sign_in_to_console_with_oidc() {
     run_sso_script(browser_test_command("login.mjs"));

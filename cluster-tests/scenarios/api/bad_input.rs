@@ -115,7 +115,7 @@ fn garbage_on_gateway_port_does_not_affect_sessions() {
     caller::open_echo(echo).unwrap();
 }
 
-#[test]
+#[test(quick)]
 fn admin_api_rejects_invalid_tokens_and_insufficient_roles() {
     let site = Site::builder().start();
     let unauthenticated =

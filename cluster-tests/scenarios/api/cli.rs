@@ -10,7 +10,7 @@ use warren_testkit::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[test]
+#[test(quick)]
 fn status_and_resource_output_have_documented_fields() {
     let site = Site::with_agents(1);
     let target = target::echo().to_string();
@@ -59,7 +59,7 @@ fn status_and_resource_output_have_documented_fields() {
     });
 }
 
-#[test]
+#[test(quick)]
 fn stale_config_edit_is_rejected_and_history_supports_rollback() {
     let site = Site::with_agents(1);
     site.create_resource("echo", target::echo());

@@ -12,7 +12,7 @@ use warren_testkit::{
     target, warren_binary,
 };
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn console_pages_are_accessible_escape_hostile_text_and_show_a_failover() {
     let mut browser = browser_test_command("pages.mjs");
@@ -40,7 +40,7 @@ fn console_pages_are_accessible_escape_hostile_text_and_show_a_failover() {
     );
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn console_supports_twelve_tabs_and_rejects_unauthenticated_users() {
     let mut browser = browser_test_command("edge_cases.mjs");
@@ -56,7 +56,7 @@ fn console_supports_twelve_tabs_and_rejects_unauthenticated_users() {
     );
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn console_shares_sign_in_between_tabs_and_explains_sessions() {
     let mut browser = browser_test_command("sessions.mjs");
@@ -94,7 +94,7 @@ pub(crate) fn browser_test_command(script: &str) -> Command {
     node
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js, Chromium and PostgreSQL"]
 fn console_names_the_cause_of_each_staged_incident() {
     let mut stage = browser_test_command("stage.mjs");

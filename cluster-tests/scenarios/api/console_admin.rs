@@ -4,7 +4,7 @@ use warren_testkit::{Site, servers::alert_receivers::WebhookReceiver, target};
 
 use crate::api::console::browser_test_command;
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn console_manages_access_within_role_and_scope() {
     let mut browser = browser_test_command("administration.mjs");

@@ -14,7 +14,7 @@ use warren_testkit::{Postgres, Site, servers::http_app, target};
 
 use super::console::browser_test_command;
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js, Chromium and PostgreSQL"]
 fn operator_sets_up_a_site_and_replaces_a_dead_agent_in_the_console() {
     let mut browser = browser_test_command("operator.mjs");

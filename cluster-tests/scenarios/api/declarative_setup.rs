@@ -53,7 +53,7 @@ fn find_listen_address(site: &Site, resource: &str) -> Option<SocketAddr> {
         .ok()
 }
 
-#[test]
+#[test(quick)]
 fn document_is_applied_before_and_after_the_first_agent_joins() {
     // The ports of a group without agents refuse connections after this timeout.
     let mut site = Site::builder()

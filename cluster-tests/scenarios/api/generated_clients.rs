@@ -8,7 +8,7 @@ use warren_testkit::{
     requirements::{Requirement, require},
 };
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Go and curl"]
 fn generated_go_client_compiles_and_works() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");

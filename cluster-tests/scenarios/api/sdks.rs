@@ -10,7 +10,7 @@ use warren_testkit::{
 
 const PASSWORD: &str = "only-the-site-knows-this";
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Python, Node.js and PostgreSQL"]
 fn sdks_take_a_customer_from_sign_up_to_a_query() {
     require(&["python3", "node"].map(Requirement::Program));

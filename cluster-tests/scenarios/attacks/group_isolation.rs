@@ -19,7 +19,7 @@ fn read_from_peer_port(
     uninterrupted(|| stream.read(&mut [0; 64]))
 }
 
-#[test]
+#[test(quick)]
 fn peers_reject_certificate_of_another_group() {
     let mut site = Site::with_agents(2);
     site.run(&["groups", "create", "other"]).assert_success();

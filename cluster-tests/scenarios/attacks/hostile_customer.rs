@@ -106,7 +106,7 @@ fn generate_requests(site: &Site, token: &str, pool: &[String]) -> String {
     requests.join("next\n")
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs curl"]
 fn hostile_customer_cannot_affect_another() {
     require(&[Requirement::Program("curl")]);

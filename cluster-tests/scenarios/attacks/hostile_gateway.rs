@@ -58,7 +58,7 @@ struct Plan {
 /// Bytes that the attacker can read, or that outlive the agent's memory, with their origin.
 type Outputs = Vec<(String, Vec<u8>)>;
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs curl and OpenBao"]
 fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     require(&[Requirement::Program("curl")]);

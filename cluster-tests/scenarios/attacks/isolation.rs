@@ -52,7 +52,7 @@ fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
     agent
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn pages_cannot_use_a_browser_session_of_another_resource() {
     let one_customer = browser_test_command("isolation.mjs");

@@ -79,7 +79,7 @@ fn malformed_inputs() -> Vec<(Vec<u8>, &'static str)> {
     faults
 }
 
-#[test]
+#[test(quick)]
 fn malformed_frame_closes_only_its_own_tunnel() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());

@@ -5,13 +5,13 @@ use std::time::Duration;
 use warren_cluster_tests::chaos::{self, Options};
 use warren_testkit::load;
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs root"]
 fn short_chaos_run_violates_no_invariant() {
     run_short_chaos(3);
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs root"]
 fn short_chaos_run_on_two_agents_violates_no_invariant() {
     run_short_chaos(2);

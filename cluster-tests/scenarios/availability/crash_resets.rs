@@ -68,7 +68,7 @@ fn agent_crash_resets_callers_before_resume_timeout() {
     println!("reset {:?} after the agent was killed", started.elapsed());
 }
 
-#[test]
+#[test(quick)]
 fn agent_crash_resets_target_connections() {
     // This is how long the gateway waits for the agent's return.
     let mut site = Site::builder()

@@ -7,7 +7,7 @@ use warren_testkit::{GROUP, Site, caller, eventually, target};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[test]
+#[test(quick)]
 fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
     let mut site = Site::with_agents(3);
     let banner = site.create_resource("banner", target::greeter("hello"));
@@ -68,7 +68,7 @@ fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
     );
 }
 
-#[test]
+#[test(quick)]
 fn data_and_half_close_are_relayed_in_both_directions() {
     let site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
@@ -77,7 +77,7 @@ fn data_and_half_close_are_relayed_in_both_directions() {
     }
 }
 
-#[test]
+#[test(quick)]
 fn quorum_loss_blocks_config_changes_but_not_traffic() {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
-#[test]
+#[test(quick)]
 fn restarted_gateway_restores_ports_and_agents() {
     let mut site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());

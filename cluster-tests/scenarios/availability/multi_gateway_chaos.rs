@@ -57,7 +57,7 @@ struct Promises {
     violations: Vec<String>,
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs PostgreSQL"]
 fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
     let seconds = env::var("WARREN_CHAOS_SECONDS").map_or(24, |seconds| seconds.parse().unwrap());

@@ -17,7 +17,7 @@ fn assert_enrollment_rejected(site: &Site, name: &str, token: &str, reason: &str
     assert!(!log.contains(token), "no token in a log");
 }
 
-#[test]
+#[test(quick)]
 fn each_invalid_token_is_rejected_with_specific_reason() {
     let mut site = Site::builder().start();
     let good = site.create_token(&[]);
@@ -58,7 +58,7 @@ fn each_invalid_token_is_rejected_with_specific_reason() {
     site.add_agent("after", &[]);
 }
 
-#[test]
+#[test(quick)]
 fn revoked_agent_is_disconnected_and_cannot_reconnect() {
     let mut site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());

@@ -40,7 +40,7 @@ fn draining_agent_gets_no_new_sessions_and_last_agent_cannot_be_disabled() {
     });
 }
 
-#[test]
+#[test(quick)]
 fn terminated_agent_finishes_sessions_before_exit() {
     let mut site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());

@@ -170,7 +170,7 @@ fn demo_publishes_target_and_restarts_killed_agent() {
     assert_eq!(demo.stop(Signal::INT), Some(0));
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn demo_console_link_signs_in() {
     let mut browser = browser_test_command("demo.mjs");

@@ -74,7 +74,7 @@ fn assert_serves(process: &mut Process, echo: SocketAddr) {
     );
 }
 
-#[test]
+#[test(quick)]
 fn only_gateway_accepts_sessions_until_its_last_one_ends() {
     let (mut site, session) = site_with_session("10m");
     terminate_without_successor(&site.gateway);

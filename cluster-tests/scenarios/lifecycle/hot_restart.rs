@@ -303,7 +303,7 @@ fn old_generations_resume_their_sessions_and_obey_the_current_rules() {
         .for_each(|session| caller::expect_reset(session, TIMEOUT));
 }
 
-#[test]
+#[test(quick)]
 fn failed_upgrade_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let [link, config] = ["warren", "agent.yaml"].map(|name| dir.path().join(name));

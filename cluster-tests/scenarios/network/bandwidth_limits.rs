@@ -1,9 +1,4 @@
 //! Bandwidth limits of a group, a resource and an agent.
-//!
-//! This is a test binary of its own, so that no other test runs at the same time. A process that
-//! waits for a CPU for longer than the limiter's burst cannot reach its limit.
-
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::{
     fs,
@@ -99,7 +94,8 @@ fn wait_for_rates(description: &str, expected: &[(&Transfer, [f64; 2])]) {
     );
 }
 
-#[test]
+/// A process that waits for a CPU for longer than the limiter's burst cannot reach its limit.
+#[test(alone)]
 fn limits_hold_for_the_whole_group_and_change_on_open_sessions() {
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");

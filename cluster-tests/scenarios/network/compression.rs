@@ -55,7 +55,7 @@ fn echo_rows(address: SocketAddr, count: usize, mut midway: impl FnMut()) {
     });
 }
 
-#[test]
+#[test(quick)]
 fn sessions_are_compressed_where_enabled_and_resume() {
     let (mut site, relay) = Site::builder().start_behind_relay(2, "");
     let plain = site.create_resource("plain", target::echo());

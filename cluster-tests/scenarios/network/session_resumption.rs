@@ -191,7 +191,7 @@ fn outage_beyond_resume_timeout_resets_sessions_with_reason() {
     });
 }
 
-#[test]
+#[test(quick)]
 fn sessions_are_reset_as_soon_as_agent_restarts() {
     let (mut site, _relay) = Site::builder().start_behind_relay(2, "");
     let port = site.create_resource("echo", CountingEcho::new().address);

@@ -68,7 +68,7 @@ fn list_files(folder: &Path) -> Vec<String> {
     files
 }
 
-#[test]
+#[test(quick)]
 fn doctor_passes_without_disturbing_running_agent() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());

@@ -20,7 +20,7 @@ fn documented_metrics() -> BTreeSet<String> {
     .collect()
 }
 
-#[test]
+#[test(quick)]
 fn exported_metrics_match_documentation() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());

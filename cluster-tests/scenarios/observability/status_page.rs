@@ -10,7 +10,7 @@ use warren_testkit::{Site, caller, target};
 
 use crate::api::console::browser_test_command;
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
 fn agent_status_page_works_while_gateway_is_down() {
     let mut browser = browser_test_command("status_page.mjs");

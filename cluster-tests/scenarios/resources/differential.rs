@@ -181,18 +181,31 @@ fn every_documented_difference_is_named_by_a_test() {
 }
 
 #[test]
-#[should_panic(expected = "is not in docs/reference/differences.md")]
 fn undocumented_difference_cannot_be_excused() {
-    DifferentialRun::new("driver", 1).excuse("undocumented");
+    let message = panic_message(|| DifferentialRun::new("driver", 1).excuse("undocumented"));
+    assert!(
+        message.contains("is not in docs/reference/differences.md"),
+        "{message}"
+    );
 }
 
 #[test]
-#[should_panic(expected = "mismatches with WARREN_DIFFERENTIAL_SEED=")]
 fn mismatch_fails_the_run_and_reports_the_seed() {
-    let mut run = DifferentialRun::new("driver", 1);
-    while run.next_case() {
-        let number: u8 = run.rng.random();
-        run.compare("negate", &number, &!number);
-    }
-    run.finish();
+    let message = panic_message(|| {
+        let mut run = DifferentialRun::new("driver", 1);
+        while run.next_case() {
+            let number: u8 = run.rng.random();
+            run.compare("negate", &number, &!number);
+        }
+        run.finish();
+    });
+    assert!(
+        message.contains("mismatches with WARREN_DIFFERENTIAL_SEED="),
+        "{message}"
+    );
+}
+
+fn panic_message(action: fn()) -> String {
+    let payload = std::panic::catch_unwind(action).unwrap_err();
+    *payload.downcast().unwrap()
 }

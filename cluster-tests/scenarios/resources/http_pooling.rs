@@ -145,7 +145,7 @@ fn post_to_a_frozen_agent_does_not_wait_for_its_session_to_resume() {
     assert!(errors.iter().any(|error| text.contains(error)), "{text}");
 }
 
-#[test]
+#[test(quick)]
 fn posts_share_connections_and_arrive_once() {
     let bodies = Arc::new(Mutex::new(Vec::new()));
     let latest = Arc::new(Mutex::new(None));

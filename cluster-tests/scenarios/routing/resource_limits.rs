@@ -14,7 +14,7 @@ use warren_testkit::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[test]
+#[test(quick)]
 fn max_sessions_holds_across_agents() {
     let site = Site::with_agents(2);
     let device = target::CountingEcho::new();

@@ -17,7 +17,7 @@ fn last_closed_session(site: &Site, resource: &str) -> Value {
     session
 }
 
-#[test]
+#[test(quick)]
 fn each_target_failure_has_distinct_outcome() {
     let mut site = Site::builder().start();
     let config_file = site.path("veto.yaml");

@@ -17,8 +17,31 @@ pub fn cpu_seconds(roots: &[u32]) -> f64 {
 
 /// Returns the busy time of all CPUs since boot.
 pub fn machine_cpu_seconds() -> f64 {
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    busy_ticks(stat.lines().next().unwrap_or_default()) as f64 / TICKS_PER_SECOND
+    CpuTicks::read().busy as f64 / TICKS_PER_SECOND
+}
+
+/// Measures how much of the time the machine's CPUs have nothing important to do.
+#[derive(Debug)]
+pub struct IdleMeter {
+    last: CpuTicks,
+}
+
+impl IdleMeter {
+    #[expect(clippy::new_without_default, reason = "it reads the counters")]
+    pub fn new() -> Self {
+        Self {
+            last: CpuTicks::read(),
+        }
+    }
+
+    /// Returns the idle share of the time since the last call, from 0 to 1. Processes with a raised
+    /// nice value count as idle.
+    pub fn read_idle_share(&mut self) -> f64 {
+        let before = std::mem::replace(&mut self.last, CpuTicks::read());
+        let idle = self.last.idle.saturating_sub(before.idle);
+        let all = self.last.all.saturating_sub(before.all);
+        idle as f64 / all.max(1) as f64
+    }
 }
 
 /// Returns a size from `/proc/PID/status`, such as `VmRSS:`, in bytes.
@@ -87,18 +110,35 @@ impl ProcStat {
     }
 }
 
-/// Sums user, nice, system, irq, softirq and steal from a `/proc/stat` line. Guest time is already
-/// included in user.
-fn busy_ticks(line: &str) -> u64 {
-    let ticks: Vec<u64> = line
-        .split_whitespace()
-        .skip(1)
-        .map_while(|field| field.parse().ok())
-        .collect();
-    [0, 1, 2, 5, 6, 7]
-        .iter()
-        .filter_map(|at| ticks.get(*at))
-        .sum()
+/// The time of all CPUs since boot.
+#[derive(Debug)]
+struct CpuTicks {
+    /// User, nice, system, irq, softirq and steal. Guest time is already included in user.
+    busy: u64,
+    /// Nice, idle and iowait.
+    idle: u64,
+    all: u64,
+}
+
+impl CpuTicks {
+    fn read() -> Self {
+        let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+        Self::parse(stat.lines().next().unwrap_or_default())
+    }
+
+    fn parse(line: &str) -> Self {
+        let ticks: Vec<u64> = line
+            .split_whitespace()
+            .skip(1)
+            .map_while(|field| field.parse().ok())
+            .collect();
+        let sum = |fields: &[usize]| fields.iter().filter_map(|at| ticks.get(*at)).sum();
+        Self {
+            busy: sum(&[0, 1, 2, 5, 6, 7]),
+            idle: sum(&[1, 3, 4]),
+            all: ticks.iter().take(8).sum(),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -107,10 +147,10 @@ mod tests {
 
     #[test]
     fn busy_ticks_exclude_idle_and_guest_time() {
-        assert_eq!(
-            busy_ticks("cpu  1 20 300 99999 88888 4000 50000 600000 7 7"),
-            654_321
-        );
+        let ticks = CpuTicks::parse("cpu  1 20 300 9000000 80000000 4000 50000 600000 7 7");
+        assert_eq!(ticks.busy, 654_321);
+        assert_eq!(ticks.idle, 89_000_020);
+        assert_eq!(ticks.all, 89_654_321);
     }
 
     #[test]

@@ -3,15 +3,11 @@
 //! Agent certificates last 90 days at most. So that the archive never expires, libfaketime sets the
 //! clock to a fixed date, both when the archive is recorded and when it is restored.
 
-use std::{
-    fs,
-    process::Command,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
-};
+use std::{fs, process::Command};
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    CliOutput, GROUP, Postgres, caller, eventually, poll_until,
+    CliOutput, GROUP, Postgres, caller, eventually, poll_until, ports,
     requirements::{Requirement, require},
     servers::http_app,
     target,
@@ -27,6 +23,8 @@ const ARCHIVE: &str = "cluster.tar.gz";
 const RECORD_TIME: i64 = 1_735_689_600;
 const RESTORE_TIME: i64 = RECORD_TIME + 3_600;
 
+/// The fixtures fix the ports, so only the test that has claimed this one may use the others.
+const CLAIM_PORT: u16 = 19000;
 const ECHO_TARGET_PORT: u16 = 19001;
 const HTTP_TARGET_PORT: u16 = 19002;
 const ECHO_PORT: u16 = 19011;
@@ -102,7 +100,7 @@ const VIEWS: &[View] = &[
 #[test]
 #[ignore = "needs libfaketime and curl"]
 fn cluster_resumes_from_sqlite_store() {
-    let _exclusive = prepare();
+    prepare();
     for release in ReleaseFixtures::all() {
         let mut cluster = restore(&release);
         cluster.start_gateway(&[]);
@@ -113,7 +111,7 @@ fn cluster_resumes_from_sqlite_store() {
 #[test]
 #[ignore = "needs libfaketime, curl and PostgreSQL"]
 fn cluster_resumes_from_postgres_store() {
-    let _exclusive = prepare();
+    prepare();
     for release in ReleaseFixtures::all() {
         let mut cluster = restore(&release);
         let postgres = Postgres::start(&[]);
@@ -130,21 +128,15 @@ fn cluster_resumes_from_postgres_store() {
     }
 }
 
-/// Reserves the cluster's addresses for one test. The first call starts the targets and, when
-/// re-pinning, records the archive.
-fn prepare() -> MutexGuard<'static, ()> {
-    static ADDRESSES: Mutex<()> = Mutex::new(());
-    static PREPARED: OnceLock<()> = OnceLock::new();
+/// Reserves the cluster's addresses, starts the targets and, when re-pinning, records the archive.
+fn prepare() {
     require(&[Requirement::FakeTime, Requirement::Program("curl")]);
-    let guard = ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner);
-    PREPARED.get_or_init(|| {
-        target::echo_at(address(ECHO_TARGET_PORT).parse().unwrap());
-        http_app::mirror_at(address(HTTP_TARGET_PORT).parse().unwrap());
-        if let Some(release) = ReleaseFixtures::to_repin() {
-            record(&release);
-        }
-    });
-    guard
+    ports::claim(address(CLAIM_PORT).parse().unwrap());
+    target::echo_at(address(ECHO_TARGET_PORT).parse().unwrap());
+    http_app::mirror_at(address(HTTP_TARGET_PORT).parse().unwrap());
+    if let Some(release) = ReleaseFixtures::to_repin() {
+        record(&release);
+    }
 }
 
 fn restore(release: &ReleaseFixtures) -> FixedCluster {
