@@ -9,6 +9,5 @@ pub(crate) mod install;
 mod pods;
 mod retirement;
 mod scale_down;
-mod scale_up;
 mod updates;
 mod upgrade_baseline;

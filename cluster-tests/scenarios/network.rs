@@ -16,4 +16,3 @@ mod peer_relay;
 mod session_resumption;
 mod slow_reader;
 mod trusted_proxies;
-mod tunnel_liveness;

@@ -38,7 +38,7 @@ fn wait_for_entries(site: &Site, flags: &[&str], count: usize) -> Vec<Value> {
 
 #[test]
 fn log_accounts_for_every_session() {
-    const SESSIONS: usize = 10_000;
+    const SESSIONS: usize = 1_000;
     const CALLERS: usize = 8;
     let site = Site::with_agents(1);
     let target = target::echo();

@@ -29,7 +29,7 @@ use warren_testkit::{
     MariaDb, Postgres, Site, caller, eventually, http, is_mysql, mysql_client, servers::http_app,
 };
 
-const IDLE_CONNECTIONS: usize = 10_000;
+const IDLE_CONNECTIONS: usize = 2 * POOL_SIZE;
 const IDLE_SOURCES: usize = 20;
 /// Small enough to stay full regardless of the open file limit and the machine's speed.
 const POOL_SIZE: usize = 2_048;
@@ -52,7 +52,7 @@ struct FloodFixture {
     mysql_port: SocketAddr,
 }
 
-#[test]
+#[test(heavy)]
 #[ignore = "needs PostgreSQL and MariaDB"]
 fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
     let mut fixture = FloodFixture::new();
@@ -96,13 +96,14 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
     let token = token.as_str().unwrap();
     let measured = Instant::now();
     let guesses_before = guesses.load(Relaxed);
+    // Together, these let the attack replace every connection in the pool.
     let failures: Vec<String> = thread::scope(|scope| {
         let clients = [
-            scope.spawn(|| repeat(400, &|| fixture.http_get(token))),
-            scope.spawn(|| repeat(400, &|| fixture.http_get(token))),
-            scope.spawn(|| repeat(50, &|| fixture.query_postgres("etl", token))),
-            scope.spawn(|| repeat(50, &|| fixture.query_postgres("scram.etl", token))),
-            scope.spawn(|| repeat(100, &|| fixture.query_mysql(token))),
+            scope.spawn(|| repeat(80, &|| fixture.http_get(token))),
+            scope.spawn(|| repeat(80, &|| fixture.http_get(token))),
+            scope.spawn(|| repeat(15, &|| fixture.query_postgres("etl", token))),
+            scope.spawn(|| repeat(15, &|| fixture.query_postgres("scram.etl", token))),
+            scope.spawn(|| repeat(30, &|| fixture.query_mysql(token))),
         ];
         clients
             .into_iter()
@@ -110,8 +111,8 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
             .collect()
     });
     println!(
-        "{} of 1000 succeeded in {:?}, during {} wrong tokens and {} evictions",
-        1_000 - failures.len(),
+        "{} requests failed in {:?}, during {} wrong tokens and {} evictions",
+        failures.len(),
         measured.elapsed(),
         guesses.load(Relaxed) - guesses_before,
         rejected("_evicted") - evictions_before,

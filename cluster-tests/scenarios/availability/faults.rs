@@ -1,4 +1,4 @@
-//! Runs each short case in the fault catalog once. See `FAULTS.md`.
+//! Runs the short cases in the fault catalog that no other test covers. See `FAULTS.md`.
 
 use warren_cluster_tests::faults;
 use warren_testkit::load;
@@ -16,7 +16,6 @@ macro_rules! rows {
 }
 
 rows! {
-    leader_crashes_during_config_writes = 1,
     #[ignore = "needs root, iproute2 and nftables"]
     leader_can_receive_but_not_send = 3,
     #[ignore = "needs root, iproute2 and nftables"]
@@ -32,8 +31,6 @@ rows! {
     every_fsync_takes_two_seconds = 10,
     member_restarts_at_same_address = 14,
     members_swap_addresses = 16,
-    agent_crashes = 23,
-    target_refuses_connections = 29,
     #[ignore = "needs root, iproute2 and nftables"]
     target_is_unreachable_from_one_agent = 31,
     agent_is_revoked = 37,

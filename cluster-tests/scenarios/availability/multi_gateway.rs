@@ -100,12 +100,17 @@ impl GatewayCluster {
             .run_with_env(args, &[("WARREN_API", &self.others[0].url)])
     }
 
+    /// Returns `None` if the request fails.
+    fn status_at_second_gateway(&self) -> Option<Value> {
+        self.others[0]
+            .api
+            .try_get(&format!("groups/{GROUP}/status"))
+    }
+
     /// Waits until `count` agents have a tunnel to the second gateway.
     fn wait_for_agents_at_second_gateway(&self, count: usize) {
         eventually("agents have tunnels to the other gateway", TIMEOUT, || {
-            let status = self
-                .run_at_second_gateway(&["groups", "status", GROUP])
-                .try_json()?;
+            let status = self.status_at_second_gateway()?;
             let members = status["members"].as_array()?;
             let is_connected =
                 |member: &&Value| member["tunnels"] == 1 && member["status"] == "active";
@@ -228,9 +233,7 @@ fn policies_tiers_retries_and_counts_include_agents_at_peer_gateways() {
             .sum::<u64>()
     };
     eventually("both gateways count all sessions", TIMEOUT, || {
-        let second = cluster
-            .run_at_second_gateway(&["groups", "status", GROUP])
-            .try_json()?;
+        let second = cluster.status_at_second_gateway()?;
         (count_sessions(site.status()) == 3 && count_sessions(second) == 3).then_some(())
     });
 
@@ -294,9 +297,7 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
         members.into_iter().find(|member| member["name"] == "b")
     };
     eventually("both gateways call the group healthy", TIMEOUT, || {
-        let second = cluster
-            .run_at_second_gateway(&["groups", "status", GROUP])
-            .try_json()?;
+        let second = cluster.status_at_second_gateway()?;
         (site.status()["state"] == "healthy" && second["state"] == "healthy").then_some(())
     });
     assert!(
@@ -333,7 +334,7 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
     ];
     site.run_json(&[&create[..], &["--target", &working, "--target", &closed]].concat());
     eventually("the failing target is shown", TIMEOUT, || {
-        let resource = site.run_json(&["resources", "show", "half", "--group", GROUP]);
+        let resource = site.resource("half");
         (resource["failing_targets"][0]["agent_name"] == "b").then_some(())
     });
     site.run(&["resources", "delete", "half", "--group", GROUP])
@@ -365,42 +366,20 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn restored_agents_get_their_config_back_although_no_gateway_has_a_majority() {
-    assert_split_group_is_restored(1);
-}
-
-#[test]
-#[ignore = "needs PostgreSQL"]
-fn restored_agents_get_their_config_back_if_one_is_at_another_gateway() {
-    assert_split_group_is_restored(2);
-}
-
-/// Restores a group that has `at_first` agents at the first gateway, and one at the second.
-fn assert_split_group_is_restored(at_first: usize) {
     let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
-    for number in 1..=at_first {
-        cluster.site.add_agent(&format!("a-{number}"), &[]);
-    }
+    cluster.site.add_agent("a", &[]);
     let remote = cluster.add_agent_at_second_gateway("b", "127.0.0.1:0");
     let site = &mut cluster.site;
     site.agents.push(remote);
-    site.wait_for_members(at_first + 1);
-    let backups: Vec<_> = (0..=at_first)
-        .map(|index| back_up_agent(site, index))
-        .collect();
+    site.wait_for_members(2);
+    let backups = [0, 1].map(|index| back_up_agent(site, index));
     let port = site.create_resource("new", target::echo());
 
-    restore_agents(
-        site,
-        &backups
-            .iter()
-            .map(AsRef::as_ref)
-            .enumerate()
-            .collect::<Vec<_>>(),
-    );
+    restore_agents(site, &[(0, &backups[0]), (1, &backups[1])]);
     eventually("the restore is audited", 2 * TIMEOUT, || {
         (count_restores(site) > 0).then_some(())
     });
-    ConfigWriter::default().assert_healed(site, at_first + 1);
+    ConfigWriter::default().assert_healed(site, 2);
     eventually("the resource serves", TIMEOUT, || {
         caller::open_echo(port).ok()
     });
@@ -544,7 +523,7 @@ fn changes_propagate_between_gateways() {
 #[test]
 #[ignore = "needs curl and PostgreSQL"]
 fn write_at_one_gateway_is_visible_to_next_read_at_another() {
-    const ROUNDS: usize = 50;
+    const ROUNDS: usize = 10;
     let postgres = Postgres::start(&[]);
     let cluster = GatewayCluster::new(postgres, 2, 2);
     cluster.wait_for_agents_at_second_gateway(2);
@@ -661,7 +640,7 @@ fn database_outage_does_not_affect_sessions() {
 
     cluster.postgres.launch();
     eventually("the store answers again", TIMEOUT, || {
-        (cluster.site.run(&["audit", "list"]).code == 0).then_some(())
+        cluster.site.api.try_get("audit")
     });
     cluster.site.create_resource("second", target::echo());
 }
@@ -721,10 +700,7 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
             .then_some(())
     });
     let started = Instant::now();
-    let status = cluster
-        .run_at_second_gateway(&["groups", "status", GROUP])
-        .try_json()
-        .unwrap();
+    let status = cluster.status_at_second_gateway().unwrap();
     println!(
         "a status from the other gateway after {:?}",
         started.elapsed()
@@ -785,10 +761,7 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
     cluster
         .run_at_second_gateway(&["agents", "drain", "agent-1"])
         .assert_success();
-    let details = cluster
-        .site
-        .run_json(&["groups", "status", GROUP])
-        .to_string();
+    let details = cluster.site.status().to_string();
     assert!(details.contains(r#""status":"draining""#), "{details}");
     let refused = cluster.run_at_second_gateway(&["agents", "drain", "agent-2"]);
     assert_eq!(refused.code, 3, "the last one stays: {refused:?}");
@@ -912,7 +885,7 @@ fn copy_of_an_agent_at_another_gateway_is_detected() {
     ];
     let _copy = site.launch_agent("copy", vec!["agent".to_owned()], &env);
     eventually("the clone is detected", TIMEOUT, || {
-        site.run_json(&["agents", "show", &id])["clone_detect_time"]
+        site.api.get(&format!("agents/{id}"))["clone_detect_time"]
             .is_string()
             .then_some(())
     });

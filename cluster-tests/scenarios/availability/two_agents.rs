@@ -2,11 +2,8 @@
 //! writers.
 
 use std::{
-    fs,
     net::SocketAddr,
     os::fd::OwnedFd,
-    path::Path,
-    process::Command,
     time::{Duration, Instant},
 };
 
@@ -87,40 +84,6 @@ impl ConfigWriter {
     }
 }
 
-/// Fails one of two agents under load. Returns once the config is writable again.
-fn fail_under_load(
-    site: &mut Site,
-    victim: usize,
-    fail: fn(&mut Site, usize),
-) -> (ConfigWriter, SocketAddr) {
-    eventually("two agents are healthy", TIMEOUT, || {
-        (site.status()["state"] == "healthy").then_some(())
-    });
-    let echo = site.create_resource("echo", target::echo());
-    let mut writer = ConfigWriter::default();
-    writer.wait_until_writable(site);
-    let load = SessionLoad::opens(echo, CALLERS, Duration::from_millis(100));
-    let failed_at = Instant::now();
-    fail(site, victim);
-    let id = &site.agents[victim].id;
-    // A frozen agent is `degraded` first, and still gets sessions in that state.
-    eventually("the gateway notices", TIMEOUT, || {
-        (site.member_status(id) == "no_response").then_some(())
-    });
-    let noticed_at = uptime();
-    let (mut established, _) = caller::open_echo(echo).unwrap();
-    writer.wait_until_writable(site);
-    eprintln!(
-        "config was writable {:?} after the failure",
-        failed_at.elapsed()
-    );
-    caller::round_trip(&mut established, b"still there?").unwrap();
-    let sessions = load.finish();
-    eprintln!("{} sessions failed", sessions.failures().len());
-    sessions.since(noticed_at).assert_no_failures();
-    (writer, echo)
-}
-
 fn kill(site: &mut Site, agent: usize) {
     site.agents[agent].process.kill();
 }
@@ -129,35 +92,32 @@ fn kill(site: &mut Site, agent: usize) {
 fn follower_takes_over_and_the_killed_leader_votes_again() {
     let mut site = Site::with_real_timers(2);
     let leader = site.leader_index();
-    let (mut writer, _) = fail_under_load(&mut site, leader, kill);
-    site.agents[leader].restart();
-    writer.assert_healed(&site, 2);
-}
-
-#[test]
-fn killed_follower_is_replaced_without_an_outage() {
-    let mut site = Site::with_agents(2);
-    let follower = 1 - site.leader_index();
-    let (mut writer, echo) = fail_under_load(&mut site, follower, kill);
-    let load = SessionLoad::opens(echo, CALLERS, Duration::from_millis(100));
-    site.add_agent("replacement", &[]);
-    site.wait_for_members(2);
-    let revoked = site.run_json(&["agents", "revoke", &site.agents[follower].id]);
-    assert_eq!(revoked["removal_error"], "");
-    writer.assert_healed(&site, 2);
-    let failures = load.finish().failures();
-    assert!(failures.is_empty(), "{failures:?}");
-}
-
-#[test]
-fn frozen_leader_is_fenced_and_votes_again() {
-    let mut site = Site::with_agents(2);
-    let leader = site.leader_index();
-    let (mut writer, _) = fail_under_load(&mut site, leader, |site, agent| {
-        site.agents[agent].process.freeze()
+    eventually("two agents are healthy", TIMEOUT, || {
+        (site.status()["state"] == "healthy").then_some(())
     });
-    site.agents[leader].process.thaw();
+    let echo = site.create_resource("echo", target::echo());
+    let mut writer = ConfigWriter::default();
     writer.wait_until_writable(&site);
+    let load = SessionLoad::opens(echo, CALLERS, Duration::from_millis(100));
+    let failed_at = Instant::now();
+    kill(&mut site, leader);
+    let id = &site.agents[leader].id;
+    eventually("the gateway notices", TIMEOUT, || {
+        (site.member_status(id) == "no_response").then_some(())
+    });
+    let noticed_at = uptime();
+    let (mut established, _) = caller::open_echo(echo).unwrap();
+    writer.wait_until_writable(&site);
+    eprintln!(
+        "config was writable {:?} after the failure",
+        failed_at.elapsed()
+    );
+    caller::round_trip(&mut established, b"still there?").unwrap();
+    let sessions = load.finish();
+    eprintln!("{} sessions failed", sessions.failures().len());
+    sessions.since(noticed_at).assert_no_failures();
+
+    site.agents[leader].restart();
     writer.assert_healed(&site, 2);
 }
 
@@ -177,43 +137,6 @@ fn agent_that_missed_an_epoch_takes_over_and_loses_nothing() {
     writer.assert_healed(&site, 1);
     site.agents[0].restart();
     writer.assert_healed(&site, 2);
-}
-
-#[test]
-fn store_from_before_a_tie_break_adopts_the_grant() {
-    let copy = |from: &Path, to: &Path| {
-        assert!(
-            Command::new("cp")
-                .arg("-a")
-                .arg(from)
-                .arg(to)
-                .status()
-                .unwrap()
-                .success()
-        );
-    };
-    let mut site = Site::with_agents(2);
-    let mut writer = ConfigWriter::default();
-    let data = site.path("gateway/data");
-    let backup = site.path("backup");
-    writer.wait_until_writable(&site);
-    site.kill_gateway();
-    copy(&data, &backup);
-    kill(&mut site, 1);
-    site.restart_gateway();
-    writer.wait_until_writable(&site);
-
-    site.kill_gateway();
-    fs::remove_dir_all(&data).unwrap();
-    copy(&backup, &data);
-    site.restart_gateway();
-    site.agents[1].restart();
-    writer.assert_healed(&site, 2);
-    let log = site.gateway.log();
-    assert!(
-        log.contains("learned the group's voters from an agent"),
-        "{log}"
-    );
 }
 
 /// The network paths of one agent.

@@ -1,10 +1,9 @@
 //! Agents or the gateway's store go back in time, and the newest config comes back without a manual
-//! step.
+//! step. The control plane's simulation has every combination of restored agents and stores.
 
 use std::{
     fs,
-    io::Read,
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,13 +11,12 @@ use std::{
 use serde_json::Value;
 use warren_api::v1;
 use warren_testkit::{
-    AgentProcess, GROUP, Site, assert_holds, caller, eventually, load::SessionLoad, poll_until,
-    ports, target,
+    AgentProcess, GROUP, Site, caller, eventually, load::SessionLoad, poll_until, ports, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[test]
+#[test(quick)]
 fn only_agent_restored_from_a_snapshot_gets_its_config_back() {
     let mut site = Site::with_agents(1);
     let old = site.create_resource("old", target::echo());
@@ -32,6 +30,7 @@ fn only_agent_restored_from_a_snapshot_gets_its_config_back() {
     site.agents[0].restart();
     wait_until_restored(&site, &acknowledged, &[old, new]);
     assert_eq!(count_restores(&site), 0, "a restart is not a rollback");
+    assert_eq!(revision(&read_config(&site)), revision(&acknowledged));
 
     // The second time, the snapshot is also from an earlier epoch.
     for round in 1..=2 {
@@ -44,35 +43,6 @@ fn only_agent_restored_from_a_snapshot_gets_its_config_back() {
         assert_eq!(revision(&read_config(&site)), revision(&acknowledged));
         assert_writable(&site, &format!("after-{round}"));
     }
-}
-
-#[test]
-fn all_agents_restored_from_different_moments_get_their_config_back() {
-    let mut site = Site::with_agents(3);
-    let mut backups = Vec::new();
-    let mut ports = Vec::new();
-    for index in 0..3 {
-        backups.push(back_up_agent(&site, index));
-        ports.push(site.create_resource(&format!("echo-{index}"), target::echo()));
-    }
-    let disabled = site.agents[2].id.clone();
-    site.run(&["agents", "disable", &disabled]).assert_success();
-    let acknowledged = read_config(&site);
-
-    // One agent cannot form a quorum, but it serves the newest config.
-    site.agents
-        .iter_mut()
-        .for_each(|agent| agent.process.kill());
-    restore_agents(&mut site, &[(0, &backups[0])]);
-    wait_until_restored(&site, &acknowledged, &ports);
-
-    restore_agents(&mut site, &[(1, &backups[1]), (2, &backups[2])]);
-    wait_until_in_sync(&site, revision(&acknowledged));
-    wait_until_restored(&site, &acknowledged, &ports);
-    eventually("the agent is still disabled", TIMEOUT, || {
-        (site.member_status(&disabled) == "disabled").then_some(())
-    });
-    assert_writable(&site, "after");
 }
 
 #[test]
@@ -91,7 +61,8 @@ fn agent_restored_from_when_it_was_alone_does_not_count_as_a_quorum() {
     wait_until_restored(&site, &acknowledged, &[port]);
     // It elects itself in the old epoch. The gateway does not count that, and gives it a new one.
     let has_new_epoch = || {
-        site.run_list(&["audit", "list"])
+        site.api
+            .list("audit")
             .to_string()
             .contains("groups.start-epoch")
     };
@@ -103,101 +74,6 @@ fn agent_restored_from_when_it_was_alone_does_not_count_as_a_quorum() {
     });
     wait_until_restored(&site, &acknowledged, &[port]);
     assert_writable(&site, "after");
-}
-
-#[test]
-fn restored_majority_does_not_overrule_the_untouched_agent() {
-    let mut site = Site::with_agents(3);
-    site.create_resource("deleted", target::echo());
-    let backups = [back_up_agent(&site, 0), back_up_agent(&site, 1)];
-    site.run(&["resources", "delete", "deleted", "--group", GROUP])
-        .assert_success();
-    let port = site.create_resource("new", target::echo());
-    let acknowledged = read_config(&site);
-
-    // The restored agents form a quorum before the third one can be heard.
-    site.agents[2].process.kill();
-    restore_agents(&mut site, &[(0, &backups[0]), (1, &backups[1])]);
-    eventually("the restore is audited", TIMEOUT, || {
-        (count_restores(&site) > 0).then_some(())
-    });
-    site.agents[2].restart();
-    wait_until_in_sync(&site, revision(&acknowledged));
-    wait_until_restored(&site, &acknowledged, &[port]);
-    assert_writable(&site, "after");
-}
-
-#[test]
-fn restored_store_gets_the_config_and_ports_back_from_an_agent() {
-    let mut site = Site::with_agents(1);
-    site.create_resource("deleted", target::echo());
-    let backup = back_up_store(&mut site);
-    site.run(&["resources", "delete", "deleted", "--group", GROUP])
-        .assert_success();
-    let port = site.create_resource("new", target::echo());
-    let acknowledged = read_config(&site);
-    wait_for_port_in_agents_file(&site, 0, port);
-
-    site.kill_gateway();
-    copy_dir(&backup, &site.path("gateway/data"));
-    site.restart_gateway();
-    wait_until_restored(&site, &acknowledged, &[port]);
-    assert_eq!(
-        revision(&read_config(&site)),
-        revision(&acknowledged),
-        "the group has lost nothing"
-    );
-    eventually("the recovery is audited", TIMEOUT, || {
-        site.run_list(&["audit", "list"])
-            .to_string()
-            .contains("config.recover")
-            .then_some(())
-    });
-    assert_writable(&site, "after");
-}
-
-#[test]
-fn changes_on_both_sides_survive_when_the_store_and_a_majority_are_restored() {
-    let mut site = Site::with_agents(3);
-    let store = back_up_store(&mut site);
-    let backups = [back_up_agent(&site, 0), back_up_agent(&site, 1)];
-    let lost = site.create_resource("lost", target::echo());
-    describe(&site, "lost", "last edit");
-    wait_for_text_in_agents_file(&site, 2, "last edit");
-
-    site.kill_gateway();
-    site.agents[2].process.kill();
-    copy_dir(&store, &site.path("gateway/data"));
-    restore_agents(&mut site, &[(0, &backups[0]), (1, &backups[1])]);
-    site.restart_gateway();
-    // Nothing that is running knows of the lost changes, so this one gets the first one's revision.
-    let target = target::echo().to_string();
-    let create = [
-        "resources",
-        "create",
-        "fork",
-        "--group",
-        GROUP,
-        "--target",
-        &target,
-    ];
-    eventually("the group accepts a change", TIMEOUT, || {
-        site.run(&create).resource_exists().then_some(())
-    });
-
-    site.agents[2].restart();
-    wait_until_in_sync(&site, 3);
-    eventually("the lost resource serves on its port", TIMEOUT, || {
-        caller::open_echo(lost).ok()
-    });
-    let config = read_config(&site).to_string();
-    assert!(
-        config.contains("last edit") && config.contains("fork"),
-        "{config}"
-    );
-    assert_holds("the resource stays", Duration::from_secs(1), || {
-        caller::open_echo(lost).is_ok()
-    });
 }
 
 #[test]
@@ -311,47 +187,6 @@ fn closed_port_admits_nobody_after_the_store_is_restored() {
 }
 
 #[test]
-fn agent_that_returns_with_a_later_config_gets_no_sessions_under_the_old_rule() {
-    let mut site = Site::with_agents(1);
-    let port = site.create_resource("db", target::echo());
-    let store = back_up_store(&mut site);
-    let old = back_up_agent(&site, 0);
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let private = listener.local_addr().unwrap().to_string();
-    site.run(&[
-        "resources",
-        "update",
-        "db",
-        "--group",
-        GROUP,
-        "--target",
-        &private,
-        "--callers",
-        "token",
-    ])
-    .assert_success();
-    let newest = go_back_in_time(&mut site, &store, &old);
-    eventually("the old target serves", TIMEOUT, || {
-        caller::open_echo(port).ok()
-    });
-
-    restore_agents(&mut site, &[(0, &newest)]);
-    let callers = SessionLoad::opens(port, 4, Duration::from_millis(10));
-    wait_until_in_sync(&site, 2);
-    callers.finish();
-    // Health checks connect too, but send nothing.
-    site.agents[0].process.kill();
-    listener.set_nonblocking(true).unwrap();
-    for mut connection in listener.incoming().map_while(Result::ok) {
-        assert_eq!(
-            connection.read(&mut [0]).unwrap_or(0),
-            0,
-            "a caller without a token has reached the new target"
-        );
-    }
-}
-
-#[test]
 fn rollback_brings_resources_back_on_their_ports() {
     let site = Site::with_agents(1);
     let ports = ["one", "two"].map(|name| site.create_resource(name, target::echo()));
@@ -446,7 +281,8 @@ fn revision(config: &Value) -> u64 {
 }
 
 pub(crate) fn count_restores(site: &Site) -> usize {
-    site.run_list(&["audit", "list"])
+    site.api
+        .list("audit")
         .to_string()
         .matches("config.restore")
         .count()
@@ -454,10 +290,7 @@ pub(crate) fn count_restores(site: &Site) -> usize {
 
 /// Waits until the agent's config file lists the port.
 pub(crate) fn wait_for_port_in_agents_file(site: &Site, index: usize, port: SocketAddr) {
-    wait_for_text_in_agents_file(site, index, &format!(r#"{}\""#, port.port()));
-}
-
-fn wait_for_text_in_agents_file(site: &Site, index: usize, text: &str) {
+    let text = &format!(r#"{}\""#, port.port());
     let file = site.agents[index].data_dir().join("group.config");
     eventually("the agent has saved the config", TIMEOUT, || {
         fs::read_to_string(&file)
@@ -508,7 +341,8 @@ fn assert_writable(site: &Site, name: &str) {
     let port = site.create_resource(name, target::echo());
     describe(site, name, "edited");
     let listed = site
-        .run_list(&["resources", "list", "--group", GROUP])
+        .api
+        .list(&format!("resources?group={GROUP}"))
         .to_string();
     assert!(listed.contains(name), "{listed}");
     caller::open_echo(port).unwrap();

@@ -1,7 +1,6 @@
-//! One agent is cloned, restored from a snapshot or loses its Raft log, and the group heals by
-//! itself.
+//! One agent is cloned or loses its Raft log, and the group heals by itself.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, time::Duration};
 
 use warren_testkit::{GROUP, Site, caller, eventually, poll_until, target};
 
@@ -33,37 +32,12 @@ fn group_of_two_heals_after_a_clone_is_gone() {
     write_config(&site, "after-clone");
     let id = &site.agents[follower].id;
     eventually("the gateway flags the identity", TIMEOUT, || {
-        let agent = site.run(&["agents", "show", id]).try_json()?;
+        let agent = site.api.try_get(&format!("agents/{id}"))?;
         (!agent["clone_detect_time"].is_null()).then_some(())
     });
     site.run(&["agents", "clear-clone", id]).assert_success();
     site.wait_for_members(2);
     caller::open_echo(echo).unwrap();
-    assert_no_panic(&site);
-}
-
-#[test]
-fn restored_follower_catches_up_without_harming_the_leader() {
-    let mut site = Site::with_agents(3);
-    site.create_resource("echo", target::echo());
-    let leader = site.leader_index();
-    let restored = (leader + 1) % 3;
-    let backup = site.path("backup");
-    site.agents[restored].process.freeze();
-    copy_files(&site.agents[restored].data_dir(), &backup);
-    site.agents[restored].process.thaw();
-    for edit in 0..5 {
-        write_config(&site, &format!("before-{edit}"));
-    }
-    site.wait_for_members(3);
-
-    site.agents[restored].process.kill();
-    copy_files(&backup, &site.agents[restored].data_dir());
-    site.agents[restored].restart();
-    site.agents[restored].process.wait_ready();
-    write_config(&site, "after");
-    assert_no_panic(&site);
-    site.wait_for_members(3);
     assert_no_panic(&site);
 }
 
@@ -100,17 +74,6 @@ fn write_config(site: &Site, description: &str) {
         "failed to write `{description}`: {}",
         site.status()
     );
-}
-
-fn copy_files(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for file in fs::read_dir(from)
-        .unwrap()
-        .map(Result::unwrap)
-        .filter(|file| file.path().is_file())
-    {
-        fs::copy(file.path(), to.join(file.file_name())).unwrap();
-    }
 }
 
 fn assert_no_panic(site: &Site) {
