@@ -84,6 +84,11 @@ check-charts:
 check-units:
     packaging/systemd/verify-units
 
+# While editing: run the unit tests of the crates that differ from HEAD or the given commit, and about 30 scenarios
+[group("test")]
+quick *commit:
+    .ci/quick "$@"
+
 # Run the tests that need only Rust and a C compiler
 [group("test")]
 test *filter:
