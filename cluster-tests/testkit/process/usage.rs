@@ -20,7 +20,7 @@ pub fn machine_cpu_seconds() -> f64 {
     CpuTicks::read().busy as f64 / TICKS_PER_SECOND
 }
 
-/// Measures how much of the time the machine's CPUs have nothing important to do.
+/// Measures how much of the time the machine's CPUs are idle.
 #[derive(Debug)]
 pub struct IdleMeter {
     last: CpuTicks,
@@ -34,8 +34,7 @@ impl IdleMeter {
         }
     }
 
-    /// Returns the idle share of the time since the last call, from 0 to 1. Processes with a raised
-    /// nice value count as idle.
+    /// Returns the idle share of the time since the last call, from 0 to 1.
     pub fn read_idle_share(&mut self) -> f64 {
         let before = std::mem::replace(&mut self.last, CpuTicks::read());
         let idle = self.last.idle.saturating_sub(before.idle);
@@ -115,7 +114,7 @@ impl ProcStat {
 struct CpuTicks {
     /// User, nice, system, irq, softirq and steal. Guest time is already included in user.
     busy: u64,
-    /// Nice, idle and iowait.
+    /// Idle and iowait.
     idle: u64,
     all: u64,
 }
@@ -135,7 +134,7 @@ impl CpuTicks {
         let sum = |fields: &[usize]| fields.iter().filter_map(|at| ticks.get(*at)).sum();
         Self {
             busy: sum(&[0, 1, 2, 5, 6, 7]),
-            idle: sum(&[1, 3, 4]),
+            idle: sum(&[3, 4]),
             all: ticks.iter().take(8).sum(),
         }
     }
@@ -149,7 +148,7 @@ mod tests {
     fn busy_ticks_exclude_idle_and_guest_time() {
         let ticks = CpuTicks::parse("cpu  1 20 300 9000000 80000000 4000 50000 600000 7 7");
         assert_eq!(ticks.busy, 654_321);
-        assert_eq!(ticks.idle, 89_000_020);
+        assert_eq!(ticks.idle, 89_000_000);
         assert_eq!(ticks.all, 89_654_321);
     }
 
