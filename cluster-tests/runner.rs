@@ -29,8 +29,8 @@ mod report;
 mod schedule;
 mod supervisor;
 
-/// How often the schedule is told whether the CPUs have time to spare. A new scenario needs about
-/// this long to show its load.
+/// Interval between samples of the CPUs' idle time. A new scenario needs about this long to show
+/// its load.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A function with the scenarios' `#[test]` attribute.

@@ -57,7 +57,7 @@ impl ResponseHeadLimit {
         }
     }
 
-    /// Applies the limit anew until `head` resolves, and then lifts it for the body. Every response
+    /// Resets the limit, enforces it until `head` resolves, and lifts it for the body. Every response
     /// of the connection must be awaited through this.
     pub async fn enforce<T>(&self, head: impl Future<Output = T>) -> T {
         self.remaining.store(self.max_len, Relaxed);
