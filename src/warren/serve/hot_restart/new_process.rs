@@ -183,8 +183,9 @@ impl Takeover {
             committed = committed => drop(committed?),
             error = reporting => bail!(error),
         }
-        listener::set_sharing(Sharing::Exclusive);
+        // Other threads accept connections at once, and their sessions need the inherited state.
         server.take_over(self.released);
+        listener::set_sharing(Sharing::Exclusive);
         tokio::spawn(async {
             sleep(UNCLAIMED_SOCKET_TIMEOUT).await;
             listener::close_unclaimed();
