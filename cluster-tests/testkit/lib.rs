@@ -14,6 +14,7 @@ mod binary;
 pub mod caller;
 #[cfg(feature = "cluster")]
 mod deployment;
+mod empty_release;
 #[cfg(feature = "cluster")]
 mod extra_gateway;
 pub mod faults;
@@ -44,6 +45,7 @@ pub use binary::{cargo, warren, warren_binary, warren_in};
 #[cfg(feature = "cluster")]
 pub use deployment::Deployment;
 #[cfg(feature = "cluster")]
+pub use empty_release::with_empty_release;
 pub use extra_gateway::ExtraGateway;
 pub use faults::clock::FakeClock;
 pub use faults::relay::Relay;

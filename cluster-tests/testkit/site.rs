@@ -4,7 +4,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env::consts::ARCH,
     fs,
     io::ErrorKind,
     net::{Ipv4Addr, SocketAddr},
@@ -21,7 +20,7 @@ use tempfile::TempDir;
 
 use crate::{
     LaunchEnv, Process, Relay, RestClient, eventually, faults::netns, poll_until, rest::list_items,
-    rpc::RpcClient, warren,
+    rpc::RpcClient, warren, with_empty_release,
 };
 
 /// Longer than a process needs to drain and exit.
@@ -362,30 +361,15 @@ impl Site {
         let org_only = !group.contains('/');
         if extra_args.is_empty() {
             let request = json!({ "group": group, "org_only": org_only });
-            let created = self.with_empty_release(|| self.api.post("tokens", &request));
+            let created = with_empty_release(&self.path("gateway/data"), || {
+                self.api.post("tokens", &request)
+            });
             return string_field(&created, "token");
         }
         let mut args = vec!["tokens", "create", "--group", group];
         args.extend(org_only.then_some("--org-only"));
         args.extend(extra_args);
         string_field(&self.run_json(&args), "token")
-    }
-
-    /// Runs `action` while an empty release replaces the gateway's own binary in install commands.
-    /// Otherwise, nearly every scenario would hash a debug binary of over 200 MB.
-    fn with_empty_release<T>(&self, action: impl FnOnce() -> T) -> T {
-        let dir = self.path("gateway/data/releases");
-        let name = format!("warren-{}-linux-{ARCH}", env!("CARGO_PKG_VERSION"));
-        let files = [dir.join(format!("{name}.minisig")), dir.join(name)];
-        // A failure only makes the test slower.
-        let is_new = fs::create_dir(&dir).is_ok();
-        files.iter().for_each(|file| drop(fs::write(file, "")));
-        let result = action();
-        files.iter().for_each(|file| drop(fs::remove_file(file)));
-        if is_new {
-            let _ = fs::remove_dir(&dir);
-        }
-        result
     }
 
     /// Creates a caller that may use the resources in `allow`, and returns its token.
@@ -617,7 +601,9 @@ impl Site {
         command.envs(env.iter().copied());
         command.args(args).args(["--output", format]);
         let output = match args {
-            ["tokens", "create" | "rotate", ..] => self.with_empty_release(|| command.output()),
+            ["tokens", "create" | "rotate", ..] => {
+                with_empty_release(&self.path("gateway/data"), || command.output())
+            }
             _ => command.output(),
         };
         CliOutput::from(output.expect("the binary runs"))

@@ -15,7 +15,9 @@ use std::{
 
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{CliOutput, FakeClock, GROUP, Process, eventually, warren_in};
+use warren_testkit::{
+    CliOutput, FakeClock, GROUP, Process, eventually, warren_in, with_empty_release,
+};
 
 const HOST: &str = "127.36.0.1";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,7 +99,8 @@ impl FixedCluster {
 
     /// Starts `agent-NUMBER` with a new registration token, and waits until it is ready.
     pub(super) fn enroll_agent(&mut self, number: u16) {
-        let created = self.run(&format!("tokens create --group {GROUP} --org-only"));
+        let create = || self.run(&format!("tokens create --group {GROUP} --org-only"));
+        let created = with_empty_release(&self.dir.path().join("gateway/data"), create);
         self.start_agent(number, &["--token", created["token"].as_str().unwrap()])
             .wait_ready();
     }
