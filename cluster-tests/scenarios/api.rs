@@ -7,7 +7,6 @@ mod console_admin;
 mod console_operator;
 mod declarative_setup;
 mod generated_clients;
-mod import;
 mod onboarding;
 mod rest_api;
 mod sdks;

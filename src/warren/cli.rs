@@ -7,7 +7,7 @@ use crate::{
     commands::{
         ApiCommand,
         access::{ca, callers, contexts, locks, login, tokens, users},
-        agents, apply, config, connect, customers, drill, groups, import,
+        agents, apply, config, connect, customers, drill, groups,
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
         site::{doctor, recover, site_key},
@@ -129,9 +129,6 @@ pub(crate) enum CliCommand {
     /// lists all of them and changes nothing. Applying the same file again changes nothing.
     /// Resources of a group without agents take effect when its first agent joins.
     Apply(apply::ApplyArgs),
-    /// Translate another product's agent configuration
-    #[command(subcommand)]
-    Import(import::ImportCommand),
     /// Inspect sessions and how they were routed
     Sessions(ApiCommand<sessions::SessionsCommand>),
     /// Suspend access to a resource, group or customer, or by a caller

@@ -12,7 +12,6 @@ pub(crate) mod connect;
 pub(crate) mod customers;
 pub(crate) mod drill;
 pub(crate) mod groups;
-pub(crate) mod import;
 mod metadata_flags;
 pub(crate) mod monitoring;
 pub(crate) mod resources;

@@ -11,7 +11,7 @@ use crate::{
     cli::{completion, man},
     commands::{
         access::{ca, callers, contexts, locks, login, tokens, users, whoami},
-        agents, apply, config, connect, customers, drill, groups, import,
+        agents, apply, config, connect, customers, drill, groups,
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
         site::{self, doctor, recover, site_key},
@@ -97,7 +97,6 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Tokens(args) => tokens::run(args, format).await,
         CliCommand::Config(args) => config::run(args, format).await,
         CliCommand::Apply(args) => Box::pin(apply::run(args, format)).await,
-        CliCommand::Import(args) => import::run(&args, format),
         CliCommand::Sessions(args) => sessions::run(args, format).await,
         CliCommand::Lock(args) => locks::lock(args, format).await,
         CliCommand::Unlock(args) => locks::unlock(args, format).await,

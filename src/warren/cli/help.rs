@@ -19,7 +19,6 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "secrets",
             "config",
             "apply",
-            "import",
         ],
     ),
     (
