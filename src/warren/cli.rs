@@ -26,7 +26,6 @@ pub(crate) mod completion;
 pub(crate) mod dispatch;
 pub(crate) mod help;
 pub(crate) mod man;
-pub(crate) mod shell_completion;
 pub(crate) mod value_parsers;
 #[cfg(windows)]
 mod windows_service;

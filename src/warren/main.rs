@@ -7,7 +7,6 @@
 //! | `serve` | Runs a gateway or an agent, with `telemetry`, `otlp`, `metrics_server` and `signals` |
 //! | `install` | Installs a gateway or an agent as a system service |
 //! | `demo` | Runs a gateway, three agents and sample services on loopback |
-//! | `shell_completion` | Completes group, agent and resource names |
 //! | `exit`, `exit_mapping` | Exit codes, and the mapping from errors to them |
 //!
 //! Commands return their errors, and only `main` prints them.
@@ -48,7 +47,6 @@ mod views;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    cli::shell_completion::complete(build_command);
     if let Some(input) = find_non_utf8_input() {
         output::print_stderr(format_args!("error: {input} is not valid UTF-8"));
         return Exit::Usage.into();

@@ -178,54 +178,26 @@ fn not_found_errors_name_the_missing_object() {
 const COMPLETION_SCRIPT: &str = r#"
 PATH=${WARREN%/*}:$PATH
 source <(warren completion bash)
-COMP_WORDS=($LINE_TYPED "") COMP_TYPE=9
+COMP_WORDS=($LINE_TYPED)
 COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
-_clap_complete_warren warren "" ""
+_warren warren "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"
 printf '%s\n' "${COMPREPLY[@]}"
 "#;
 
 #[test]
-fn bash_completes_names_from_gateway() {
-    let mut site = Site::with_agents(1);
-    site.create_resource("db", target::echo());
-    let complete = |site: &Site, line: &str| {
+fn bash_completes_commands_and_flags() {
+    for (line, expected) in [
+        ("warren agents dra", "drain\n"),
+        ("warren agent install --gatew", "--gateway\n"),
+    ] {
         let mut bash = Command::new("bash");
         bash.args(["-c", COMPLETION_SCRIPT])
             .env("WARREN", warren_binary())
             .env("LINE_TYPED", line);
-        bash.env("WARREN_API", site.url())
-            .env("WARREN_CA", site.ca_path())
-            .env("WARREN_TOKEN", site.admin_token());
         let output = bash.output().expect("bash is installed");
-        assert!(output.stderr.is_empty(), "{output:?}");
-        String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
-    };
-    let agent = site.agents[0].name.clone();
-    for (line, name) in [
-        ("warren groups status", GROUP),
-        ("warren agents drain", &agent),
-        ("warren resources show --group site", "db"),
-        ("warren callers create etl --allow", "site/db"),
-    ] {
-        // Completion gives up on a slow gateway, and then offers only flags.
-        let (completions, _) = eventually(line, TIMEOUT, || {
-            Some(complete(&site, line)).filter(|words| words.iter().any(|word| word == name))
-        });
-        assert_eq!(
-            completions.first().map(String::as_str),
-            Some(name),
-            "{line}: {completions:?}"
-        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.starts_with(expected), "{line}: {output:?}");
     }
-    site.kill_gateway();
-    let completions = complete(&site, "warren groups status");
-    assert!(
-        completions.iter().all(|word| word.starts_with('-')),
-        "{completions:?}"
-    );
 }
 
 /// Runs the CLI without connection settings in its environment, so that only saved contexts apply.

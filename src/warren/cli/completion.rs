@@ -1,10 +1,10 @@
 //! `warren completion`: prints a shell completion script.
 
 use anyhow::Context;
-use clap::Args;
-use clap_complete::{Shell, env::Shells};
+use clap::{Args, Command};
+use clap_complete::Shell;
 
-use crate::{cli::shell_completion, output};
+use crate::output;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -16,21 +16,9 @@ pub(crate) struct CompletionArgs {
     shell: Shell,
 }
 
-/// Prints a script that calls back into this binary, so that it can complete group and agent names.
-pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<()> {
+/// Prints a script that completes the subcommands and flags of `root`.
+pub(crate) fn run(args: &CompletionArgs, mut root: Command) -> anyhow::Result<()> {
     let mut script = Vec::new();
-    let shell = args.shell.to_string();
-    let shells = Shells::builtins();
-    shells
-        .completer(&shell)
-        .with_context(|| format!("completion is not supported for {shell}"))?
-        .write_registration(
-            shell_completion::COMPLETE_ENV_VAR,
-            "warren",
-            "warren",
-            "warren",
-            &mut script,
-        )
-        .context("failed to write the completion script")?;
+    clap_complete::generate(args.shell, &mut root, "warren", &mut script);
     output::print(&String::from_utf8(script).context("the completion script is not valid UTF-8")?)
 }

@@ -116,7 +116,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Recover(args) => recover::run(args, format).await,
         CliCommand::Ca(args) => ca::run(&args),
         CliCommand::Probe(args) => readiness_probe::run(args).await,
-        CliCommand::Completion(args) => completion::run(&args),
+        CliCommand::Completion(args) => completion::run(&args, Cli::command()),
         CliCommand::Man(args) => man::run(&args, Cli::command()),
     }
 }

@@ -10,6 +10,15 @@ use super::{
 };
 use crate::output::{TableRow, TextPage, View, cells};
 
+/// Returns `CUSTOMER/GROUP`, or only the name of a group that has no customer.
+pub(crate) fn qualified_group_name(group: &v1::Group) -> String {
+    if group.customer.is_empty() {
+        group.name.clone()
+    } else {
+        format!("{}/{}", group.customer, group.name)
+    }
+}
+
 impl TableRow for v1::Group {
     const COLUMNS: &'static [&'static str] = &[
         "ID",

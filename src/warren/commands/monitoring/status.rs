@@ -15,11 +15,10 @@ use crate::commands::{
     groups::GroupStateArg,
 };
 use crate::{
-    cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
     exit::Exit,
     output::{OutputFormat, TextPage, View},
-    views::{DisplayTime, describe_condition},
+    views::{DisplayTime, describe_condition, qualified_group_name},
 };
 
 /// Maximum number of groups to show. Each costs a request, and the overview should fit on one

@@ -12,9 +12,9 @@ use warren_gateway::store::clock::now_s;
 
 use super::status::{GroupCounts, UNHEALTHY_STATES, rank_groups};
 use crate::{
-    cli::shell_completion::qualified_group_name,
     client::{AdminClient, ConnectionArgs, with_deadline},
     output::{OutputFormat, TableRow, TextPage, View},
+    views::qualified_group_name,
 };
 
 mod activity;
