@@ -121,7 +121,7 @@ pub(super) fn leader_killed_during_membership_change(recorder: &mut Recorder) {
     );
 }
 
-/// Fault 6: two of three members crash. Covers the outage, but not `warren recover`.
+/// Fault 6: two of three members crash. Covers the outage, but not `warren groups recover`.
 pub(super) fn quorum_lost(recorder: &mut Recorder) {
     let outage = recorder.scale_duration(Duration::from_secs(10));
     let mut cluster = Cluster::with_agents(3);

@@ -4,4 +4,3 @@ pub(crate) mod config_restore;
 mod online_recovery;
 mod raft_repair;
 mod rebootstrap;
-mod recover;

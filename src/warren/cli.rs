@@ -10,7 +10,7 @@ use crate::{
         agents, apply, config, connect, customers, drill, groups,
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
-        site::{doctor, recover, site_key},
+        site::{doctor, site_key},
         updates, version,
     },
     demo::DemoArgs,
@@ -184,12 +184,6 @@ pub(crate) enum CliCommand {
     /// reports the one that fails. It makes no changes, so it is safe to run before the agent's
     /// first start or while the agent is running.
     Doctor(Box<doctor::DoctorArgs>),
-    /// Recover a group that has permanently lost quorum
-    ///
-    /// Stop a surviving agent and run this command on its machine. Use it only if no gateway is
-    /// reachable, and `warren groups recover` otherwise. That agent becomes the only voter of the
-    /// group. Other agents that return discard their Raft logs and rejoin.
-    Recover(recover::RecoverArgs),
     /// Print the gateway's CA certificate
     Ca(ca::CaArgs),
     /// Check whether a gateway or an agent is ready
@@ -331,8 +325,6 @@ mod tests {
             "drill site-1 --disconnect --agent a --agent b --duration 20s --rate 50 --resource db -o json",
             "doctor --config a.yaml --timeout 10s -o json",
             "doctor --data-dir d --gateway https://a --ca c --token @t --metrics 127.0.0.1:9101",
-            "recover --data-dir d --yes -o json",
-            "recover --data-dir d --dry-run",
             "ca --data-dir d",
             "probe --metrics 127.0.0.1:9100 --live",
             "completion bash",

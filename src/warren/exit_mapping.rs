@@ -2,7 +2,6 @@
 
 use std::error::Error;
 
-use warren_agent::RecoverError;
 use warren_core::settings::config_reader::ConfigError;
 use warren_gateway::{GatewayStartError, setup::SetupError, store::StoreError};
 use warren_identity::{CaError, SealError, TokenError};
@@ -31,13 +30,6 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
         return Some(match error.exit_code() {
             2 => Exit::Usage,
             3 => Exit::Refused,
-            _ => Exit::Failed,
-        });
-    }
-    if let Some(error) = cause.downcast_ref::<RecoverError>() {
-        return Some(match error {
-            RecoverError::NotEnrolled { .. } => Exit::Usage,
-            error if error.is_precondition_failure() => Exit::Refused,
             _ => Exit::Failed,
         });
     }

@@ -25,14 +25,6 @@ pub enum OpenLogError {
         path.display()
     )]
     NewerVersion { path: PathBuf, source: BoxError },
-    #[error("no Raft log found at {}; this agent has never joined a group", path.display())]
-    NoLog { path: PathBuf },
-    #[error(
-        "{} has an implausibly high epoch ({epoch}); recover from another agent, or move the data directory \
-         aside and enroll this agent again with a new token",
-        path.display()
-    )]
-    ImplausibleEpoch { path: PathBuf, epoch: u64 },
     #[error(
         "{} belongs to agent {agent} in group {group}, not to agent {me} in group {my_group}; give this agent \
          its own data directory",

@@ -33,7 +33,6 @@ mod tests;
 
 pub use error::{JoinError, OpenLogError, ProposeError};
 pub use group::{Group, ReleasedLog};
-pub use membership::recover::{RecoveryMember, RecoveryPlan, Survivor};
 pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
 pub use peer::bandwidth_exchange::PeerDemands;
 pub use peer::channel::PeerChannel;

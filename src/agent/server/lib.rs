@@ -55,7 +55,6 @@ pub use identity::enrollment_client::GatewayRequestError;
 pub use identity::uninstall_guard::contains_only_agent_files;
 pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
 pub use membership::pause::{PauseRequest, PauseState};
-pub use membership::recover::{RecoverError, StoppedAgent};
 pub use update::{ReleaseKey, RestartRequest, admit_release_start, find_current_release};
 pub use uplink::gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};
 pub use uplink::{REVOKED_MESSAGE, UplinkStatus};

@@ -1,10 +1,9 @@
-//! The agent's place in its group: joining, what it declares and shares, recovery and leaving.
+//! The agent's place in its group: joining, what it declares and shares, and leaving.
 
 pub(crate) mod advertise_address;
 pub(crate) mod declaration_task;
 pub(crate) mod membership_task;
 pub(crate) mod pause;
-pub(crate) mod recover;
 pub(crate) mod revocation_proofs;
 pub(crate) mod self_decommission;
 pub(crate) mod statefulset_scaledown_check;

@@ -19,7 +19,7 @@ use crate::{
     site::SiteRecord,
 };
 
-/// Maximum number of offline recoveries that a member may be ahead of the store by.
+/// Maximum number of recoveries that a member may be ahead of the store by.
 const MAX_UNKNOWN_RECOVERIES: u64 = 16;
 
 /// What all gateways together know about one group.
@@ -143,7 +143,8 @@ impl Evidence {
                 .newest(|agent| remaining.contains(&agent))
                 .map(|seed| (seed, GrantReason::Rollback));
         }
-        // A quorum in a later epoch comes from an offline recovery, which an admin confirms.
+        // A quorum in a later epoch is from a grant that a restored store has lost, or is a lie.
+        // An admin decides.
         if self
             .quorum_reports()
             .any(|report| report.epoch >= self.epoch())
@@ -215,8 +216,7 @@ impl Evidence {
     /// granted.
     pub(crate) fn next_epoch(&self, unix_ms: u64) -> u64 {
         let known = self.epoch().max(self.site.granted_epoch());
-        // An offline recovery may have put a member ahead. A liar must not be able to use up the
-        // epochs.
+        // A member is ahead if the store was restored. A liar must not be able to use up the epochs.
         let limit = known.saturating_add(MAX_UNKNOWN_RECOVERIES * EPOCHS_PER_RECOVERY);
         let reported = reports(&self.contacts).filter(|(agent, _)| self.is_eligible(*agent));
         match reported

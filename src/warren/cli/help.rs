@@ -37,7 +37,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "webhooks",
         ],
     ),
-    ("Troubleshoot", &["doctor", "probe", "drill", "recover"]),
+    ("Troubleshoot", &["doctor", "probe", "drill"]),
     (
         "Other",
         &[

@@ -12,7 +12,6 @@ mod accept_folder;
 mod audit;
 pub(crate) mod doctor;
 mod pause;
-pub(crate) mod recover;
 pub(crate) mod site_key;
 
 #[derive(Debug, Subcommand)]

@@ -1,4 +1,4 @@
-//! Tests for logs that are lost or go back in time, for epoch grants, and for offline recovery.
+//! Tests for logs that are lost or go back in time, and for epoch grants.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -12,16 +12,10 @@ use warren_core::{
 };
 use warren_identity::TokenKey;
 
-use super::harness::{
-    PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count,
-};
-use crate::{OpenLogError, Survivor, TrustUpdate, store::DATABASE_FILE};
+use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
+use crate::{TrustUpdate, store::DATABASE_FILE};
 
 const LATER_EPOCH: u64 = 1_000_007;
-
-fn open_survivor(cluster: &TestCluster, number: u64) -> Result<Survivor, OpenLogError> {
-    Survivor::open(&cluster.dir(number), cluster.id, agent(number))
-}
 
 fn sign_grant(
     cluster: &TestCluster,
@@ -301,46 +295,17 @@ async fn recovery_keeps_state_and_fences_former_members() {
             })
             .await;
     }
-    assert!(
-        matches!(open_survivor(&cluster, 1), Err(OpenLogError::InUse { .. })),
-        "its agent runs"
-    );
-    let mut addresses = Vec::new();
-    for number in 1..=3 {
-        addresses.push(cluster.stop(number).await);
-    }
-    assert!(matches!(
-        open_survivor(&cluster, 9),
-        Err(OpenLogError::NoLog { .. })
-    ));
-    let before = open_survivor(&cluster, 1).unwrap();
-    let recovery = before.plan().clone();
-    let epoch = recovery.next_epoch;
-    assert_eq!(
-        (recovery.epoch, epoch / 1_000_000, recovery.revision),
-        (1, 1, 1)
-    );
-    assert_eq!(
-        (recovery.alone, recovery.voter, recovery.majority()),
-        (false, true, 2)
-    );
-    assert_eq!(
-        recovery
-            .members
-            .iter()
-            .filter(|member| member.voter)
-            .count(),
-        3
-    );
-    // Opening the log changes nothing.
-    drop(before);
-    assert_eq!(open_survivor(&cluster, 1).unwrap().plan(), &recovery);
-    open_survivor(&cluster, 1).unwrap().recover().unwrap();
-    let again = open_survivor(&cluster, 1).unwrap();
-    assert!(again.plan().alone, "{:?}", again.plan());
-    again.recover().unwrap();
-
-    cluster.start_at(1, addresses[0]).await;
+    let addresses = [cluster.stop(2).await, cluster.stop(3).await];
+    let epoch = LATER_EPOCH;
+    let grant = Some(sign_grant(&cluster, &cluster.key, 1, GrantReason::Admin));
+    // Saving the update may race with the restart that it causes.
+    let _ = cluster
+        .group(1)
+        .update_trust(&TrustUpdate {
+            grant,
+            ..TrustUpdate::default()
+        })
+        .await;
     let alone = |view: &GroupView| {
         view.is_leader() && view.quorum && view.epoch == epoch && voter_count(view) == 1
     };
@@ -362,11 +327,8 @@ async fn recovery_keeps_state_and_fences_former_members() {
 
     // The two other members form a majority of the old group. They give it up once they have
     // contacted the new group and the gateway confirms its epoch.
-    for number in [2, 3] {
-        cluster
-            .start_at(number, addresses[usize::try_from(number).unwrap() - 1])
-            .await;
-    }
+    cluster.start_at(2, addresses[0]).await;
+    cluster.start_at(3, addresses[1]).await;
     for number in [2, 3] {
         // Saving the update may race with the restart that it causes.
         let _ = cluster
@@ -396,33 +358,5 @@ async fn recovery_keeps_state_and_fences_former_members() {
         .wait_for_view(4, "back", |view| view.quorum && view.epoch == epoch)
         .await;
     assert!(cluster.put_resource(4, 4, "app").await.unwrap().is_ok());
-    cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_recovered_survivors_get_different_epochs() {
-    let mut cluster = TestCluster::with_voters(3).await;
-    for number in 1..=3 {
-        cluster.stop(number).await;
-    }
-    let [one, two] =
-        [1, 2].map(|number| open_survivor(&cluster, number).unwrap().recover().unwrap());
-    assert_ne!(one.next_epoch, two.next_epoch);
-    cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn survivor_detects_live_voters_before_recovery() {
-    let mut cluster = TestCluster::with_voters(3).await;
-    let stopped = cluster.follower().await;
-    cluster.stop(stopped).await;
-    let survivor = open_survivor(&cluster, stopped).unwrap();
-    let dialer = PlaintextDialer(agent(stopped).to_string());
-    cluster.reconnect(stopped);
-    let answering = survivor
-        .responding_voters(&dialer, Duration::from_secs(5))
-        .await;
-    assert_eq!(answering.len() + 1, 3, "{answering:?}");
-    drop(survivor);
     cluster.shutdown().await;
 }

@@ -20,13 +20,6 @@ pub(crate) struct PersistedTrust {
 }
 
 impl PersistedTrust {
-    /// Returns the latest epoch that a gateway has announced, or 0.
-    pub(crate) fn announced_epoch(&self) -> u64 {
-        self.known_voters
-            .as_ref()
-            .map_or(0, |known| known.set.epoch)
-    }
-
     /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was
     /// restored are not.
     pub(crate) fn learn_voters(&mut self, voters: Option<&Signed<VoterStatement>>) {

@@ -1,10 +1,9 @@
 //! Rejects peer RPCs from another epoch, and RPCs that are meant for a log that this member has
 //! lost.
 //!
-//! The epoch is 1 after bootstrap. An epoch grant or `warren recover` makes one member the only
-//! voter and starts a later epoch. Members of earlier epochs discard their logs and rejoin as
-//! learners. Survivors that are recovered separately get different epochs, and the gateway settles
-//! which one counts: see [`epoch_claims`](crate::trust::epoch_claims).
+//! The epoch is 1 after bootstrap. An epoch grant makes one member the only voter and starts a
+//! later epoch. Members of earlier epochs discard their logs and rejoin as learners, once the
+//! gateway confirms the epoch: see [`epoch_claims`](crate::trust::epoch_claims).
 //!
 //! Each log gets a random ID when it is created. A member that loses its log has forgotten its
 //! votes (Raft thesis, section 3.8). It rejects the RPCs that are meant for the old log, until the
@@ -29,17 +28,6 @@ pub(crate) struct LogIdentity {
 
 /// Maximum number of recoveries. Keeps epochs far from overflowing.
 const MAX_RECOVERIES: u64 = 1_000_000_000;
-
-impl LogIdentity {
-    /// Returns the group's new epoch for an offline recovery from this log. It is later than both
-    /// the log's epoch and `known_epoch`, and its last digits come from the log ID. Returns `None`
-    /// if either epoch is implausibly high.
-    pub(crate) fn recovery_epoch(self, known_epoch: u64) -> Option<u64> {
-        let next = self.epoch.max(known_epoch) / EPOCHS_PER_RECOVERY + 1;
-        (next <= MAX_RECOVERIES)
-            .then(|| next * EPOCHS_PER_RECOVERY + self.log_id % EPOCHS_PER_RECOVERY)
-    }
-}
 
 /// The fields of an incoming RPC that fencing checks.
 #[derive(Debug, Clone, Copy)]
@@ -216,23 +204,6 @@ mod tests {
         // Outside join requests, epoch 0 counts as the first epoch.
         assert_eq!(check_fields((1, 5), (0, 0), 0, false), Ok(()));
         assert_eq!(check_fields((2, 5), (0, 0), 0, false), past(CALLER, 1, 2));
-    }
-
-    #[test]
-    fn separate_recoveries_get_different_epochs() {
-        let identity = |epoch, log_id| LogIdentity { epoch, log_id };
-        assert_eq!(identity(1, 7_000_042).recovery_epoch(0), Some(1_000_042));
-        assert_ne!(
-            identity(1, 41).recovery_epoch(0),
-            identity(1, 42).recovery_epoch(0)
-        );
-        // The new epoch is later than every known one.
-        assert_eq!(identity(1_999_999, 3).recovery_epoch(0), Some(2_000_003));
-        assert_eq!(identity(1, 3).recovery_epoch(2_000_007), Some(3_000_003));
-        assert_eq!(identity(5, 3).recovery_epoch(6), Some(1_000_003));
-        // Implausible epochs cannot cause an overflow.
-        assert_eq!(identity(1, 3).recovery_epoch(u64::MAX), None);
-        assert_eq!(identity(u64::MAX, 3).recovery_epoch(0), None);
     }
 
     #[test]
