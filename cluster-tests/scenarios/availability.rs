@@ -3,7 +3,6 @@
 mod chaos;
 mod crash_resets;
 mod degraded;
-mod drill;
 mod failover;
 pub(crate) mod faults;
 mod frozen_agent;

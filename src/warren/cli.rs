@@ -7,7 +7,7 @@ use crate::{
     commands::{
         ApiCommand,
         access::{ca, callers, contexts, locks, login, tokens, users},
-        agents, apply, config, connect, customers, drill, groups,
+        agents, apply, config, connect, customers, groups,
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
         site::{doctor, site_key},
@@ -168,14 +168,6 @@ pub(crate) enum CliCommand {
     /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2
     /// seconds.
     Top(top::TopArgs),
-    /// Test failover by taking agents out of service one at a time
-    ///
-    /// The drill runs against the live group and opens its own test sessions to measure the impact
-    /// on clients. An agent is taken out of service only if other agents can take over. The gateway
-    /// restores the agent automatically, even if this command is interrupted. Exits with code 1 if
-    /// a test session fails or is interrupted, if no session can be opened for more than 5 seconds,
-    /// or if an agent does not return to service.
-    Drill(drill::DrillArgs),
     /// Manage saved gateway connections (contexts)
     Context(ApiCommand<contexts::ContextCommand>),
     /// Diagnose connectivity from this machine to the gateway
@@ -321,8 +313,6 @@ mod tests {
             "notifications test ops -o json",
             "audit list --since 7d --before 99 --actor ann --action resources --group g --failed -o json",
             "--output json sessions show 7",
-            "drill site-1",
-            "drill site-1 --disconnect --agent a --agent b --duration 20s --rate 50 --resource db -o json",
             "doctor --config a.yaml --timeout 10s -o json",
             "doctor --data-dir d --gateway https://a --ca c --token @t --metrics 127.0.0.1:9101",
             "ca --data-dir d",

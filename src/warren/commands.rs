@@ -10,7 +10,6 @@ pub(crate) mod apply;
 pub(crate) mod config;
 pub(crate) mod connect;
 pub(crate) mod customers;
-pub(crate) mod drill;
 pub(crate) mod groups;
 mod metadata_flags;
 pub(crate) mod monitoring;

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { choose, click, closeWith, dialog, fill, input, main, openTab, page, row } from './browser.mjs';
+import { choose, click, closeWith, dialog, fill, main, openTab, page, row } from './browser.mjs';
 import { eventually, installAgent, request } from './harness.mjs';
 
 const QUERY_PAUSE_MS = 200;
@@ -82,14 +82,4 @@ export async function operateAgents() {
     const { weight, tier } = members.find(({ name }) => name === 'agent-3');
     assert.deepEqual({ weight, tier }, { weight: 50, tier: 1 });
   });
-
-  // The drill is long enough that it cannot end before the test has seen it.
-  await choose('agent-1', 'Run a drill');
-  await input(dialog, 'Duration in seconds').fill('300');
-  await click(dialog, 'Start drill');
-  await waitForStatus(main, 'agent-1', 'Draining');
-  await dialog.locator('dt:text-is("New sessions") + dd').getByText(/^[1-9]/).waitFor();
-  await click(dialog, 'Stop the drill');
-  await dialog.getByText('agent-1 is back in service.').waitFor();
-  await closeWith('Done');
 }

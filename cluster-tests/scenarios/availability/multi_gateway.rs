@@ -340,14 +340,6 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
     site.run(&["resources", "delete", "half", "--group", GROUP])
         .assert_success();
 
-    site.run(&["drill", GROUP, "--duration", "2s"])
-        .assert_success();
-    for log in [site.gateway.log(), cluster.others[0].process.log()] {
-        assert!(
-            log.contains("drill started") && !log.contains("drill aborted"),
-            "{log}"
-        );
-    }
     // The gateway refuses to drain the last agent that is serving.
     site.run(&["agents", "drain", "a"]).assert_success();
     caller::open_echo(echo).unwrap();

@@ -268,11 +268,6 @@ fn names_and_labels_select_agents() {
             sources.len()
         );
     }
-    let drill = site.run(&["drill", GROUP, "--agent", "c"]);
-    assert!(
-        format!("{drill:?}").contains("no other agent can serve resource `pacs`"),
-        "{drill:?}"
-    );
 
     let unmatched = update(&["--selector", "zone=moon"]);
     assert!(

@@ -4955,27 +4955,6 @@ pub struct AgentLog {
     pub last_line: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DrillAgentRequest {
-    /// Agent name or ID.
-    #[prost(string, tag = "1")]
-    pub agent: ::prost::alloc::string::String,
-    /// How long to keep the agent out of service, up to 5 minutes. Omit it or pass `0s` to stop a running drill.
-    #[prost(message, optional, tag = "2")]
-    pub duration: ::core::option::Option<::prost_types::Duration>,
-    /// Simulate a crash by closing the agent's tunnels and rejecting new ones. By default, the agent is only drained.
-    #[prost(bool, tag = "3")]
-    pub disconnect: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DrillAgentResponse {
-    /// Gateways that are not taking part in the drill.
-    #[prost(message, repeated, tag = "1")]
-    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
-    /// Whether the agent had a tunnel to any participating gateway.
-    #[prost(bool, tag = "2")]
-    pub was_connected: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApproveAgentRequest {
     /// Agent name or ID.
     #[prost(string, tag = "1")]
@@ -9462,31 +9441,6 @@ pub mod agents_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Agents", "GetLog"));
             self.inner.unary(req, path, codec).await
         }
-        /// Start or stop a failover drill
-        ///
-        /// Takes a healthy agent out of service for a limited time to test failover. The agent returns to service
-        /// automatically. The request fails if the other agents cannot take over its traffic.
-        pub async fn drill(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DrillAgentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DrillAgentResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::BoundedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/warren.v1.Agents/Drill");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Agents", "Drill"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Approve an agent
         ///
         /// Lets an agent finish enrolling if its registration token requires approval, join its group through the gateway's
@@ -9634,17 +9588,6 @@ pub mod agents_server {
             &self,
             request: tonic::Request<super::GetAgentLogRequest>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::AgentLog>, tonic::Status>> + Send;
-        /// Start or stop a failover drill
-        ///
-        /// Takes a healthy agent out of service for a limited time to test failover. The agent returns to service
-        /// automatically. The request fails if the other agents cannot take over its traffic.
-        fn drill(
-            &self,
-            request: tonic::Request<super::DrillAgentRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::DrillAgentResponse>,
-            tonic::Status,
-        >> + Send;
         /// Approve an agent
         ///
         /// Lets an agent finish enrolling if its registration token requires approval, join its group through the gateway's
@@ -10053,49 +9996,6 @@ pub mod agents_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetLogSvc(inner);
-                        let codec = crate::codec::BoundedCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/warren.v1.Agents/Drill" => {
-                    #[allow(non_camel_case_types)]
-                    struct DrillSvc<T: Agents>(pub Arc<T>);
-                    impl<T: Agents> tonic::server::UnaryService<super::DrillAgentRequest>
-                    for DrillSvc<T> {
-                        type Response = super::DrillAgentResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DrillAgentRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Agents>::drill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DrillSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -17694,8 +17594,8 @@ pub mod lifecycle_events_client {
         }
         /// List lifecycle events
         ///
-        /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook or
-        /// open `/v1/events?watch=lifecycle-events`.
+        /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook, or
+        /// poll with `after` set to the ID of the last event that you have.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLifecycleEventsRequest>,
@@ -17736,8 +17636,8 @@ pub mod lifecycle_events_server {
     pub trait LifecycleEvents: std::marker::Send + std::marker::Sync + 'static {
         /// List lifecycle events
         ///
-        /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook or
-        /// open `/v1/events?watch=lifecycle-events`.
+        /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook, or
+        /// poll with `after` set to the ID of the last event that you have.
         fn list(
             &self,
             request: tonic::Request<super::ListLifecycleEventsRequest>,

@@ -63,7 +63,6 @@ const FILES: &[(&str, &str)] = &files![
     "agents/agent-actions.js",
     "agents/agent.js",
     "agents/agents.js",
-    "agents/drill.js",
     "agents/log.js",
     "groups/config-history.js",
     "groups/config.js",

@@ -6,16 +6,16 @@ use warren_api::{
     v1::{
         AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
         CreateTokenRequest, CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest,
-        DeleteUserRequest, DrillAgentRequest, GetConfigRequest, GetGroupStatusRequest, GroupState,
-        ListAgentsRequest, ListAuditRequest, ListGroupsRequest, ListResourcesRequest,
-        ListTokensRequest, ListUsersRequest, MemberRole, Resource, RevokeAgentRequest,
-        RevokeTokenRequest, RollbackConfigRequest, RotateTokensRequest, SetAgentAdminStateRequest,
-        SetAgentTierRequest, SetAgentWeightRequest, SetConfigRequest, TokenState, UserRole,
+        DeleteUserRequest, GetConfigRequest, GetGroupStatusRequest, GroupState, ListAgentsRequest,
+        ListAuditRequest, ListGroupsRequest, ListResourcesRequest, ListTokensRequest,
+        ListUsersRequest, MemberRole, Resource, RevokeAgentRequest, RevokeTokenRequest,
+        RollbackConfigRequest, RotateTokensRequest, SetAgentAdminStateRequest, SetAgentTierRequest,
+        SetAgentWeightRequest, SetConfigRequest, TokenState, UserRole,
     },
 };
 use warren_control::runtime::RevokedMemberRemover;
 use warren_identity::PrivateKey;
-use warren_proxy::{client::info::REASON_HEADER, registry::DrillMode, testing::wait_until};
+use warren_proxy::{client::info::REASON_HEADER, testing::wait_until};
 
 use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};
@@ -1148,77 +1148,6 @@ async fn request_for_remote_group_is_forwarded_to_peer() {
     assert_eq!(
         (reported.state(), reported.members[0].tunnels),
         (GroupState::Down, 0)
-    );
-}
-
-#[tokio::test]
-async fn drill_applies_on_gateway_without_agent_tunnel() {
-    let remote = TestGateway::new().await;
-    let local = remote.start_peer().await;
-    let site = remote.start_site("site").await;
-    let second = remote.enroll("site", "second").await;
-    let drill = |agent: &str| DrillAgentRequest {
-        agent: agent.into(),
-        duration: Some(time::seconds(10)),
-        disconnect: true,
-    };
-    let rejected = local
-        .admin()
-        .agents()
-        .drill(drill("first"))
-        .await
-        .unwrap_err();
-    assert_eq!(
-        code_and_reason(&rejected),
-        (Code::FailedPrecondition, "no_failover_agent"),
-        "the agent's gateway rejects it"
-    );
-    let rejected = local
-        .admin()
-        .agents()
-        .drill(drill("second"))
-        .await
-        .unwrap_err();
-    assert_eq!(
-        code_and_reason(&rejected),
-        (Code::FailedPrecondition, "not_serving"),
-        "the agent is not connected to any gateway"
-    );
-    let begin = |agent| {
-        let time = std::time::Duration::from_secs(10);
-        remote
-            .context
-            .registry
-            .drills()
-            .begin_drill(site.group, agent, DrillMode::Drain, time)
-    };
-    assert_eq!(
-        begin(site.agent),
-        Ok(()),
-        "a rejected drill leaves no state"
-    );
-    remote
-        .context
-        .registry
-        .drills()
-        .end_drill(site.group, site.agent);
-
-    let mut request = tonic::Request::new(drill("second"));
-    request
-        .metadata_mut()
-        .insert("warren-forwarded", "1".parse().unwrap());
-    let response = remote
-        .admin()
-        .agents()
-        .drill(request)
-        .await
-        .unwrap()
-        .into_inner();
-    assert!(!response.was_connected);
-    assert_eq!(
-        begin(site.agent),
-        Err(second),
-        "the drill is active on this gateway"
     );
 }
 

@@ -146,11 +146,7 @@ impl GroupRules<'_> {
             // A member that was removed from its group has no part in the group's availability.
             MemberStatus::NoResponse if in_group.is_some() => {
                 member.conditions.worst().map(|cause| {
-                    let expected = self
-                        .group
-                        .members
-                        .get(&id)
-                        .is_some_and(|seen| seen.stopped || seen.in_drill);
+                    let expected = self.group.members.get(&id).is_some_and(|seen| seen.stopped);
                     Alert {
                         expected,
                         ..alert(AlertKind::AgentNotResponding, cause, &member.reason)

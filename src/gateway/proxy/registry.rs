@@ -39,7 +39,6 @@ use crate::sessions::{SessionAttempt, SessionCounters, SessionMeters, SessionRec
 mod agent_usage;
 mod changes;
 mod directory;
-mod drill;
 mod group;
 mod health;
 mod health_registry;
@@ -61,7 +60,6 @@ pub use agent_usage::AgentUsage;
 pub(crate) use agent_usage::CountedSession;
 pub use changes::ChangedGroups;
 pub use directory::GroupDirectory;
-pub use drill::{DrillMode, Drills};
 pub(crate) use group::AgentLiveness;
 pub(crate) use group::GroupEntry;
 pub use health::{
@@ -135,10 +133,6 @@ impl Registry {
 
     pub const fn health(&self) -> HealthRegistry<'_> {
         HealthRegistry { registry: self }
-    }
-
-    pub const fn drills(&self) -> Drills<'_> {
-        Drills { registry: self }
     }
 
     pub fn quotas(&self) -> &QuotaTable {
@@ -298,18 +292,10 @@ impl Registry {
             group.admit_tunnel(&tunnel, Instant::now())?;
         }
         self.inner.tunnel_ids.write().insert((tunnel.group, number));
-        // A concurrent revocation or drill either finds the tunnel in its group, or is detected
-        // here.
-        let rejection = if self.is_revoked(identity.agent) {
-            Some(TunnelAdmissionError::Revoked)
-        } else {
-            self.drills()
-                .drill_disconnect_remaining(identity.group, identity.agent)
-                .map(|_| TunnelAdmissionError::Drill)
-        };
-        if let Some(rejection) = rejection {
+        // A concurrent revocation either finds the tunnel in its group, or is detected here.
+        if self.is_revoked(identity.agent) {
             self.remove_tunnel(&tunnel);
-            return Err(rejection);
+            return Err(TunnelAdmissionError::Revoked);
         }
         self.inner.arrivals.lock().insert(identity.agent);
         self.notify_changed();

@@ -113,8 +113,6 @@ enum AgentTunnelRejection {
     IdentityInUse(AgentId),
     #[error("gateway is shutting down; connect to another gateway")]
     Stopping,
-    #[error("the agent is out of service for a drill ({}s remaining)", .0.as_secs() + 1)]
-    Drill(Duration),
     #[error(
         "the gateway is near its tunnel limit and this group already has {held} tunnels; connect to another gateway"
     )]
@@ -247,13 +245,6 @@ impl AgentTunnels {
             {
                 return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
             }
-        }
-        if let Some(left) = self
-            .registry
-            .drills()
-            .drill_disconnect_remaining(identity.group, identity.agent)
-        {
-            return Err(AgentTunnelRejection::Drill(left));
         }
         let permit = self
             .limiter
@@ -539,7 +530,6 @@ impl AgentTunnelRejection {
             Self::Unknown(_) => (StatusCode::FORBIDDEN, "unknown_agent"),
             Self::IdentityInUse(_) => (StatusCode::CONFLICT, "identity_in_use"),
             Self::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
-            Self::Drill(_) => (StatusCode::SERVICE_UNAVAILABLE, "drill"),
             Self::TunnelLimit { .. } => (StatusCode::SERVICE_UNAVAILABLE, "tunnel_limit"),
             Self::ThroughputTestLimit => (StatusCode::TOO_MANY_REQUESTS, "throughput_test_limit"),
             Self::Store(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unavailable"),

@@ -11,7 +11,7 @@ use crate::{
     cli::{completion, man},
     commands::{
         access::{ca, callers, contexts, locks, login, tokens, users, whoami},
-        agents, apply, config, connect, customers, drill, groups,
+        agents, apply, config, connect, customers, groups,
         monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
         resources, secrets, sessions,
         site::{self, doctor, site_key},
@@ -110,7 +110,6 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Webhooks(args) => webhooks::run(args, format).await,
         CliCommand::Events(args) => events::run(args, format).await,
         CliCommand::Audit(args) => audit::run(args, format).await,
-        CliCommand::Drill(args) => Box::pin(drill::run(args, format)).await,
         CliCommand::Top(args) => top::run(args, format).await,
         CliCommand::Context(args) => contexts::run(&args, format),
         CliCommand::Ca(args) => ca::run(&args),

@@ -37,7 +37,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "webhooks",
         ],
     ),
-    ("Troubleshoot", &["doctor", "probe", "drill"]),
+    ("Troubleshoot", &["doctor", "probe"]),
     (
         "Other",
         &[

@@ -138,7 +138,6 @@ condition_kinds! {
             "enable the agent to return it to service", "warren agents enable {agent}";
         Drained: Info "drained", "drained by an operator",
             "enable the agent to return it to service", "warren agents enable {agent}";
-        InDrill: Info "in_drill", "out of service for a drill", "wait for the drill to end";
         Cloned: Warning "cloned", "identity is in use on more than one host",
             "stop the copy and empty its data directory, then clear the flag; if the copy is not yours, treat \
              the agent's key as stolen",

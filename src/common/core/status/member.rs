@@ -66,8 +66,6 @@ pub struct MemberObservations {
     pub tunnels: u32,
     /// The agent is shutting down and accepts no new sessions.
     pub draining: bool,
-    /// A drill has taken the member out of service.
-    pub in_drill: bool,
     /// The member's health according to the group's state.
     pub health: HealthState,
     /// Whether the member's peers can currently reach it.
@@ -185,7 +183,7 @@ impl MemberObservations {
 }
 
 /// Conditions that the gateway determines by itself, so an agent's report of them is ignored.
-const DECIDED_BY_GATEWAY: [ConditionKind; 15] = [
+const DECIDED_BY_GATEWAY: [ConditionKind; 14] = [
     ConditionKind::Revoked,
     ConditionKind::AwaitingApproval,
     ConditionKind::NotEnrolled,
@@ -200,7 +198,6 @@ const DECIDED_BY_GATEWAY: [ConditionKind; 15] = [
     ConditionKind::CatchingUp,
     ConditionKind::Disabled,
     ConditionKind::Drained,
-    ConditionKind::InDrill,
 ];
 
 /// Computes the conditions of a member, and the status that follows from them.
@@ -268,7 +265,7 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
 /// Returns the status and the main condition of a member that gets no new sessions.
 fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condition)> {
     use ConditionKind::{
-        BeingReplaced, Disabled, Drained, InDrill, NoTunnel, NotJoined, Replaced, ShuttingDown,
+        BeingReplaced, Disabled, Drained, NoTunnel, NotJoined, Replaced, ShuttingDown,
     };
     let is_connected = observed.tunnels > 0;
     let with = |status, kind, detail: &str| Some((status, Condition::new(kind, detail)));
@@ -276,7 +273,7 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
         return with(MemberStatus::NoResponse, ConditionKind::Revoked, "");
     }
     let peers = observed.reachability;
-    let is_gone = !is_connected && !observed.in_drill && peers.reachable_from <= peers.exit_reports;
+    let is_gone = !is_connected && peers.reachable_from <= peers.exit_reports;
     if let Some(successor) = observed.successor.filter(|_| is_gone) {
         let kind = if observed.is_removal_automatic {
             BeingReplaced
@@ -305,15 +302,6 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
         ),
         Some(MemberAdminState::Disabled) => with(MemberStatus::Disabled, Disabled, ""),
         Some(MemberAdminState::Draining) => with(MemberStatus::Draining, Drained, ""),
-        Some(MemberAdminState::Enabled) if observed.in_drill => with(
-            if is_connected {
-                MemberStatus::Draining
-            } else {
-                MemberStatus::NoResponse
-            },
-            InDrill,
-            "",
-        ),
         Some(MemberAdminState::Enabled) if !is_connected => with(
             MemberStatus::NoResponse,
             NoTunnel,
@@ -433,16 +421,9 @@ mod tests {
         assert_eq!(
             codes(&MemberObservations {
                 reachability: reachability(1, 2),
-                ..gone.clone()
-            }),
-            ["no_tunnel"]
-        );
-        assert_eq!(
-            codes(&MemberObservations {
-                in_drill: true,
                 ..gone
             }),
-            ["in_drill"]
+            ["no_tunnel"]
         );
     }
 
@@ -508,20 +489,6 @@ mod tests {
                     ..disconnected_member()
                 },
                 MemberStatus::Draining,
-            ),
-            (
-                MemberObservations {
-                    in_drill: true,
-                    ..serving_member()
-                },
-                MemberStatus::Draining,
-            ),
-            (
-                MemberObservations {
-                    in_drill: true,
-                    ..disconnected_member()
-                },
-                MemberStatus::NoResponse,
             ),
             (
                 MemberObservations {

@@ -40,7 +40,7 @@ pub(crate) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(crate) static METHODS: [MethodSpec; 84] = [
+pub(crate) static METHODS: [MethodSpec; 83] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -71,7 +71,6 @@ pub(crate) static METHODS: [MethodSpec; 84] = [
     operator_method("Agents/GetLog")
         .routed_by(RoutingTarget::ConnectedAgent)
         .read_only(),
-    operator_method("Agents/Drill").with_fanout(),
     admin_method("Agents/Approve"),
     admin_method("Agents/ClearClone"),
     admin_method("Agents/Revoke")

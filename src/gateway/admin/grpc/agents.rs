@@ -7,10 +7,10 @@ use warren_api::{
     time,
     v1::{
         Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse,
-        ClearAgentCloneRequest, ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse,
-        GetAgentLogRequest, GetAgentRequest, ListAgentsRequest, ListAgentsResponse,
-        RevokeAgentRequest, RevokeAgentResponse, SetAgentAdminStateRequest, SetAgentTierRequest,
-        SetAgentWeightRequest, UpdateAgentRequest, agents_server::Agents,
+        ClearAgentCloneRequest, ClearAgentCloneResponse, GetAgentLogRequest, GetAgentRequest,
+        ListAgentsRequest, ListAgentsResponse, RevokeAgentRequest, RevokeAgentResponse,
+        SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, UpdateAgentRequest,
+        agents_server::Agents,
     },
 };
 use warren_control::runtime::remove_member;
@@ -30,14 +30,11 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview},
     error::Problem,
-    peers::forward,
 };
 
-mod drill;
 mod list;
 mod log;
 
-use drill::run_drill;
 use list::list_agents;
 use log::fetch_agent_log;
 
@@ -101,12 +98,6 @@ impl Agents for AdminServices {
         self.run_change(request, set_tier, subject).await
     }
 
-    async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
-        let is_forwarded = forward::is_forwarded(&request);
-        let apply = |api, params| run_drill(api, is_forwarded, params);
-        self.run_change(request, apply, drill_subject).await
-    }
-
     async fn approve(
         &self,
         request: Request<ApproveAgentRequest>,
@@ -133,20 +124,6 @@ impl Agents for AdminServices {
         };
         self.run_change(request, revoke_requested_agent, subject)
             .await
-    }
-}
-
-fn drill_subject(params: &DrillAgentRequest) -> String {
-    match params.duration.map_or(0, |duration| duration.seconds) {
-        0 => format!("{} (stopped)", params.agent),
-        seconds => {
-            let mode = if params.disconnect {
-                "disconnected"
-            } else {
-                "drained"
-            };
-            format!("{} ({mode} for {seconds}s)", params.agent)
-        }
     }
 }
 
@@ -398,7 +375,7 @@ async fn change_settings(
     })
 }
 
-pub(crate) async fn find_unrevoked_agent(
+async fn find_unrevoked_agent(
     api: &ScopedApi,
     text: &str,
 ) -> Result<(AgentRecord, GroupRecord), Problem> {

@@ -205,11 +205,6 @@ async fn resolve_target(
     }
 }
 
-/// Whether a peer gateway forwarded this request.
-pub(crate) fn is_forwarded<M>(request: &tonic::Request<M>) -> bool {
-    request.metadata().contains_key(FORWARDED_HEADER.as_str())
-}
-
 pub(crate) async fn send_to_peer(
     tunnel: &TunnelHandle,
     head: &Parts,

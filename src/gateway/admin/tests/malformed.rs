@@ -438,12 +438,6 @@ async fn error_names_field_that_service_rejects() {
             "IP:PORT",
         ),
         (
-            "POST /v1/agents/a/drill",
-            json!({ "duration": "301s" }),
-            "duration",
-            "at most 300s",
-        ),
-        (
             "PUT /v1/groups/site/secrets/a",
             json!({ "sealed_value": "" }),
             "sealed_value",

@@ -323,13 +323,6 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
             ..Default::default()
         }
         .encode_to_vec(),
-        // Only stop a drill, since starting one on a group's only agent is rejected.
-        "Agents/Drill" => DrillAgentRequest {
-            agent,
-            duration: None,
-            disconnect: false,
-        }
-        .encode_to_vec(),
         "Agents/Approve" => ApproveAgentRequest { agent }.encode_to_vec(),
         "Agents/ClearClone" => ClearAgentCloneRequest { agent }.encode_to_vec(),
         "Agents/Revoke" => RevokeAgentRequest { agent, force: true }.encode_to_vec(),

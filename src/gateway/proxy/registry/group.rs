@@ -16,7 +16,7 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, watch};
 use tonic::transport::Channel;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     balance::{
@@ -32,7 +32,6 @@ use super::{
     ReservedBytes, RoutingTable, TunnelAdmissionError,
     agent_usage::{CountedSession, GroupUsage},
     changes::GroupMarks,
-    drill::Drill,
     health::HealthTracker,
     inbound_pacing::InboundPacing,
     remote_agents::PeerReportClock,
@@ -75,7 +74,6 @@ pub(super) struct GroupEntryState {
     pub(super) balancer: Balancer,
     pub(super) usage: GroupUsage,
     retry_budget: RetryBudget,
-    pub(super) drill: Option<Drill>,
     /// The agents that are connected to peer gateways. They count while `peer_reports` is recent.
     pub(super) remote_agents: BTreeMap<AgentId, RemoteAgent>,
     pub(super) peer_reports: Arc<PeerReportClock>,
@@ -110,7 +108,6 @@ impl GroupEntry {
             balancer: Balancer::default(),
             usage: GroupUsage::new(registry.peer_reports.clone(), now),
             retry_budget: RetryBudget::new(now),
-            drill: None,
             remote_agents: BTreeMap::new(),
             peer_reports: registry.peer_reports.clone(),
         };
@@ -190,10 +187,6 @@ impl GroupEntry {
 
     /// Marks the group, and also wakes the tasks that watch it.
     pub(super) fn notify_changed(&self) {
-        let restored = self.state.lock().abort_drill_if_last_agent();
-        if let Some(member) = restored {
-            info!(group = %self.id, agent = %member, "drill aborted because no other agent is available");
-        }
         self.mark_changed();
         self.changed.send_modify(|changes| *changes += 1);
     }
@@ -496,7 +489,6 @@ impl GroupEntry {
     pub(super) fn observe(&self) -> GroupObservation {
         let label = self.label();
         let state = self.state.lock();
-        let drilled = state.agent_in_drill(Instant::now());
         let members = state.members.iter().map(|(id, member)| {
             let observed = AgentObservation {
                 tunnels: member
@@ -508,7 +500,6 @@ impl GroupEntry {
                 snapshot: member.snapshot().cloned(),
                 arrival: member.arrival,
                 stopped: member.stopped,
-                in_drill: drilled == Some(*id),
             };
             (*id, observed)
         });

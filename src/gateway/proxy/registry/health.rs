@@ -424,8 +424,6 @@ fn member_observations(
         tunnels_serving: seen.map_or(tunnels, AgentObservation::serving_tunnels),
         tunnels,
         draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
-        in_drill: seen.is_some_and(|seen| seen.in_drill)
-            || remote.is_some_and(|remote| remote.in_drill),
         health: member.map_or(HealthState::Up, |member| member.health.status),
         reachability: member
             .and(view)

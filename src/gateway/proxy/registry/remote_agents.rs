@@ -51,9 +51,6 @@ pub struct RemoteAgent {
     pub probed_revision: Option<Revision>,
     /// The version that the agent runs, if it reports that.
     pub version: Option<String>,
-    /// Every gateway takes part in a drill, so this is not published.
-    #[serde(skip)]
-    pub in_drill: bool,
     /// The gateway that has published this. Its peers fill it in.
     #[serde(skip)]
     pub gateway: Option<GatewayId>,
@@ -128,7 +125,6 @@ pub fn describe_local_agents(
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,
             version: report.running_version().map(shorten),
-            in_drill: false,
             gateway: None,
             conditions: conditions
                 .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
@@ -297,14 +293,9 @@ impl GroupEntryState {
     /// Returns the agents that peer gateways have recently reported, including any that are
     /// connected here too.
     pub(super) fn agents_at_peers(&self, now: Instant) -> BTreeMap<AgentId, RemoteAgent> {
-        let mut agents: BTreeMap<_, _> = self
-            .recent_remote_agents(now)
+        self.recent_remote_agents(now)
             .map(|(id, agent)| (*id, agent.clone()))
-            .collect();
-        if let Some(drilled) = self.agent_in_drill(now).and_then(|id| agents.get_mut(&id)) {
-            drilled.in_drill = true;
-        }
-        agents
+            .collect()
     }
 }
 

@@ -94,7 +94,7 @@ impl Registry {
 
 impl GroupEntry {
     /// Waits until an operator drains `agent`, and another agent can serve `resource`. Without one,
-    /// the client could not reconnect. A drill does not count. `jitter` is from 0 to 1.
+    /// the client could not reconnect. `jitter` is from 0 to 1.
     pub(crate) async fn wait_until_drained_by_operator(
         &self,
         registry: &Registry,

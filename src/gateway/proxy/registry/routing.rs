@@ -354,7 +354,7 @@ impl GroupEntryState {
         Candidate {
             agent,
             tunnels: member.tunnel_availability(),
-            admin_state: self.admin_state(agent, now),
+            admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
             revision: own.map_or(0, |own| own.config.revision),
             health: own.map_or(HealthState::Up, |own| own.resource_status(agent, resource)),
             weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
@@ -378,7 +378,7 @@ impl GroupEntryState {
         Candidate {
             agent,
             tunnels: TunnelAvailability::Serving,
-            admin_state: self.admin_state(agent, now),
+            admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
             revision: Revision::MAX,
             health: if is_reported {
                 self.table.resource_status(agent, resource)
@@ -390,14 +390,6 @@ impl GroupEntryState {
             exhausted: false,
             in_flight: self.usage.sessions_for_balancing(agent, now),
             is_member: true,
-        }
-    }
-
-    fn admin_state(&self, agent: AgentId, now: Instant) -> MemberAdminState {
-        match self.table.members.get(&agent) {
-            Some(_) if self.agent_in_drill(now) == Some(agent) => MemberAdminState::Draining,
-            Some(known) => known.admin_state,
-            None => MemberAdminState::Enabled,
         }
     }
 }

@@ -37,8 +37,6 @@ pub struct AgentObservation {
     pub snapshot: Option<Arc<Snapshot>>,
     /// The agent announced a shutdown before its last tunnel closed, as it does for an upgrade.
     pub stopped: bool,
-    /// An operator has taken the agent out of service for a drill.
-    pub in_drill: bool,
 }
 
 /// One verified tunnel.

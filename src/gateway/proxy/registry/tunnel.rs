@@ -54,8 +54,6 @@ pub enum TunnelAdmissionError {
     #[error("the agent already has the maximum of {MAX_TUNNELS_PER_AGENT} tunnels to this gateway")]
     #[strum(serialize = "too_many_tunnels")]
     TooMany,
-    #[error("the agent is out of service for a drill")]
-    Drill,
 }
 
 impl TunnelAdmissionError {
@@ -64,7 +62,6 @@ impl TunnelAdmissionError {
             Self::Revoked => CloseReason::Revoked,
             Self::Stale => CloseReason::Fenced,
             Self::TooMany => CloseReason::Duplicate,
-            Self::Drill => CloseReason::ConnectionLost,
         }
     }
 }

@@ -519,12 +519,7 @@ impl AgentMonitor {
         }
         let since = Instant::now();
         let presence = agents.iter().map(|agent| {
-            let is_online = online.contains(&agent.id)
-                || self
-                    .registry
-                    .drills()
-                    .drill_disconnect_remaining(agent.group, agent.id)
-                    .is_some();
+            let is_online = online.contains(&agent.id);
             let presence = match self.presence.get(&agent.id) {
                 Some(known) if known.is_online == is_online => *known,
                 known => AgentPresence {

@@ -417,8 +417,7 @@ impl Bundle {
     /// Closes the connections that are not needed, and retransmits what ended connections may have
     /// lost.
     fn remove_bulk_connections(&mut self, pool: &mut BulkPool, now: Instant) {
-        // Only tunnels are subject to revocation, fencing and drills, so no bulk connection may
-        // outlive them.
+        // Only tunnels are subject to revocation and fencing, so no bulk connection may outlive them.
         let has_tunnel = self.session_carriers().next().is_some();
         let keys: Vec<_> = pool.connections.keys().rev().copied().collect();
         for key in keys {

@@ -25,14 +25,11 @@ export function agentActions(agent, refresh) {
   const hasJoined = !['awaiting_approval', 'awaiting_setup'].includes(agent.status);
   const isOutOfService = hasCondition(agent, 'drained', 'disabled');
   const item = (label, action, danger) => ({ label, onSelect: () => action(agent, refresh), danger });
-  const drill = (name) => async () => (await import('./drill.js'))[name](agent, refresh);
   return [
     isAdmin && needsApproval(agent) && item(t`Approve`, approveAgent),
     isAdmin && hasCondition(agent, 'cloned') && item(t`Clear clone flag`, clearClone),
     hasJoined && (isOutOfService ? item(t`Enable`, enableAgent) : item(t`Drain`, drainAgent)),
     hasJoined && item(t`Set weight and tier`, editRouting),
-    ['active', 'degraded'].includes(agent.status) && item(t`Run a drill`, drill('startDrill')),
-    hasCondition(agent, 'in_drill') && item(t`Stop the drill`, drill('stopDrill')),
     isAdmin && agent.status === 'no_response' && item(t`Replace`, replaceAgent),
     isAdmin && item(t`Revoke`, revokeAgent, true),
   ].filter(Boolean);

@@ -30,7 +30,6 @@ const VERBS = {
   'clear-clone': (it) => [t`cleared the clone flag of ${it}`, t`clear the clone flag of ${it}`],
   create: (it) => [t`created ${it}`, t`create ${it}`],
   delete: (it) => [t`deleted ${it}`, t`delete ${it}`],
-  drill: (it) => [t`ran a drill on ${it}`, t`run a drill on ${it}`],
   enroll: (it) => [t`enrolled ${it}`, t`enroll ${it}`],
   get: (it) => [t`viewed ${it}`, t`view ${it}`],
   leave: () => [t`left its group`, t`leave its group`],
