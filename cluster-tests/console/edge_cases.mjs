@@ -12,7 +12,6 @@ const button = (page, name) => page.getByRole('button', { name, exact: true });
 async function signedInContext(browser, token, options) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
   context.setDefaultTimeout(90_000);
-  await context.addInitScript(keepStreamsOpen);
   await context.addInitScript((secret) => localStorage.setItem(`warren-session:${secret}`, 0), token);
   return context;
 }
@@ -24,34 +23,20 @@ async function visit(page, at) {
   return page;
 }
 
-// Runs in a tab. Ignores the timer that restarts an event stream, so that whatever a stream blocks stays blocked.
-function keepStreamsOpen() {
-  const { setTimeout } = globalThis;
-  globalThis.setTimeout = (callback, delay) => {
-    if (delay !== 30_000) return setTimeout(callback, delay);
-    globalThis.keepsStreamOpen = true;
-  };
-}
-
-// Twelve tabs all load, and a change in the first appears in the others.
-for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
-  const browser = await launchChromium(...args);
-  const context = await signedInContext(browser, admin);
-  const first = await context.newPage();
-  await Promise.all([first.waitForResponse((response) => response.url().includes('/v1/events') && response.ok()), visit(first, 'groups')]);
-  assert.ok(await first.evaluate(() => globalThis.keepsStreamOpen), 'MAX_STREAM_AGE_MS has changed');
-  const others = [];
-  while (others.length < 11) others.push(await visit(await context.newPage(), 'groups'));
-  assert.deepEqual(await first.evaluate(() => [performance.getEntriesByType('navigation')[0].nextHopProtocol, document.hidden]), [protocol, false]);
-  const name = protocol.replace('/', '-');
-  await button(first, 'Create group').click();
-  await first.getByLabel(/^Name/).fill(name);
-  await button(first, 'Create').click();
-  for (const tab of others) await tab.getByRole('link', { name }).waitFor();
-  await browser.close();
-}
-
 const browser = await launchChromium();
+
+// A change in one tab appears in another.
+{
+  const context = await signedInContext(browser, admin);
+  const first = await visit(await context.newPage(), 'groups');
+  const second = await visit(await context.newPage(), 'groups');
+  await button(first, 'Create group').click();
+  await first.getByLabel(/^Name/).fill('from-another-tab');
+  await button(first, 'Create').click();
+  await second.getByRole('link', { name: 'from-another-tab' }).waitFor();
+  await context.close();
+}
+
 // Bypass the Content Security Policy, which would mask an XSS bug.
 const page = await (await signedInContext(browser, admin, { bypassCSP: true })).newPage();
 const post = (what, data) => page.request.post(`${url}/v1/${what}`, { data, headers: { authorization: `Bearer ${admin}` } });
@@ -82,7 +67,7 @@ await button(page, 'Previous').waitFor();
 const secondPage = await links.allTextContents();
 // Groups are sorted by health and then by name. The others have no agents, so `site` is last whatever its health.
 const repeated = secondPage.filter((name) => firstPage.includes(name));
-assert.deepEqual([firstPage.length, secondPage.length, repeated], [50, 3, []], `${firstPage} then ${secondPage}`);
+assert.deepEqual([firstPage.length, secondPage.length, repeated], [50, 2, []], `${firstPage} then ${secondPage}`);
 await button(page, 'Previous').click();
 await links.nth(49).waitFor();
 for (let number = 10; number <= 60; number += 1) await post('callers', { name: `etl-${number}`, allow: ['site/vault'] });

@@ -174,12 +174,9 @@ await page.setViewportSize({ width: 1280, height: 720 });
 await visit('groups/site/agents');
 const focused = await button('Actions for agent-1').elementHandle();
 await focused.focus();
-// Block polling, so that updates can only come from the event stream.
-await page.route('**/status', (route) => route.abort());
 console.log('kill agent-2');
 await page.getByRole('row').filter({ hasText: 'agent-2' }).getByText('Offline', { exact: true }).waitFor();
 assert.ok(await focused.evaluate((node) => node === document.activeElement), 'keyboard focus was lost');
-await page.unroute('**/status');
 await link('Overview').click();
 await problem('1 of 2 agents offline').getByRole('link').click();
 await problem('Agent agent-2 is offline').waitFor();

@@ -166,7 +166,7 @@ fn compare_open_rates(
         });
         assert!(
             tabs.iter_mut().all(ConsoleTab::is_open),
-            "a stream of events has ended"
+            "a poll of a console tab has failed"
         );
     }
     (baseline / rounds as f64, with_console / rounds as f64)

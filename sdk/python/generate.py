@@ -43,9 +43,7 @@ def render_module(document: Json) -> str:
     services: dict[str, list[str]] = {}
     for path, operations in document["paths"].items():
         for verb, operation in operations.items():
-            # The event stream is written by hand.
-            if path != "/v1/events":
-                services.setdefault(operation["tags"][0], []).extend(render_methods(path, verb, operation, schemas))
+            services.setdefault(operation["tags"][0], []).extend(render_methods(path, verb, operation, schemas))
     descriptions = {tag["name"]: tag["description"] for tag in document["tags"]}
     constructor = "    def __init__(self, transport: Transport) -> None:\n"
     parts = [HEADER, *(render_schema(name, schema) for name, schema in schemas.items())]

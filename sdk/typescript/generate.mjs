@@ -47,13 +47,11 @@ function renderMethods(path, verb, operation) {
 
 const services = {};
 for (const [path, operations] of Object.entries(document.paths)) {
-  // The event stream is written by hand.
-  if (path === '/v1/events') continue;
   for (const [verb, operation] of Object.entries(operations)) {
     (services[operation.tags[0]] ??= []).push(...renderMethods(path, verb, operation));
   }
 }
-const tags = document.tags.filter(({ name }) => name in services);
+const { tags } = document;
 const header = '// Generated from openapi.json by generate.mjs. Do not edit.\n';
 const types = await openapiTypescript(document, { rootTypes: true, rootTypesNoSchemaPrefix: true, rootTypesKeepCasing: true });
 

@@ -1,4 +1,4 @@
-//! Simulates console and CLI users: API calls, event streams and page loads.
+//! Simulates console and CLI users: API calls, open tabs and page loads.
 
 use std::{
     io::{self, Read},
@@ -18,26 +18,21 @@ pub(super) const LARGE_LIST_PATHS: [&str; 4] = [
     "sessions?include_closed=true&page_size=1000",
 ];
 
-/// An event stream like that of an open console tab. Closed on drop.
+/// Polls one path as often as an open console tab does. Stops on drop.
 pub(super) struct ConsoleTab(ChildGuard);
 
 impl ConsoleTab {
-    /// Opens the stream and waits for the first event.
+    /// Starts polling, and waits for the first response.
     pub(super) fn open(site: &Site, ApiCall { token, path, .. }: &ApiCall) -> Self {
         let mut curl = curl_command(site, token);
-        curl.args([
-            "--no-buffer",
-            "--fail",
-            "--get",
-            "--data-urlencode",
-            &format!("watch={path}"),
-        ]);
-        curl.arg(format!("{}/v1/events", site.url()))
+        curl.args(["--no-buffer", "--fail", "--fail-early", "--rate", "30/m"]);
+        // curl repeats the request for each number, and does not send the fragment.
+        curl.arg(format!("{}/v1/{path}#[1-100000]", site.url()))
             .stdout(Stdio::piped());
         let mut tab = Self(ChildGuard::spawn(&mut curl).expect("curl runs"));
-        let mut events = tab.0.stdout.take().expect("a pipe");
-        events.read_exact(&mut [0]).expect("an event arrives");
-        thread::spawn(move || io::copy(&mut events, &mut io::sink()));
+        let mut responses = tab.0.stdout.take().expect("a pipe");
+        responses.read_exact(&mut [0]).expect("a response arrives");
+        thread::spawn(move || io::copy(&mut responses, &mut io::sink()));
         tab
     }
 

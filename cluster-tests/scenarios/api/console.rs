@@ -42,7 +42,7 @@ fn console_pages_are_accessible_escape_hostile_text_and_show_a_failover() {
 
 #[test(heavy)]
 #[ignore = "needs Node.js and Chromium"]
-fn console_supports_twelve_tabs_and_rejects_unauthenticated_users() {
+fn console_updates_other_tabs_and_rejects_unauthenticated_users() {
     let mut browser = browser_test_command("edge_cases.mjs");
     let site = Site::with_agents(1);
     let output = browser

@@ -78,10 +78,7 @@ fn generate_requests(site: &Site, token: &str, pool: &[String]) -> String {
             .iter()
             .map(move |(method, operation)| (path, method, operation))
     });
-    // An event stream never ends.
-    let operations: Vec<_> = operations
-        .filter(|(.., operation)| !operation.to_string().contains("text/event-stream"))
-        .collect();
+    let operations: Vec<_> = operations.collect();
     let mut rng = StdRng::seed_from_u64(56);
     let mut requests = Vec::new();
     for (path, method, operation) in operations.iter().cycle().take(REQUESTS) {

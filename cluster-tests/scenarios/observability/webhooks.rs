@@ -1,10 +1,10 @@
 //! Lifecycle events reach their customer's webhooks at least once, in order and with stable IDs.
 
-use std::{net::TcpListener, time::Duration};
+use std::{fs, net::TcpListener, time::Duration};
 
 use serde_json::Value;
 use warren_testkit::{
-    ExtraGateway, GROUP, LaunchEnv, Postgres, Site, assert_holds, eventually,
+    ChildGuard, ExtraGateway, GROUP, LaunchEnv, Postgres, Site, assert_holds, eventually,
     servers::alert_receivers::WebhookReceiver, target,
 };
 
@@ -89,7 +89,28 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
         "--external-id",
         "conn_1",
     ]);
-    wait_for_event(&global, "resource.up", "up");
+    let followed = site.path("followed");
+    let mut follow = site.cli();
+    follow.args([
+        "events",
+        "list",
+        "--follow",
+        "--customer",
+        "acme",
+        "-o",
+        "json",
+    ]);
+    follow.args(["--after", refused["id"].as_str().unwrap()]);
+    let _follow = ChildGuard::spawn(follow.stdout(fs::File::create(&followed).unwrap())).unwrap();
+    let wait_until_followed = |id: &Value| {
+        let read = || Some(fs::read_to_string(&followed).unwrap());
+        let has_id = |text: &String| text.contains(id.as_str().unwrap()) && text.ends_with('\n');
+        eventually("the CLI prints the event", TIMEOUT, || {
+            read().filter(has_id)
+        })
+        .0
+    };
+    wait_until_followed(&wait_for_event(&global, "resource.up", "up")["id"]);
     assert_eq!(
         received_types(&failing),
         ["agent.connected"],
@@ -164,6 +185,20 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
         group["id"]
     );
     assert_eq!((received(&namesake).len(), received(&zulu).len()), (1, 0));
+
+    // Across the crash and the deletion of its customer, the CLI has printed the same events.
+    let mut expected = received(&global);
+    expected.retain(|event| event["data"]["customer"] == refused["data"]["customer"]);
+    let ids = |events: Vec<Value>| events.into_iter().map(|mut event| event["id"].take());
+    let expected: Vec<_> = ids(expected)
+        .skip_while(|id| *id != refused["id"])
+        .skip(1)
+        .collect();
+    let printed = wait_until_followed(expected.last().unwrap());
+    let printed = printed
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap());
+    assert_eq!(ids(printed.collect()).collect::<Vec<_>>(), expected);
 }
 
 #[test]
@@ -194,7 +229,7 @@ fn two_gateways_report_each_change_once_and_fail_over() {
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
     let file = postgres.data_dir().with_file_name("gateway.yaml");
-    std::fs::write(&file, CONFIG).unwrap();
+    fs::write(&file, CONFIG).unwrap();
     let shared = [
         "--store",
         &store,

@@ -25,6 +25,7 @@ from warren_sdk._secrets import SUITE, seal_json
 CUSTOMER, GROUP, ECHO = "python", "python/site", "python/site/echo"
 PROXY = os.environ["TEST_PROXY"]
 TIMEOUT = 60
+BEFORE_ALL_EVENTS = "evt_" + "0" * 32
 
 warren = Warren()
 
@@ -123,7 +124,7 @@ class SdkTest(unittest.TestCase):
     def test_untrusted_gateway_is_refused(self) -> None:
         with mock.patch.dict(os.environ, SSL_CERT_FILE=os.environ["WARREN_CA"]), Warren(max_retries=0) as client:
             self.assertRaisesRegex(sdk.TransportError, "certificate", client.users.whoami)
-            self.assertRaisesRegex(sdk.TransportError, "certificate", next, client.watch("groups"))
+            self.assertRaisesRegex(sdk.TransportError, "certificate", next, client.events(after=BEFORE_ALL_EVENTS))
             with client.forward(ECHO) as local:
                 self.assert_reset(local)
                 self.assertIn("certificate", str(local.last_error))
@@ -220,27 +221,29 @@ class SdkTest(unittest.TestCase):
             raise KeyError
         self.assertIn("invalid token", raised.exception.__notes__[0])
 
-    def test_watch_reconnects_and_raises_permanent_errors(self) -> None:
-        self.assertRaises(sdk.NotFoundError, next, warren.watch("nothing"))
-        with contextlib.closing(self.proxied().watch("groups/python%2Flater")) as stream, self.assertLogs("warren_sdk"):
-            self.assertEqual(next(stream)["status"], 404)
-            control("down")
-            warren.groups.create(name="later", customer=CUSTOMER)
-            control("pass")
-            self.assertEqual(next(stream)["body"]["name"], "later")
+    def test_events_end_when_the_token_is_revoked(self) -> None:
+        token = warren.users.create(name="python-reader", role="viewer")["token"]
+        with Warren(token=token) as reader, self.assertRaises(sdk.ApiError) as raised:
+            stream = reader.events(after=BEFORE_ALL_EVENTS)
+            next(stream)
+            warren.users.delete("python-reader")
+            list(stream)
+        self.assertEqual(raised.exception.status, 401)
 
     def test_events_resume_without_loss_or_repetition(self) -> None:
         owner = warren.customers.create(name="python-events")["name"]
-        stream = self.proxied().events(customer=owner, type="warren.group.deleted", after="evt_" + "0" * 32)
-        with contextlib.closing(stream), self.assertLogs("warren_sdk"):
+        stream = self.proxied(max_retries=0).events(customer=owner, type="warren.group.deleted", after=BEFORE_ALL_EVENTS)
+        with ThreadPoolExecutor() as pool, self.assertLogs("warren_sdk", "WARNING") as logs:
             create_and_delete_group("first", owner)
             self.assertEqual(next(stream)["data"]["group"]["name"], "first")
             control("down")
+            second = pool.submit(next, stream)
             create_and_delete_group("second", owner)
-            # The stream must not depend on the name.
+            # The filter must not depend on the name.
             warren.customers.delete(owner)
+            eventually(lambda: bool(logs.output))
             control("pass")
-            self.assertEqual(next(stream)["data"]["group"]["name"], "second")
+            self.assertEqual(second.result()["data"]["group"]["name"], "second")
         # Without `after`, earlier events are skipped.
         create_and_delete_group("earlier")
         eventually(lambda: bool(warren.lifecycle_events.list(customer=CUSTOMER, type="warren.group.deleted")["events"]))

@@ -17,7 +17,6 @@ from ._errors import (
     WarrenError,
     WebhookVerificationError,
 )
-from ._events import WatchEvent
 from ._local_port import LocalPort
 from ._secrets import Policy, SiteKey, fingerprint, seal
 from ._webhooks import verify_webhook
@@ -40,7 +39,6 @@ __all__ = [
     "WaitTimeoutError",
     "Warren",
     "WarrenError",
-    "WatchEvent",
     "WebhookVerificationError",
     "api",
     "fingerprint",

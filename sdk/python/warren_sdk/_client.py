@@ -7,14 +7,13 @@ import uuid
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Self
-from urllib.parse import urlencode
 
 from . import _events
 from ._errors import NotFoundError, WaitTimeoutError, WarrenError, api_error, is_transient
 from ._local_port import LocalPort
 from ._secrets import Policy, seal
 from ._settings import Settings
-from ._transport import Transport, logger, without_none
+from ._transport import Transport, logger
 from .api import Api, GroupStatus, LifecycleEvent, Secret
 
 POLL_INTERVAL_SECONDS = 0.5
@@ -82,7 +81,6 @@ class Warren(Api):
         Raises:
             WaitTimeoutError: That did not happen within `timeout` seconds.
         """
-        # A user can open only 16 event streams, which would limit concurrent sign-ups.
         deadline = time.monotonic() + timeout
         while True:
             try:
@@ -163,17 +161,10 @@ class Warren(Api):
         """Opens a local port to a resource with this client's own token, which can be a caller token."""
         return LocalPort(self._settings, resource, port, self._timeout)
 
-    def watch(self, *paths: str) -> Generator[_events.WatchEvent, None, None]:
-        """Yields the response of each GET path, such as `groups?unhealthy=true`, now and whenever it changes.
-
-        After a reconnect, the current responses are repeated. Errors that a reconnect cannot fix are raised.
-        """
-        return _events.stream(self._transport, paths)
-
     def events(
         self, *, customer: str | None = None, group: str | None = None, type: str | None = None, after: str | None = None
     ) -> Generator[LifecycleEvent, None, None]:
-        """Yields lifecycle events in order, and resumes without loss after a reconnect.
+        """Yields lifecycle events in order, and continues without loss after an outage.
 
         The events start after the one whose ID is `after`, or else when the iteration starts.
         """
@@ -185,15 +176,11 @@ class Warren(Api):
         if group and not group.startswith("grp-"):
             group = self.groups.get(group)["id"]
         if not after:
-            # Without a position, a reconnect before the first event would skip events.
             latest = self.lifecycle_events.list(newest_first=True, page_size=1)["events"]
             after = latest[0]["id"] if latest else BEFORE_ALL_EVENTS
-        query = urlencode(without_none({"customer": customer, "group": group, "type": type, "after": after}))
-        with contextlib.closing(self.watch(f"lifecycle-events?{query}")) as stream:
-            for event in stream:
-                if event["status"] != 200:
-                    raise api_error(event["status"], event["body"])
-                yield event["body"]
+        yield from _events.follow(
+            lambda after: self.lifecycle_events.list(customer=customer, group=group, type=type, after=after), after
+        )
 
     def close(self) -> None:
         """Closes the connections to the API."""

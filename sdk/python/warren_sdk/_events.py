@@ -1,63 +1,38 @@
-"""Reads `/v1/events`, and reconnects when the stream ends."""
+"""Follows the list of lifecycle events by cursor."""
 
 import time
-from collections.abc import Generator, Sequence
-from typing import Any, TypedDict
+from collections.abc import Callable, Generator
 
-import httpx
-from httpx_sse import EventSource
+from ._errors import ApiError, WarrenError, is_transient
+from ._transport import backoff_seconds, logger
+from .api import LifecycleEvent, ListLifecycleEvents
 
-from ._errors import TransportError, WarrenError, api_error, is_transient
-from ._transport import Transport, backoff_seconds, logger, response_error
+POLL_INTERVAL_SECONDS = 1
 
-# The gateway sends a keepalive every 15 seconds.
-IDLE_TIMEOUT_SECONDS = 45
+ListAfter = Callable[[str], ListLifecycleEvents]
 
 
-class WatchEvent(TypedDict):
-    """The current response of a watched path."""
-
-    watch: str
-    status: int
-    """200, or 404 while the object does not exist."""
-    body: Any
-
-
-def stream(transport: Transport, paths: Sequence[str]) -> Generator[WatchEvent, None, None]:
-    resume: dict[str, str] = {}
-    failures, has_connected = 0, False
-    timeout = httpx.Timeout(transport.http.timeout.connect, read=IDLE_TIMEOUT_SECONDS)
-    error: WarrenError
+def follow(list_after: ListAfter, after: str) -> Generator[LifecycleEvent, None, None]:
+    # This request is not repeated indefinitely, because a wrong URL or CA must not look like a lack of events.
+    page = list_after(after)
     while True:
-        headers = {"Authorization": transport.settings.authorization(), **resume}
+        for event in page["events"]:
+            after = event["id"]
+            yield event
+        if not page["next_page_token"]:
+            time.sleep(POLL_INTERVAL_SECONDS)
+        page = list_until_answered(list_after, after)
+
+
+def list_until_answered(list_after: ListAfter, after: str) -> ListLifecycleEvents:
+    failures = 0
+    while True:
         try:
-            with transport.http.stream(
-                "GET", "/v1/events", params={"watch": paths}, headers=headers, timeout=timeout
-            ) as response:
-                if response.status_code != 200:
-                    response.read()
-                    raise response_error(response)
-                has_connected = True
-                for message in EventSource(response).iter_sse():
-                    if message.id:
-                        resume["Last-Event-ID"] = message.id
-                    if not message.data:
-                        continue
-                    event: WatchEvent = message.json()
-                    if event["status"] == 200 or (event["status"] == 404 and event["body"]["reason"] != "unknown_path"):
-                        failures = 0
-                        yield event
-                    # After a server error, the gateway keeps polling the path.
-                    elif event["status"] < 500:
-                        raise api_error(event["status"], event["body"])
-            error = TransportError("the gateway closed the event stream")
-        except httpx.RequestError as cause:
-            error = transport.connection_error(cause)
-        except WarrenError as cause:
-            error = cause
-        # A wrong URL or CA must not look like a quiet stream.
-        if not is_transient(error) or (not has_connected and failures >= transport.max_retries):
-            raise error
-        logger.warning("event stream interrupted, reconnecting: %s", error)
+            return list_after(after)
+        except WarrenError as error:
+            is_server_error = isinstance(error, ApiError) and error.status >= 500
+            if not (is_server_error or is_transient(error)):
+                raise
+            logger.warning("failed to list events, retrying: %s", error)
         time.sleep(backoff_seconds(failures))
         failures += 1

@@ -3,13 +3,13 @@
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { NotFoundError, WaitTimeoutError, apiError, isTransient, messageOf, type TunnelError } from './errors.js';
-import { stream, type WatchEvent } from './events.js';
+import { follow } from './events.js';
 import { Api } from './generated/api.js';
 import type { GroupStatus, LifecycleEvent, Secret } from './generated/types.js';
 import { LocalPort } from './local-port.js';
 import { seal, type Policy } from './secrets.js';
 import { resolveSettings, type WarrenOptions } from './settings.js';
-import { Transport, encodeQuery } from './transport.js';
+import { Transport } from './transport.js';
 
 const POLL_INTERVAL_MS = 500;
 const BEFORE_ALL_EVENTS = `evt_${'0'.repeat(32)}`;
@@ -83,7 +83,6 @@ export class Warren extends Api {
    */
   async waitForAgent(group: string, options: { timeoutMs?: number; signal?: AbortSignal } = {}): Promise<GroupStatus> {
     const { timeoutMs = 600_000, signal } = options;
-    // A user can open only 16 event streams, which would limit concurrent sign-ups.
     for (const deadline = performance.now() + timeoutMs; ; await sleep(POLL_INTERVAL_MS, undefined, { signal })) {
       let problem;
       try {
@@ -189,28 +188,15 @@ export class Warren extends Api {
     return LocalPort.open(this.#transport.settings, resource, port);
   }
 
-  /**
-   * Yields the response of each GET path, such as `groups?unhealthy=true`, now and whenever it changes.
-   *
-   * After a reconnect, the current responses are repeated. Errors that a reconnect cannot fix are thrown.
-   */
-  watch<T = unknown>(paths: string[], { signal }: { signal?: AbortSignal } = {}): AsyncGenerator<WatchEvent<T>, void> {
-    return stream(this.#transport, paths, signal);
-  }
-
-  /** Yields lifecycle events in order, and resumes without loss after a reconnect. */
+  /** Yields lifecycle events in order, and continues without loss after an outage. */
   async *events({ customer, group, type, after, signal }: EventFilter = {}): AsyncGenerator<LifecycleEvent, void> {
     if (customer === '' || group === '') throw new TypeError('`customer` and `group` must not be empty');
     // A name stops resolving when its owner is deleted, and can then be reused.
     if (customer && !customer.startsWith('cus-')) customer = (await this.customers.get(customer, { signal })).id;
     if (group && !group.startsWith('grp-')) group = (await this.groups.get(group, { signal })).id;
-    // Without a position, a reconnect before the first event would skip events.
     after ||= (await this.lifecycleEvents.list({ newest_first: true, page_size: 1 }, { signal })).events[0]?.id ?? BEFORE_ALL_EVENTS;
-    const path = `lifecycle-events?${encodeQuery({ customer, group, type, after })}`;
-    for await (const event of this.watch<LifecycleEvent>([path], { signal })) {
-      if (event.status !== 200) throw apiError(event.status, event.body);
-      yield event.body;
-    }
+    const listAfter = (after: string) => this.lifecycleEvents.list({ customer, group, type, after }, { signal });
+    yield* follow({ listAfter, logger: this.#transport.settings.logger, signal }, after);
   }
 
   /** Closes the connections to the API. Idle connections do not keep the process running. */

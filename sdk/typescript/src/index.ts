@@ -18,7 +18,6 @@ export {
   WarrenError,
   WebhookVerificationError,
 } from './errors.js';
-export type { WatchEvent } from './events.js';
 export type * as api from './generated/types.js';
 export type { LocalPort } from './local-port.js';
 export { SiteKey, fingerprint, seal, type Policy } from './secrets.js';

@@ -24,8 +24,6 @@ interface Request extends RequestOptions {
   query?: Query;
   body?: object;
   headers?: Record<string, string>;
-  /** How long the connection may be silent. */
-  timeoutMs?: number;
 }
 
 export class Transport {
@@ -45,8 +43,8 @@ export class Transport {
     for (let attempt = 0; ; attempt++) {
       let isReplayed = false;
       try {
-        const response = await this.open(method, path, { ...options, headers });
-        const [status, body] = [response.statusCode ?? 0, await this.readBody(response)];
+        const response = await this.#open(method, path, { ...options, headers });
+        const [status, body] = [response.statusCode ?? 0, await this.#readBody(response)];
         if (status === 204 || (status < 300 && body !== undefined)) return body as T;
         // Another attempt would get the same saved response.
         isReplayed = 'idempotent-replayed' in response.headers;
@@ -69,12 +67,12 @@ export class Transport {
   }
 
   /** Sends a request once, and returns when the response's headers have arrived. */
-  async open(method: string, path: string, options: Request): Promise<IncomingMessage> {
-    const { body, signal, timeoutMs = this.settings.timeoutMs } = options;
+  async #open(method: string, path: string, options: Request): Promise<IncomingMessage> {
+    const { body, signal } = options;
     const url = new URL(`${this.settings.url.href.replace(/\/$/, '')}${path}`);
     url.search = encodeQuery(options.query ?? {});
     const headers = { ...options.headers, authorization: this.settings.authorization(), 'content-type': 'application/json' };
-    const pending = request(url, { method, headers, signal, agent: this.#agent, timeout: timeoutMs });
+    const pending = request(url, { method, headers, signal, agent: this.#agent, timeout: this.settings.timeoutMs });
     let response: IncomingMessage | undefined;
     pending.on('timeout', () => (response ?? pending).destroy(new Error('timed out')));
     // Later errors are reported by the response.
@@ -83,13 +81,13 @@ export class Transport {
       [response] = (await once(pending, 'response')) as [IncomingMessage];
       return response;
     } catch (cause) {
-      throw this.connectionError(cause);
+      throw this.#connectionError(cause);
     }
   }
 
   /** Returns `undefined` if the body is not JSON. */
-  async readBody(response: IncomingMessage): Promise<unknown> {
-    const body = await text(response).catch((cause) => Promise.reject(this.connectionError(cause)));
+  async #readBody(response: IncomingMessage): Promise<unknown> {
+    const body = await text(response).catch((cause) => Promise.reject(this.#connectionError(cause)));
     try {
       return JSON.parse(body);
     } catch {
@@ -97,7 +95,7 @@ export class Transport {
     }
   }
 
-  connectionError(cause: unknown): TransportError {
+  #connectionError(cause: unknown): TransportError {
     return new TransportError(`request to ${this.settings.url.host} failed: ${messageOf(cause)}`, { cause });
   }
 
@@ -112,7 +110,7 @@ export function encodeSegment(value: string): string {
   return encodeURIComponent(value);
 }
 
-export function encodeQuery(query: Query): string {
+function encodeQuery(query: Query): string {
   const encoded = new URLSearchParams();
   for (const [name, values] of Object.entries(query)) {
     for (const value of [values ?? []].flat()) encoded.append(name, String(value));

@@ -15,6 +15,7 @@ import * as sdk from 'warren-sdk';
 import { sealJson } from '#internal/secrets.js';
 
 const [customer, GROUP, ECHO] = ['typescript', 'typescript/site', 'typescript/site/echo'];
+const BEFORE_ALL_EVENTS = `evt_${'0'.repeat(32)}`;
 const RESET = { code: 'ECONNRESET' };
 const env = process.env as Record<`TEST_${'PROXY' | 'CONTROL' | 'ECHO' | 'GREETER' | 'VECTORS'}`, string>;
 
@@ -106,7 +107,7 @@ test('untrusted gateway is refused', async () => {
   const client = new sdk.Warren({ maxRetries: 0, logger });
   process.env.SSL_CERT_FILE = SSL_CERT_FILE;
   await assert.rejects(client.users.whoami(), { name: 'TransportError', message: /certificate/ });
-  await assert.rejects(client.watch(['groups']).next(), { name: 'TransportError', message: /certificate/ });
+  await assert.rejects(client.events({ after: BEFORE_ALL_EVENTS }).next(), { name: 'TransportError', message: /certificate/ });
   await using local = await client.forward(ECHO);
   await assert.rejects(buffer(open(local)), RESET);
   assert.match(String(local.lastError), /certificate/);
@@ -222,31 +223,30 @@ test('rejection is explained and token file is reread', async () => {
   assert.equal(String(await buffer(open(local).end('x'))), 'x');
 });
 
-test('watch reconnects and throws permanent errors', async () => {
-  await assert.rejects(warren.watch(['nothing']).next(), sdk.NotFoundError);
-  const stream = proxied().watch<sdk.api.Group>(['groups/typescript%2Flater']);
-  assert.equal((await next(stream)).status, 404);
-  await control('down');
-  await warren.groups.create({ name: 'later', customer });
-  await control('pass');
-  const event = await next(stream);
-  assert.equal(event.status === 200 && event.body.name, 'later');
-  assert.match(warnings.join(), /reconnecting/);
-  await stream.return();
+test('events end when the token is revoked', async () => {
+  const { token } = await warren.users.create({ name: 'typescript-reader', role: 'viewer' });
+  const stream = new sdk.Warren({ token, logger }).events({ after: BEFORE_ALL_EVENTS });
+  await next(stream);
+  await warren.users.delete('typescript-reader');
+  await assert.rejects(async () => {
+    while (await next(stream));
+  }, { status: 401 });
 });
 
 test('events resume without loss or repetition', async () => {
   const filter = { customer, type: 'warren.group.deleted' };
   const owner = (await warren.customers.create({ name: 'typescript-events' })).name;
-  const stream = proxied().events({ ...filter, customer: owner, after: `evt_${'0'.repeat(32)}` });
+  const stream = proxied({ maxRetries: 0 }).events({ ...filter, customer: owner, after: BEFORE_ALL_EVENTS });
   await createAndDeleteGroup('first', owner);
   assert.equal((await next(stream)).data.group?.name, 'first');
   await control('down');
+  const second = next(stream);
   await createAndDeleteGroup('second', owner);
-  // The stream must not depend on the name.
+  // The filter must not depend on the name.
   await warren.customers.delete(owner);
+  while (!warnings.join().includes('failed to list events')) await sleep(50);
   await control('pass');
-  assert.equal((await next(stream)).data.group?.name, 'second');
+  assert.equal((await second).data.group?.name, 'second');
   await stream.return();
   // Without `after`, earlier events are skipped.
   await createAndDeleteGroup('earlier');

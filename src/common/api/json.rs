@@ -78,6 +78,7 @@ serializable!(
     Delivery,
     Group,
     GroupStatus,
+    LifecycleEvent,
     ListAgentsResponse,
     ListAuditResponse,
     ListCallersResponse,
@@ -152,8 +153,7 @@ fn to_value(message: &DynamicMessage, options: &SerializeOptions) -> Result<Valu
 
 /// Whether a message contains an enum or a map at any depth. No API message is recursive.
 ///
-/// A map's entries are in random order, which would make an event stream report changes that did
-/// not happen.
+/// A map's entries are in random order, which would make two equal responses look different.
 fn has_enum_or_map(kind: &MessageDescriptor) -> bool {
     kind.fields().any(|field| match field.kind() {
         Kind::Enum(_) => true,

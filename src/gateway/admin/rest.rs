@@ -44,13 +44,12 @@ use crate::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame,
         unreadable_body_error,
     },
-    limits::{api_threads, preauth_limits::ApiState, request_account::run_blocking},
+    limits::{preauth_limits::ApiState, request_account::run_blocking},
 };
 pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;
 
 mod constraints;
-mod events;
 mod examples;
 mod idempotency;
 pub(super) mod json;
@@ -63,7 +62,6 @@ mod problem;
 const ETAG_FIELDS: [&str; 2] = ["config_revision", "revision"];
 /// Responses of at least this many bytes are converted to JSON on the blocking thread pool.
 const LARGE_RESPONSE_BYTES: usize = 16 << 10;
-const UNKNOWN_PATH: &str = "unknown_path";
 const EXPECTED_REVISION: &str = "expected_revision";
 
 /// Builds the REST routes, which send their transcoded requests to `grpc`.
@@ -97,14 +95,7 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
         };
         router = router.route(&path, on(filter, handler).route_layer(idempotency_layer));
     }
-    // An event stream can watch only the operations that were added so far.
-    let watchable = router
-        .clone()
-        .method_not_allowed_fallback(method_not_allowed);
-    let threads = from_fn_with_state(state.context.threads.clone(), api_threads::middleware);
-    let events = events::route(state.clone(), watchable.layer(threads));
     router
-        .route(events::PATH, events)
         .route("/v1/openapi.json", get(serve_openapi))
         .method_not_allowed_fallback(method_not_allowed)
 }
@@ -142,7 +133,7 @@ async fn unknown_path(request: Request) -> Response {
         "unknown API path `{}`; see /v1/openapi.json",
         request.uri().path()
     );
-    Problem::new(Code::NotFound, UNKNOWN_PATH, message).into_response()
+    Problem::new(Code::NotFound, "unknown_path", message).into_response()
 }
 
 async fn transcode(

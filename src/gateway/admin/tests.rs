@@ -23,7 +23,6 @@ use gateway::{TestClient, TestGateway};
 mod apply;
 mod audit_log;
 mod declarative_tools;
-mod events;
 pub(crate) mod fake_site;
 pub(crate) mod gateway;
 mod health_reflection;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! all gateways' reports ─▶ observation ─▶ tracker ─▶ recorder ─▶ store ─┬─▶ deliverer ─▶ sender ─▶ webhooks
-//!                                                                       └─▶ list, event stream
+//!                                                                       └─▶ list
 //! ```
 //! An event is the difference between what the gateways observe and what the earlier events have
 //! said. The latter is in the store, so a change that happens while no gateway runs is reported

@@ -42,6 +42,11 @@ impl RpcError {
         &self.message
     }
 
+    /// Whether the gateway is unreachable or has failed, so that the request may succeed later.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.code == Code::Internal || self.exit_code() == Exit::Unreachable
+    }
+
     pub(crate) fn exit_code(&self) -> Exit {
         exit_code_for(self.code, &self.reason, self.source.is_some())
     }

@@ -86,30 +86,6 @@ async function send(method, path, { token, body, revision, keepalive }) {
   return checkResponse(response.status, payload, token);
 }
 
-// Calls `onEvent` with the response for each of `urls`, and again whenever it changes.
-// Uses `fetch` because EventSource cannot send an Authorization header.
-export async function watch(urls, signal, onEvent) {
-  const token = currentToken();
-  const query = new URLSearchParams(urls.map((url) => ['watch', url]));
-  // Without `no-store`, the browser makes this request wait for another tab's request to the same URL.
-  const headers = { authorization: `Bearer ${token}` };
-  const response = await fetch(`/v1/events?${query}`, { headers, cache: 'no-store', signal });
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let partialLine = '';
-  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
-    const lines = (partialLine + chunk.value).split('\n');
-    partialLine = lines.pop();
-    for (const line of lines.filter((candidate) => candidate.startsWith('data:'))) {
-      const event = JSON.parse(line.slice('data:'.length));
-      if (event.body.reason === 'response_too_large') return reader.cancel();
-      const result = checkResponse(event.status, event.body, token);
-      // Avoid an unhandled rejection if no view awaits this result.
-      result.catch(() => {});
-      if (token === currentToken()) onEvent(event.watch, result);
-    }
-  }
-}
-
 async function checkResponse(status, payload, token) {
   if (status < 300) return payload;
   // The token is no longer valid, and more requests would only fill the audit log.

@@ -204,10 +204,12 @@ export function refreshableView(load, render) {
   const container = el('div', { class: 'parts', 'aria-busy': 'true' });
   let latestRequest = 0;
   let failed = false;
-  container.refresh = async () => {
+  // `refresh` is also used as a callback, so it ignores its arguments.
+  container.refresh = () => container.refreshWith();
+  container.refreshWith = async (argument) => {
     latestRequest += 1;
     const requestId = latestRequest;
-    const outcome = await load().then((data) => ({ data }), (error) => ({ error }));
+    const outcome = await load(argument).then((data) => ({ data }), (error) => ({ error }));
     // Skip the update if a newer request has started or the user has left the page.
     if (requestId !== latestRequest || !container.isConnected) return;
     if (outcome.error) showNotice(outcome.error.message);

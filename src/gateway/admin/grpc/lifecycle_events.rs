@@ -16,8 +16,7 @@ use crate::{api::pagination::PageRequest, error::Problem, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 1_000;
-/// Maximum size of the data of one page's events. The default page then fits in a poll of an event
-/// stream.
+/// Maximum size of the data of one page's events.
 const MAX_PAGE_DATA_BYTES: usize = 512 << 10;
 
 impl LifecycleEvents for AdminServices {

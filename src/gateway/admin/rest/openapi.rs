@@ -6,7 +6,7 @@ use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::{
-    ETAG_FIELDS, EXPECTED_REVISION, constraints, events, examples, idempotency,
+    ETAG_FIELDS, EXPECTED_REVISION, constraints, examples, idempotency,
     json::{DURATION, MAX_INTEGER, TIMESTAMP, enum_names},
     operations::{INPUT_ONLY, RestOperation, has_behavior, leading_comment, request_fields},
 };
@@ -73,11 +73,6 @@ pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
         );
     }
     tags.dedup();
-    tags.push(json!({ "name": "Events", "description": "Live updates, delivered as server-sent events." }));
-    paths
-        .entry(events::PATH)
-        .or_default()
-        .insert("get".to_owned(), events_operation());
     schemas.insert("Problem".to_owned(), problem_schema());
     json!({
         "openapi": "3.1.0",
@@ -179,32 +174,6 @@ fn request_body_object(op: &RestOperation) -> Value {
     }
     let content = json!({ "schema": schema, "example": examples::for_request(op) });
     json!({ "required": !op.required_fields.is_empty(), "content": { "application/json": content } })
-}
-
-fn events_operation() -> Value {
-    let event =
-        json!({ "watch": "groups/site-1", "status": 200, "body": examples::for_message("Group") });
-    json!({
-        "operationId": "eventsWatch",
-        "tags": ["Events"],
-        "summary": "Watch for changes",
-        "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent when the stream opens, and again whenever the response changes. For `lifecycle-events`, each new lifecycle event is sent once, with its ID as the ID of the message. To resume after that event, send the ID in the `Last-Event-ID` header.",
-        "parameters": [{
-            "name": events::WATCH_PARAM,
-            "in": "query",
-            "required": true,
-            "description": "The path and query string of a GET operation, such as `groups?unhealthy=true`. Omit the `/v1/` prefix. Repeat this parameter to watch multiple operations.",
-            "schema": { "type": "array", "items": { "type": "string" }, "minItems": 1, "maxItems": events::MAX_WATCHES },
-            "example": ["groups/site-1"],
-        }],
-        "responses": {
-            "200": {
-                "description": "Each event is a JSON object with the watched path (`watch`), the HTTP status (`status`) and the response body (`body`).",
-                "content": { "text/event-stream": { "schema": { "type": "string" }, "example": format!("data: {event}\n\n") } },
-            },
-            "default": error_response_object(),
-        },
-    })
 }
 
 fn error_response_object() -> Value {
@@ -389,11 +358,7 @@ mod tests {
             .values()
             .map(|path| path.as_object().unwrap().len())
             .sum();
-        assert_eq!(
-            operations,
-            ops.len() + 1,
-            "one operation per method, plus the event stream"
-        );
+        assert_eq!(operations, ops.len(), "one operation per method");
         let update = &paths["/v1/groups/{group}/resources/{name}"]["patch"];
         assert_eq!(
             update["parameters"].as_array().unwrap().len(),
@@ -470,11 +435,6 @@ mod tests {
                 );
             }
         }
-        let watch = &document["paths"][events::PATH]["get"];
-        assert!(
-            watch["summary"].is_string()
-                && watch["responses"]["200"]["content"]["text/event-stream"]["example"].is_string()
-        );
     }
 
     #[test]

@@ -474,10 +474,10 @@ async fn error_names_field_that_service_rejects() {
             "",
         ),
         (
-            "GET /v1/events?wach=groups",
+            "GET /v1/lifecycle-events?aftr=1",
             Value::Null,
-            "wach",
-            "did you mean `watch`?",
+            "aftr",
+            "did you mean `after`?",
         ),
     ] {
         assert_rejected(&gateway, request, body, field, text).await;

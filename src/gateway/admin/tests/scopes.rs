@@ -626,11 +626,6 @@ async fn scopes_are_enforced_over_rest() {
     Box::pin(assert_other_tenants_are_invisible(Transport::Rest)).await;
 }
 
-#[tokio::test]
-async fn scopes_are_enforced_in_event_streams() {
-    Box::pin(assert_other_tenants_are_invisible(Transport::Console)).await;
-}
-
 async fn assert_other_tenants_are_invisible(transport: Transport) {
     let remote = TestGateway::new().await;
     // A second gateway, which has no tunnels and forwards requests.

@@ -1,4 +1,4 @@
-//! Calls a method through gRPC, through REST, or the way the console does.
+//! Calls a method through gRPC or through REST.
 
 use std::sync::LazyLock;
 
@@ -6,7 +6,6 @@ use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde_json::Value;
 
 use super::{
-    events::EventStream,
     gateway::{RawResponse, TestGateway},
     rest::send_rest,
 };
@@ -18,8 +17,6 @@ static OPERATIONS: LazyLock<Vec<RestOperation>> = LazyLock::new(operations::list
 pub(super) enum Transport {
     Grpc,
     Rest,
-    /// Reads through an event stream and writes through REST.
-    Console,
 }
 
 impl Transport {
@@ -38,24 +35,8 @@ impl Transport {
             .find(|operation| operation.name == method)
             .unwrap();
         let (path, body) = to_rest_request(operation, &message);
-        // A stream of lifecycle events begins with the next event, not with the list.
-        let is_watchable = operation.http_method.is_safe() && method != "LifecycleEvents/List";
-        let json = if self == Self::Console && is_watchable {
-            EventStream::open(gateway, token, &[path.trim_start_matches("/v1/")])
-                .await
-                .next()
-                .await["body"]
-                .take()
-        } else {
-            send_rest(
-                gateway,
-                token,
-                &format!("{} {path}", operation.http_method),
-                body,
-            )
-            .await
-            .2
-        };
+        let request = format!("{} {path}", operation.http_method);
+        let (.., json) = send_rest(gateway, token, &request, body).await;
         let reason = json["reason"]
             .as_str()
             .filter(|_| json["maybe_applied"].is_boolean());

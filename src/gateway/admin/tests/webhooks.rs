@@ -1,10 +1,10 @@
-//! Tests of the webhook API, and of lifecycle events in lists and streams.
+//! Tests of the webhook API, and of lists of lifecycle events.
 
 use serde_json::{Value, json};
 use warren_core::id::GroupId;
 use warren_store::{LifecycleChange, NewEvent, clock::now_ms};
 
-use super::{events::EventStream, gateway::TestGateway, rest::send_rest};
+use super::{gateway::TestGateway, rest::send_rest};
 
 /// Records an event with the subject `GROUP VERSION`. `version` is the number of the group's
 /// earlier events.
@@ -52,7 +52,7 @@ async fn create_tenant(gateway: &TestGateway, customer: &str) -> GroupId {
 }
 
 #[tokio::test]
-async fn stream_has_only_new_events_in_scope_and_resumes_without_loss() {
+async fn cursor_yields_each_later_event_in_scope_once() {
     let gateway = TestGateway::new().await;
     let own = create_tenant(&gateway, "acme").await;
     let other = create_tenant(&gateway, "zulu").await;
@@ -63,25 +63,26 @@ async fn stream_has_only_new_events_in_scope_and_resumes_without_loss() {
     )
     .await;
     let token = ann["token"].as_str().unwrap();
+    let list = async |query: &str| {
+        let request = format!("GET /v1/lifecycle-events?{query}");
+        let (.., mut page) = send_rest(&gateway, token, &request, Value::Null).await;
+        std::mem::take(page["events"].as_array_mut().unwrap())
+    };
     record_event(&gateway, own, 0).await;
-    let mut stream = EventStream::open(&gateway, token, &["lifecycle-events"]).await;
+    let mut events = list("newest_first=true&page_size=1").await;
     record_event(&gateway, other, 0).await;
-    record_event(&gateway, own, 1).await;
-    let first = stream.next().await["body"].take();
-    assert_eq!(first["subject"], format!("{own} 1"));
-
     // More than one page.
-    for version in 2..110 {
+    for version in 1..110 {
         record_event(&gateway, own, version).await;
     }
-    let watch = format!("lifecycle-events?after={}", first["id"].as_str().unwrap());
-    let mut stream = EventStream::open(&gateway, token, &[&watch]).await;
-    for version in 2..110 {
-        assert_eq!(
-            stream.next().await["body"]["subject"],
-            format!("{own} {version}")
-        );
+
+    let mut subjects = Vec::new();
+    while let Some(last) = events.last() {
+        events = list(&format!("after={}", last["id"].as_str().unwrap())).await;
+        subjects.extend(events.iter().map(|event| event["subject"].clone()));
     }
+    let expected: Vec<_> = (1..110).map(|version| format!("{own} {version}")).collect();
+    assert_eq!(subjects, expected);
 }
 
 #[tokio::test]
@@ -143,14 +144,15 @@ async fn secret_and_url_path_are_not_disclosed_and_webhook_goes_with_its_creator
 }
 
 #[tokio::test]
-async fn stream_follows_the_named_group_past_its_deletion_and_ignores_a_namesake() {
+async fn filter_by_id_outlasts_its_group_and_ignores_a_namesake() {
     let gateway = TestGateway::new().await;
     let old = create_tenant(&gateway, "acme").await;
-    let watch = "lifecycle-events?customer=acme&group=acme/site";
-    let mut stream = EventStream::open(&gateway, gateway.admin_token(), &[watch]).await;
     call(&gateway, "DELETE /v1/groups/acme%2Fsite", Value::Null).await;
     call(&gateway, "DELETE /v1/customers/acme", Value::Null).await;
     record_event(&gateway, create_tenant(&gateway, "acme").await, 0).await;
     record_event(&gateway, old, 0).await;
-    assert_eq!(stream.next().await["body"]["subject"], format!("{old} 0"));
+    let request = format!("GET /v1/lifecycle-events?group={old}");
+    let page = call(&gateway, &request, Value::Null).await;
+    assert_eq!(page["events"].as_array().unwrap().len(), 1, "{page}");
+    assert_eq!(page["events"][0]["subject"], format!("{old} 0"));
 }

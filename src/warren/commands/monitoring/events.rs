@@ -1,4 +1,4 @@
-//! `warren events`: lists lifecycle events.
+//! `warren events`: lists and follows lifecycle events.
 
 use clap::Subcommand;
 use warren_api::v1;
@@ -8,6 +8,8 @@ use crate::{
     client::with_deadline,
     output::{OutputFormat, PaginationArgs},
 };
+
+mod follow;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EventsCommand {
@@ -22,6 +24,12 @@ pub(crate) enum EventsCommand {
         /// Show only events of this type, such as warren.agent.disconnected
         #[arg(long = "type", value_name = "TYPE")]
         kind: Option<String>,
+        /// Show only events that are later than the event with this ID
+        #[arg(long, value_name = "ID")]
+        after: Option<String>,
+        /// Print each new event until interrupted, starting now or at --after
+        #[arg(long, short, conflicts_with_all = ["limit", "page_token"])]
+        follow: bool,
         #[command(flatten)]
         page: EventPageArgs,
     },
@@ -50,26 +58,24 @@ pub(crate) async fn run(
         customer,
         group,
         kind,
+        after,
+        follow,
         page,
     } = command.subcommand;
     let request = v1::ListLifecycleEventsRequest {
         customer: customer.unwrap_or_default(),
         group: group.unwrap_or_default(),
         r#type: kind.unwrap_or_default(),
-        after: String::new(),
+        after: after.unwrap_or_default(),
         newest_first: true,
         page_size: page.limit,
         page_token: page.page_token,
     };
-    let response = with_deadline(
-        command
-            .api
-            .connect()
-            .await?
-            .lifecycle_events()
-            .list(request),
-    )
-    .await?;
+    let api = command.api.connect().await?;
+    if follow {
+        return follow::run(&api, request, format).await;
+    }
+    let response = with_deadline(api.lifecycle_events().list(request)).await?;
     PaginationArgs::print_next_page_hint(&response.next_page_token);
     format.show(&response)
 }

@@ -41,7 +41,7 @@ pub(super) async fn load_topology(
         let failures = api.query_all_peers(fanout, &request, on_response).await?;
         topology.unreachable = unreachable_gateways(failures);
     }
-    // Peers respond in any order, which an event stream must not report as a change.
+    // Peers respond in any order, and the console must not redraw its diagram for that.
     topology.gateways.sort();
     topology.tunnels.sort_by(|a, b| a.gateway.cmp(&b.gateway));
     topology.edges.sort_by(|a, b| a.gateway.cmp(&b.gateway));
