@@ -61,7 +61,7 @@ const EXPECTED_EMPTY: [(&str, &str); 13] = [
     ("warren_tunnel_bulk_connection", "no transfer is large"),
 ];
 /// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
-const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
+const NO_COLLECTOR: &str = "http://127.0.0.1:9";
 /// The alert that needs an agent of another version. Set `WARREN_OLD_BIN` to test it.
 const VERSION_SKEW_ALERT: &str = "WarrenVersionSkew";
 /// Alerts that no scenario causes. `grafana/alerts/tests` tests them with synthetic series.
@@ -144,24 +144,21 @@ impl MonitoredSite {
             "--operator-key-file",
             process::path_str(&key),
         ];
-        let gateway_args = [&gateway_args[..], &NO_COLLECTOR]
-            .concat()
-            .into_iter()
-            .map(str::to_owned)
-            .collect::<Vec<_>>();
+        let gateway_args = gateway_args.map(str::to_owned).to_vec();
+        let traced = LaunchEnv::default().with_env("OTEL_EXPORTER_OTLP_ENDPOINT", NO_COLLECTOR);
         let builder = Site::builder().gateway_args(&as_strs(&gateway_args));
-        let mut site = builder.gateway_config("").start();
+        let mut site = builder
+            .gateway_in(traced.clone())
+            .gateway_config("")
+            .start();
         let relay = Relay::start(site.listen_addr());
         let config = &site.write_file(
             "agent.yaml",
             "egress: {deny: [127.0.0.99/32]}\npeer_relay: false\n",
         );
         for number in 1..=3 {
-            site.add_agent_through(
-                &relay,
-                &format!("agent-{number}"),
-                &[&["--config", config], &NO_COLLECTOR[..]].concat(),
-            );
+            let name = format!("agent-{number}");
+            site.add_agent_at(&relay.url(), &traced, &name, &["--config", config]);
         }
         site.wait_for_members(3);
         let prometheus = Prometheus::start(

@@ -54,7 +54,10 @@ pub fn warren_in(launch_env: &LaunchEnv) -> Command {
     };
     for (name, _) in env::vars_os() {
         let name = name.to_string_lossy();
-        if name.starts_with("WARREN_") || UNPREFIXED_ENV_VARS.contains(&&*name) {
+        if name.starts_with("WARREN_")
+            || name.starts_with("OTEL_")
+            || UNPREFIXED_ENV_VARS.contains(&&*name)
+        {
             command.env_remove(&*name);
         }
     }

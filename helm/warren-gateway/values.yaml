@@ -183,8 +183,8 @@ otlp:
   sampleRatio: 1
   # Existing Secret with the CA certificate (PEM) of an HTTPS collector. Defaults to the system trust store.
   caSecret: {name: "", key: ca.pem}
-  # Existing Secret with header values. `keys` maps header names to Secret keys, such as {authorization: token}.
-  headersSecret: {name: "", keys: {}}
+  # Existing Secret with the headers to send, in the format of OTEL_EXPORTER_OTLP_HEADERS: NAME=VALUE,NAME=VALUE.
+  headersSecret: {name: "", key: headers}
 
 # Restricts inbound traffic. The gateway's main port stays open to all sources and is protected by mTLS and tokens.
 networkPolicy:

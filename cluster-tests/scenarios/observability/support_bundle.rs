@@ -25,7 +25,6 @@ use warren_testkit::{
     warren,
 };
 
-use super::traces::collector::Collector;
 use crate::resources::http_resources::curl;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,7 +108,6 @@ fn canary_from_every_source_is_absent_from_the_bundle() {
     require(&[Requirement::Program("curl")]);
     let site = Site::builder().start();
     let proxy = Proxy::start(ProxyKind::Tinyproxy);
-    let collector = Collector::start();
     let app = http_app::mirror();
     // app:canary%2E5f0c1e%2Doauth
     let idp = http_app::oauth_token_server("Basic YXBwOmNhbmFyeSUyRTVmMGMxZSUyRG9hdXRo");
@@ -129,7 +127,6 @@ fn canary_from_every_source_is_absent_from_the_bundle() {
     }
     let file = site.write_file("file", &format!("{CANARY}-file"));
     let client_secret = site.write_file("oauth", &format!("{CANARY}-oauth"));
-    let header = site.write_file("header", &format!("{CANARY}-header-file"));
     let password = site.write_file("password", PASSWORD);
     let token = site.create_token(&[]);
     let token_file = site.write_file("token", &token);
@@ -145,7 +142,6 @@ token: {token}
 site_key: {key_file}
 proxy: '{proxy}'
 log: {{filter: debug}}
-otlp: {{endpoint: '{collector}', headers: ['authorization={CANARY}-header', 'x-key=@{header}']}}
 vault: {{address: '{vault}', ca: '{ca}', auth_method: approle, role: {CANARY}-role, credential: 'file:{secret_id}'}}
 secrets:
   file: {{source: 'file:{file}', {policy}}}
@@ -162,7 +158,6 @@ commands:
         data = data.display(),
         gateway = site.url(),
         proxy = proxy.authenticated_url(),
-        collector = collector.url(),
         ca = vault.ca().display(),
         vault = vault.url(),
     );
@@ -290,7 +285,10 @@ commands:
         .env("REGISTRATION_JWT", &token)
         .env("WARREN_SITE_KEY", &key);
     from_env.env("WARREN_PROXY", &url).env("HTTPS_PROXY", &url);
-    from_env.env("WARREN_OTLP_HEADERS", format!("x-env={CANARY}-header"));
+    from_env.env(
+        "OTEL_EXPORTER_OTLP_HEADERS",
+        format!("x-env={CANARY}-header"),
+    );
     let proxy_section = format!(
         "{{url: '{}', password_file: {password}}}",
         proxy.url_with_login(USER)
@@ -308,9 +306,6 @@ commands:
         );
         assert_absent(&bundle, &secrets);
     }
-    eventually("the collector gets its header", TIMEOUT, || {
-        collector.last_authorization("warren-agent")
-    });
 }
 
 #[test]

@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::TcpListener,
     time::Duration,
 };
 
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use warren_testkit::{LaunchEnv, Postgres, Process, Site, caller, eventually, http, ports, target};
 
-pub(super) mod collector;
+mod collector;
 
 use collector::{Collector, Span};
 
@@ -21,9 +22,16 @@ const SESSION_SPANS: [(&str, &str); 4] = [
     ("warren-gateway", "session"),
 ];
 
-fn start_site(extra: &[&str]) -> Site {
-    let mut site = Site::builder().gateway_args(extra).start();
-    site.add_agent("agent-1", extra);
+/// Returns an environment in which a process exports its spans to `url`.
+fn exporting_to(url: &str) -> LaunchEnv {
+    LaunchEnv::default()
+        .with_env("OTEL_EXPORTER_OTLP_ENDPOINT", url)
+        .with_env("OTEL_BSP_SCHEDULE_DELAY", "200")
+}
+
+fn start_site(launch_env: &LaunchEnv) -> Site {
+    let mut site = Site::builder().gateway_in(launch_env.clone()).start();
+    site.add_agent_in(launch_env, "agent-1", &[]);
     site.wait_for_members(1);
     site
 }
@@ -64,7 +72,9 @@ fn find_span<'a>(spans: &'a [Span], service: &str, name: &str) -> &'a Span {
 #[test]
 fn session_produces_one_trace_across_gateway_and_agent() {
     let collector = Collector::start();
-    let mut site = start_site(&["--otlp-endpoint", &collector.url()]);
+    let launch_env =
+        exporting_to(&collector.url()).with_env("OTEL_RESOURCE_ATTRIBUTES", "region=ohio");
+    let mut site = start_site(&launch_env);
     let echo = site.create_resource("echo", target::echo());
 
     // While the session is open, the spans of its setup have already arrived.
@@ -126,6 +136,7 @@ fn session_produces_one_trace_across_gateway_and_agent() {
         ),
         ("site", "agent-1")
     );
+    assert_eq!(root.resource["region"], "ohio");
     assert_eq!(dial.attributes["server.address"], "127.0.0.1");
 
     let details = site.run_json(&["sessions", "show", &trace]);
@@ -162,11 +173,14 @@ fn session_produces_one_trace_across_gateway_and_agent() {
 }
 
 #[test]
-fn collector_outage_does_not_affect_sessions_and_export_resumes() {
+fn stalled_collector_does_not_affect_sessions_and_export_resumes() {
     let collector = Collector::start_at(ports::reserve());
     let address = collector.address;
-    let url = collector.url();
-    let mut site = start_site(&["--otlp-endpoint", &url, "--otlp-sample-ratio", "0.5"]);
+    let launch_env = exporting_to(&collector.url())
+        .with_env("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
+        .with_env("OTEL_TRACES_SAMPLER_ARG", "0.5")
+        .with_env("OTEL_EXPORTER_OTLP_TIMEOUT", "2000");
+    let mut site = start_site(&launch_env);
     let echo = site.create_resource("echo", target::echo());
     let open = |count: usize| (0..count).for_each(|_| caller::verify_echo(echo, 100).unwrap());
     open(40);
@@ -193,6 +207,7 @@ fn collector_outage_does_not_affect_sessions_and_export_resumes() {
     );
 
     drop(collector);
+    let stalled = TcpListener::bind(address).unwrap();
     let exported = |site: &mut Site, result: &str| {
         let metrics = http::metrics(site.gateway.address("metrics"));
         http::sum_samples(
@@ -214,6 +229,7 @@ fn collector_outage_does_not_affect_sessions_and_export_resumes() {
     });
     open(20);
 
+    drop(stalled);
     let collector = Collector::start_at(address);
     eventually("spans arrive again", TIMEOUT, || {
         open(2);
@@ -227,13 +243,14 @@ fn collector_outage_does_not_affect_sessions_and_export_resumes() {
     eventually("both processes log the recovery", TIMEOUT, || {
         both_logged(&site, recovery_message)
     });
-    assert_eq!(
-        site.gateway.log().matches(failure_message).count(),
-        1,
-        "the failure is logged once"
+    let log = site.gateway.log();
+    let outages = log.matches(failure_message).count();
+    assert!(
+        outages <= log.matches(recovery_message).count() + 1,
+        "each outage is logged once"
     );
     assert!(exported(&mut site, "exported") > before);
-    assert_eq!(exported(&mut site, "dropped"), 0.0);
+    assert!(exported(&mut site, "failed") > 0.0);
 }
 
 #[test]
@@ -242,32 +259,20 @@ fn export_uses_configured_ca_and_authorization_header() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();
     let ca = path("ca.pem");
-    let token = path("token");
     let url = collector.serve_https(ca.as_ref());
-    std::fs::write(&token, "Bearer hush-1\n").unwrap();
-    let header = format!("authorization=@{token}");
     // At this log level, libraries would log the headers if they ever did.
     let verbose = ["--log", "debug,h2=trace,hyper=trace,tonic=trace"];
-    let flags = [
-        "--otlp-endpoint",
-        &url,
-        "--otlp-ca",
-        &ca,
-        "--otlp-header",
-        &header,
-    ];
-    let mut site = Site::builder()
-        .gateway_args(&flags)
-        .gateway_args(&verbose)
-        .start();
-    let place = LaunchEnv::default()
-        .with_env("WARREN_OTLP_ENDPOINT", &url)
-        .with_env("WARREN_OTLP_CA", &ca)
-        .with_env(
-            "WARREN_OTLP_HEADERS",
-            "authorization=Bearer%20hush-of-agent",
-        );
-    site.add_agent_in(&place, "agent-1", &verbose);
+    let with_token = |token: &str| {
+        exporting_to(&url)
+            .with_env("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca)
+            .with_env(
+                "OTEL_EXPORTER_OTLP_HEADERS",
+                format!("authorization=Bearer%20{token}"),
+            )
+    };
+    let builder = Site::builder().gateway_in(with_token("hush-1"));
+    let mut site = builder.gateway_args(&verbose).start();
+    site.add_agent_in(&with_token("hush-of-agent"), "agent-1", &verbose);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
     let open = || caller::verify_echo(echo, 100).unwrap();
@@ -277,19 +282,10 @@ fn export_uses_configured_ca_and_authorization_header() {
         .map(|service| collector.last_authorization(service).unwrap());
     assert_eq!(values, ["Bearer hush-1", "Bearer hush-of-agent"]);
 
-    std::fs::write(&token, "Bearer hush-2\n").unwrap();
-    open();
-    wait_for_spans(&collector, &newest_trace_id(&site, "echo"), &SESSION_SPANS);
-    assert_eq!(
-        collector.last_authorization("warren-gateway").unwrap(),
-        "Bearer hush-2"
-    );
-
     // An agent that trusts only the system's roots, which do not include the collector's.
     let other = path("other.pem");
     Collector::start().serve_https(other.as_ref());
-    let place = LaunchEnv::default()
-        .with_env("WARREN_OTLP_ENDPOINT", &url)
+    let place = exporting_to(&url)
         .with_env("SSL_CERT_FILE", &other)
         .with_env("SSL_CERT_DIR", "");
     site.add_agent_in(&place, "agent-2", &verbose);
@@ -322,27 +318,16 @@ fn export_uses_configured_ca_and_authorization_header() {
             process.pid()
         );
     }
-    // A config error about a secret header is reported with the other errors, and omits the value.
-    let wrong = [
-        "gateway",
-        "--listen",
-        "x",
-        "--otlp-endpoint",
-        "http://a",
-        "--otlp-ca",
-        &ca,
-        "--otlp-header",
-        "a=hush",
-    ];
-    let answer = site.run(&wrong);
-    assert_eq!(answer.code, 2, "{}", answer.stderr);
-    for values in ["3 errors", "listen:", "otlp.ca:", "--otlp-header[0]:"] {
-        assert!(
-            answer.stderr.contains(values) && !answer.stderr.contains("hush"),
-            "{}",
-            answer.stderr
-        );
-    }
+
+    // A wrong variable costs only the traces.
+    let wrong = exporting_to(&url).with_env("OTEL_EXPORTER_OTLP_CERTIFICATE", path("none.pem"));
+    site.add_agent_in(&wrong, "agent-3", &[]);
+    site.wait_for_members(3);
+    let log = site.agents[2].process.log();
+    assert!(
+        log.contains("trace export disabled") && log.contains("none.pem"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -352,17 +337,18 @@ fn forwarded_session_produces_one_trace() {
     let collector = Collector::start();
     let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
-    let url = collector.url();
+    let launch_env = exporting_to(&collector.url());
     let shared = [
         "--store",
         &store,
         "--operator-key-file",
         key.to_str().unwrap(),
-        "--otlp-endpoint",
-        &url,
     ];
-    let mut site = Site::builder().gateway_args(&shared).start();
-    site.add_agent("agent-1", &["--otlp-endpoint", &url]);
+    let mut site = Site::builder()
+        .gateway_in(launch_env.clone())
+        .gateway_args(&shared)
+        .start();
+    site.add_agent_in(&launch_env, "agent-1", &[]);
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
 
@@ -382,12 +368,7 @@ fn forwarded_session_produces_one_trace() {
         .chain([&data])
         .chain(&shared)
         .map(ToString::to_string);
-    let mut other = Process::start(
-        "gateway-2",
-        &dir,
-        &args.collect::<Vec<_>>(),
-        &LaunchEnv::default(),
-    );
+    let mut other = Process::start("gateway-2", &dir, &args.collect::<Vec<_>>(), &launch_env);
     other.wait_ready();
     let second_gateway = (std::net::Ipv4Addr::new(127, 0, 0, 2), echo.port()).into();
     eventually("the second gateway serves the resource", TIMEOUT, || {

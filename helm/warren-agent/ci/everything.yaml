@@ -1,10 +1,9 @@
-# with: {name: WARREN_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
-# with: {name: WARREN_OTLP_SAMPLE_RATIO, value: "0.05"}
-# with: {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
-# with: value: "authorization=@/etc/warren/otlp/headers/authorization,x-scope-orgid=@/etc/warren/otlp/headers/x-scope-orgid"
+# with: {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
+# with: {name: OTEL_TRACES_SAMPLER_ARG, value: "0.05"}
+# with: {name: OTEL_EXPORTER_OTLP_CERTIFICATE, value: /etc/warren/otlp/ca.pem}
+# with: valueFrom: {secretKeyRef: {name: collector, key: headers}}
 # with: {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
-# with: - secret: {name: collector-ca, items: [{key: ca.crt, path: ca.pem}]}
-# with: - {key: token, path: headers/authorization}
+# with: secret: {secretName: collector-ca, items: [{key: ca.crt, path: ca.pem}]}
 # with: {name: WARREN_SITE_KEY, value: /etc/warren/site/site.key}
 # with: items: [{key: key, path: site.key}]
 gateways: [https://gateway.example.com]
@@ -47,7 +46,7 @@ otlp:
   endpoint: https://collector.example.com:4317
   sampleRatio: 0.05
   caSecret: {name: collector-ca, key: ca.crt}
-  headersSecret: {name: collector, keys: {x-scope-orgid: tenant, authorization: token}}
+  headersSecret: {name: collector}
 networkPolicy:
   monitoring:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}

@@ -1,4 +1,4 @@
-# without: WARREN_OTLP_ENDPOINT
+# without: OTEL_EXPORTER_OTLP_ENDPOINT
 # without: /etc/warren/otlp
 gateways: [https://gateway.example.com]
 replicas: 1

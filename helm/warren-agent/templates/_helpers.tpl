@@ -92,11 +92,6 @@ tolerations:
 {{- default (printf "%s-token" (include "warren-agent.fullname" .)) .Values.token.secret }}
 {{- end }}
 
-{{/* Not empty if the trace exporter needs a Secret. */}}
-{{- define "warren-agent.otlpSecrets" -}}
-{{- with .Values.otlp }}{{- if and .endpoint (or (.caSecret).name (.headersSecret).name) }}yes{{- end }}{{- end }}
-{{- end }}
-
 {{/* Checks combinations of values. values.schema.json checks their types. */}}
 {{- define "warren-agent.check" -}}
 {{- if not .Values.gateways }}
@@ -125,9 +120,6 @@ tolerations:
 {{- end }}
 {{- if and (.caSecret).name (not (hasPrefix "https://" .endpoint)) }}
 {{- fail "otlp.caSecret requires an https:// otlp.endpoint" }}
-{{- end }}
-{{- if ne (empty (.headersSecret).name) (empty (.headersSecret).keys) }}
-{{- fail "otlp.headersSecret requires both name and keys (a map from header names to Secret keys)" }}
 {{- end }}
 {{- end }}
 {{- if and (gt (int .Values.replicas) 2) (gt (int .Values.podDisruptionBudget.maxUnavailable) (div (sub (min (int .Values.replicas) 5) 1) 2 | int)) .Values.podDisruptionBudget.enabled }}

@@ -77,15 +77,15 @@ spec:
             {{- end }}
             {{- with .Values.otlp }}
             {{- if .endpoint }}
-            - {name: WARREN_OTLP_ENDPOINT, value: {{ .endpoint | quote }}}
-            - {name: WARREN_OTLP_SAMPLE_RATIO, value: {{ toString .sampleRatio | quote }}}
+            - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ .endpoint | quote }}}
+            - {name: OTEL_TRACES_SAMPLER, value: traceidratio}
+            - {name: OTEL_TRACES_SAMPLER_ARG, value: {{ toString .sampleRatio | quote }}}
             {{- if (.caSecret).name }}
-            - {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
+            - {name: OTEL_EXPORTER_OTLP_CERTIFICATE, value: /etc/warren/otlp/ca.pem}
             {{- end }}
             {{- if (.headersSecret).name }}
-            # Header values are read from files, so a rotated token takes effect without a restart.
-            - name: WARREN_OTLP_HEADERS
-              value: "{{ range $index, $name := keys (.headersSecret).keys | sortAlpha }}{{ if $index }},{{ end }}{{ $name }}=@/etc/warren/otlp/headers/{{ $name }}{{ end }}"
+            - name: OTEL_EXPORTER_OTLP_HEADERS
+              valueFrom: {secretKeyRef: {name: {{ .headersSecret.name }}, key: {{ .headersSecret.key }}}}
             {{- end }}
             {{- end }}
             {{- end }}
@@ -118,7 +118,7 @@ spec:
             {{- if $usesApi }}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- end }}
-            {{- if include "warren-agent.otlpSecrets" . }}
+            {{- if ((.Values.otlp).caSecret).name }}
             - {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
@@ -180,26 +180,9 @@ spec:
               - serviceAccountToken: {path: token, expirationSeconds: 3600}
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
         {{- end }}
-        {{- if include "warren-agent.otlpSecrets" . }}
+        {{- if ((.Values.otlp).caSecret).name }}
         - name: otlp
-          projected:
-            defaultMode: 0440
-            sources:
-              {{- with .Values.otlp.caSecret }}
-              {{- if .name }}
-              - secret: {name: {{ .name }}, items: [{key: {{ .key }}, path: ca.pem}]}
-              {{- end }}
-              {{- end }}
-              {{- with .Values.otlp.headersSecret }}
-              {{- if .name }}
-              - secret:
-                  name: {{ .name }}
-                  items:
-                    {{- range $name, $key := .keys }}
-                    - {key: {{ $key }}, path: headers/{{ $name }}}
-                    {{- end }}
-              {{- end }}
-              {{- end }}
+          secret: {secretName: {{ .Values.otlp.caSecret.name }}, items: [{key: {{ .Values.otlp.caSecret.key }}, path: ca.pem}]}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

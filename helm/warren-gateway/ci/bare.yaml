@@ -1,4 +1,4 @@
-# without: WARREN_OTLP_ENDPOINT
+# without: OTEL_EXPORTER_OTLP_ENDPOINT
 # without: /etc/warren/otlp
 publicUrl: https://gateway.example.com
 persistence: {existingClaim: kept, keep: false}

@@ -1,10 +1,9 @@
-# with: {name: WARREN_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
-# with: {name: WARREN_OTLP_SAMPLE_RATIO, value: "0.05"}
-# with: {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
-# with: value: "authorization=@/etc/warren/otlp/headers/authorization,x-scope-orgid=@/etc/warren/otlp/headers/x-scope-orgid"
+# with: {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "https://collector.example.com:4317"}
+# with: {name: OTEL_TRACES_SAMPLER_ARG, value: "0.05"}
+# with: {name: OTEL_EXPORTER_OTLP_CERTIFICATE, value: /etc/warren/otlp/ca.pem}
+# with: valueFrom: {secretKeyRef: {name: collector, key: headers}}
 # with: {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
-# with: - secret: {name: collector-ca, items: [{key: ca.crt, path: ca.pem}]}
-# with: - {key: token, path: headers/authorization}
+# with: secret: {secretName: collector-ca, items: [{key: ca.crt, path: ca.pem}]}
 # with: value: "https://[$(POD_IP)]:8443"
 # with: {name: WARREN_CALLER_CERT, value: /etc/warren/caller/tls.crt}
 # with: {name: caller-certificate, mountPath: /etc/warren/caller, readOnly: true}
@@ -58,7 +57,7 @@ otlp:
   endpoint: https://collector.example.com:4317
   sampleRatio: 0.05
   caSecret: {name: collector-ca, key: ca.crt}
-  headersSecret: {name: collector, keys: {x-scope-orgid: tenant, authorization: token}}
+  headersSecret: {name: collector}
 networkPolicy:
   callers:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: integrations}}

@@ -201,11 +201,6 @@ in use, so the new user could not open all files.
 {{- if or (gt (int .Values.replicas) 1) .Values.autoscaling.enabled }}yes{{ end }}
 {{- end }}
 
-{{/* Not empty if the trace exporter needs a Secret. */}}
-{{- define "warren-gateway.otlpSecrets" -}}
-{{- with .Values.otlp }}{{- if and .endpoint (or (.caSecret).name (.headersSecret).name) }}yes{{- end }}{{- end }}
-{{- end }}
-
 {{/* Checks combinations of values. values.schema.json checks their types. */}}
 {{- define "warren-gateway.check" -}}
 {{- if not .Values.publicUrl }}
@@ -245,9 +240,6 @@ in use, so the new user could not open all files.
 {{- end }}
 {{- if and (.caSecret).name (not (hasPrefix "https://" .endpoint)) }}
 {{- fail "otlp.caSecret requires an https:// otlp.endpoint" }}
-{{- end }}
-{{- if ne (empty (.headersSecret).name) (empty (.headersSecret).keys) }}
-{{- fail "otlp.headersSecret requires both name and keys (a map from header names to Secret keys)" }}
 {{- end }}
 {{- end }}
 {{- if gt (int .Values.callers.firstPort) (int .Values.callers.lastPort) }}

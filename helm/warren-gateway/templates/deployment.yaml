@@ -70,15 +70,15 @@ spec:
             {{- end }}
             {{- with .Values.otlp }}
             {{- if .endpoint }}
-            - {name: WARREN_OTLP_ENDPOINT, value: {{ .endpoint | quote }}}
-            - {name: WARREN_OTLP_SAMPLE_RATIO, value: {{ toString .sampleRatio | quote }}}
+            - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ .endpoint | quote }}}
+            - {name: OTEL_TRACES_SAMPLER, value: traceidratio}
+            - {name: OTEL_TRACES_SAMPLER_ARG, value: {{ toString .sampleRatio | quote }}}
             {{- if (.caSecret).name }}
-            - {name: WARREN_OTLP_CA, value: /etc/warren/otlp/ca.pem}
+            - {name: OTEL_EXPORTER_OTLP_CERTIFICATE, value: /etc/warren/otlp/ca.pem}
             {{- end }}
             {{- if (.headersSecret).name }}
-            # Header values are read from files, so a rotated token takes effect without a restart.
-            - name: WARREN_OTLP_HEADERS
-              value: "{{ range $index, $name := keys (.headersSecret).keys | sortAlpha }}{{ if $index }},{{ end }}{{ $name }}=@/etc/warren/otlp/headers/{{ $name }}{{ end }}"
+            - name: OTEL_EXPORTER_OTLP_HEADERS
+              valueFrom: {secretKeyRef: {name: {{ .headersSecret.name }}, key: {{ .headersSecret.key }}}}
             {{- end }}
             {{- end }}
             {{- end }}
@@ -139,7 +139,7 @@ spec:
             {{- if .Values.oidc.secret }}
             - {name: oidc, mountPath: /etc/warren/oidc, readOnly: true}
             {{- end }}
-            {{- if include "warren-gateway.otlpSecrets" . }}
+            {{- if ((.Values.otlp).caSecret).name }}
             - {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
             {{- end }}
             {{- if .Values.apply.document }}
@@ -194,26 +194,9 @@ spec:
             secretName: {{ .Values.oidc.secret }}
             defaultMode: 0440
         {{- end }}
-        {{- if include "warren-gateway.otlpSecrets" . }}
+        {{- if ((.Values.otlp).caSecret).name }}
         - name: otlp
-          projected:
-            defaultMode: 0440
-            sources:
-              {{- with .Values.otlp.caSecret }}
-              {{- if .name }}
-              - secret: {name: {{ .name }}, items: [{key: {{ .key }}, path: ca.pem}]}
-              {{- end }}
-              {{- end }}
-              {{- with .Values.otlp.headersSecret }}
-              {{- if .name }}
-              - secret:
-                  name: {{ .name }}
-                  items:
-                    {{- range $name, $key := .keys }}
-                    - {key: {{ $key }}, path: headers/{{ $name }}}
-                    {{- end }}
-              {{- end }}
-              {{- end }}
+          secret: {secretName: {{ .Values.otlp.caSecret.name }}, items: [{key: {{ .Values.otlp.caSecret.key }}, path: ca.pem}]}
         {{- end }}
         {{- if .Values.apply.document }}
         - name: apply

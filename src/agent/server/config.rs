@@ -31,7 +31,6 @@ use warren_core::{
         threads::ThreadCount,
     },
     text_value,
-    trace::{OtlpConfig, OtlpHeaderOverrides},
 };
 use warren_exec::CommandSet;
 use warren_files::FolderConfig;
@@ -154,7 +153,6 @@ config_section! {
         /// `text` or `json`.
         #[key(name = "log.format", default = "text")]
         pub log_format: LogFormat,
-        pub otlp: OtlpConfig,
         #[key(name = "app")]
         app_section: Option<AppSection>,
         pub kubernetes: Option<KubernetesConfig>,
@@ -329,7 +327,6 @@ pub struct ConfigOverrides {
     pub environment_proxy: Option<ProxyUrl>,
     /// The value of `NO_PROXY`, which lists the hosts that bypass `environment_proxy`.
     pub environment_no_proxy: Option<String>,
-    pub otlp_headers: OtlpHeaderOverrides,
     /// The API server that the pod's environment names. The config file takes precedence.
     pub kubernetes_api_server: Option<Target>,
 }
@@ -413,9 +410,8 @@ impl AgentConfig {
         })
     }
 
-    /// Returns the effective configuration as YAML that [`Self::load`] can read. The token, the
-    /// proxy password and header values are omitted, but paths of files that hold them are
-    /// included.
+    /// Returns the effective configuration as YAML that [`Self::load`] can read. The token and the
+    /// proxy password are omitted, but paths of files that hold them are included.
     pub fn dump(&self) -> String {
         let mut config = self.to_value();
         self.reloadable.dump_into(&mut config);

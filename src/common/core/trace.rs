@@ -11,16 +11,8 @@
 //!                  └─ other gateway     as an agent, with attempts of its own
 //! ```
 
-mod collector_url;
 mod id;
-mod otlp_config;
-mod otlp_header;
-mod sample;
 mod span;
 
-pub use collector_url::{CollectorUrl, CollectorUrlError};
 pub use id::{SpanId, TraceId, TraceIdError};
-pub use otlp_config::{OtlpConfig, OtlpHeaderOverrides};
-pub use otlp_header::{OtlpHeader, OtlpHeaderError};
-pub use sample::{SampleRatio, SampleRatioError};
 pub use span::{AttributeValue, Span, SpanSide, SpanSink, Tracer};

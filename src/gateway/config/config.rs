@@ -27,7 +27,6 @@ use warren_core::{
         log_format::LogFormat,
         threads::ThreadCount,
     },
-    trace::{OtlpConfig, OtlpHeaderOverrides},
 };
 use warren_identity::{OperatorKey, tls::check_ca_file};
 use warren_net::{
@@ -180,7 +179,6 @@ config_section! {
         #[key(default = "off")]
         pub access_log: AccessLogTarget,
         pub log: LogConfig,
-        pub otlp: OtlpConfig,
         pub oidc: Option<OidcConfig>,
         pub install: InstallConfig,
         pub apply: ApplyConfig,
@@ -450,7 +448,6 @@ pub struct GatewayOverrides {
     pub store_password: Option<String>,
     /// The operator key. It has no flag, and can only be set with an environment variable.
     pub operator_key: Option<String>,
-    pub otlp_headers: OtlpHeaderOverrides,
     /// The API server that the pod's environment names. The config file takes precedence.
     pub kubernetes_api_server: Option<Target>,
 }
@@ -542,8 +539,7 @@ impl GatewayConfig {
         })
     }
 
-    /// Returns the effective configuration as YAML, without inline operator keys, passwords and
-    /// header values.
+    /// Returns the effective configuration as YAML, without inline operator keys and passwords.
     pub fn dump(&self) -> String {
         config_schema::to_yaml(&self.to_value())
     }
@@ -615,8 +611,6 @@ impl GatewayConfig {
             }
             self.operator_key = OperatorKeySource::Inline(text.clone());
         }
-        self.otlp
-            .resolve(root, &overrides.otlp_headers, check_ca_file);
         let kubernetes = &mut self.kubernetes;
         if kubernetes.api_server.is_none() {
             kubernetes

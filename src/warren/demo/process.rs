@@ -70,10 +70,11 @@ impl ChildProcesses {
         // The user's own settings must not affect the demo's processes.
         let unprefixed = ["REGISTRATION_JWT", "NAME", "APP_HOST", "APP_PORT"];
         for (variable, _) in std::env::vars_os() {
-            if variable
-                .to_str()
-                .is_some_and(|name| name.starts_with("WARREN_") || unprefixed.contains(&name))
-            {
+            if variable.to_str().is_some_and(|name| {
+                name.starts_with("WARREN_")
+                    || name.starts_with("OTEL_")
+                    || unprefixed.contains(&name)
+            }) {
                 command.env_remove(variable);
             }
         }

@@ -78,16 +78,15 @@ fn describe_owner(owner: FileOwner) -> &'static str {
     }
 }
 
-/// Redacts the YAML lines that may contain a secret (`proxy`, `headers` and inline `token`),
+/// Redacts the YAML lines that may contain a secret (`proxy` and inline `token`),
 /// including nested lines. Errs on the side of redacting, because a line may hold several settings
 /// or a comment.
 pub(super) fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
     let mut in_secret = false;
     text.lines().filter_map(move |line| {
         let is_key = !line.is_empty() && !line.starts_with([' ', '-', '#']);
-        let secret = mentions_key(line, "proxy")
-            || mentions_key(line, "headers")
-            || (mentions_key(line, "token") && !line.contains("@/"));
+        let secret =
+            mentions_key(line, "proxy") || (mentions_key(line, "token") && !line.contains("@/"));
         let skipped = secret || (in_secret && !is_key);
         let first = skipped && (is_key || !in_secret);
         in_secret = skipped;
@@ -117,8 +116,6 @@ mod tests {
             "{\n  'token' : hush,\n  name: a\n}",
             "# proxy: http://u:hush@p",
             "proxy:\n  no_proxy: [a]\n\n  url: http://u:hush@p",
-            "otlp: {endpoint: 'https://c', headers: [authorization=hush]}",
-            "otlp:\n  headers:\n  - authorization=@/token\n  - x-key=hush\n  url: https://c",
         ] {
             assert!(
                 !redact_secrets(text).any(|line| line.contains("hush")),

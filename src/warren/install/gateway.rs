@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use warren_core::settings::config_schema::{ConfigSection, Shape};
 use warren_gateway::{
     GatewayConfig,
@@ -250,8 +250,7 @@ pub(super) fn merge_settings(
     }
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
-    let mut flags = overrides.keys.clone();
-    flags.add(json!({"otlp.headers": overrides.otlp_headers.flags}));
+    let flags = overrides.keys.clone();
     let mut incoming = settings::parse_incoming(file)?;
     flags.apply_to(&mut incoming);
     settings::make_paths_absolute(&mut incoming, &Shape::Section(GatewayConfig::keys()));
@@ -313,6 +312,8 @@ fn merge_sections(mut settings: Map<String, Value>, incoming: Value) -> Map<Stri
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn merged_settings(overrides: GatewayOverrides, existing: Option<&str>) -> MergedSettings {

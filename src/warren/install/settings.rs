@@ -318,7 +318,6 @@ fn diff_settings(old: &Map<String, Value>, new: &Map<String, Value>) -> (Vec<Str
         None => "(unset)".to_owned(),
         // The value may contain a password.
         Some(_) if matches!(key, "proxy" | "token" | "store") => "(redacted)".to_owned(),
-        Some(value) if value.get("headers").is_some() => "(redacted)".to_owned(),
         Some(value) => value
             .as_str()
             .map_or_else(|| value.to_string(), str::to_owned),

@@ -782,7 +782,7 @@ fn relative_folder_is_rejected() {
 }
 
 #[test]
-fn config_paths_become_absolute_and_headers_are_redacted() {
+fn config_paths_become_absolute_and_the_proxy_is_redacted() {
     let dir = tempfile::tempdir().unwrap();
     let cwd = std::env::current_dir().unwrap();
     let up = "../".repeat(cwd.components().count() - 1);
@@ -790,14 +790,10 @@ fn config_paths_become_absolute_and_headers_are_redacted() {
     let authority =
         warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     std::fs::write(dir.path().join("ca.pem"), authority.bundle_pem()).unwrap();
-    std::fs::write(dir.path().join("token"), "hush").unwrap();
     let config = dir.path().join("more.yaml");
-    let otlp = |key: &str| {
-        format!(
-            "otlp:\n  endpoint: https://otel\n  ca: {name}/ca.pem\n  headers: [authorization=@{name}/token, x-key={key}]\n"
-        )
-    };
-    std::fs::write(&config, otlp("hush")).unwrap();
+    let settings =
+        |password: &str| format!("extra_ca: [{name}/ca.pem]\nproxy: http://u:{password}@p:3128\n");
+    std::fs::write(&config, settings("hush")).unwrap();
     let line = format!("{FLAGS} --config {}", config.display());
     let host = simulate(
         &plan(&format!("{line} --token eyJ"), &fresh_host()).unwrap(),
@@ -806,19 +802,14 @@ fn config_paths_become_absolute_and_headers_are_redacted() {
     let text = host.file_text(&paths().config()).unwrap();
     let absolute = cwd.join(&name);
     assert!(
-        text.contains(&format!("ca: {}/ca.pem", absolute.display())),
+        text.contains(&format!("{}/ca.pem", absolute.display())) && text.contains("u:hush@p"),
         "{text}"
     );
-    assert!(
-        text.contains(&format!("authorization=@{}/token", absolute.display())),
-        "{text}"
-    );
-    assert!(text.contains("x-key=hush"), "{text}");
 
-    std::fs::write(&config, otlp("quiet")).unwrap();
+    std::fs::write(&config, settings("quiet")).unwrap();
     let (exit, message) = plan(&line, &host).unwrap_err();
     assert!(
-        exit == Exit::Refused && message.contains("otlp: (redacted) -> (redacted)"),
+        exit == Exit::Refused && message.contains("proxy: (redacted) -> (redacted)"),
         "{message}"
     );
     let output = describe::describe_plan(&plan(&format!("{line} --force"), &host).unwrap());

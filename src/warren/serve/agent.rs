@@ -10,7 +10,7 @@ use warren_agent::{
     Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, ReloadableConfig,
     UplinkStatus,
 };
-use warren_core::{status::ConditionKind, trace::OtlpHeaderOverrides};
+use warren_core::status::ConditionKind;
 use warren_net::{conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes};
 
 use super::{
@@ -26,7 +26,7 @@ use crate::{
     telemetry::{
         Telemetry,
         metrics_server::{MetricsServer, MetricsState},
-        otlp::{self, OtlpResource},
+        otlp,
         status_page::{self, StatusSource},
     },
 };
@@ -152,7 +152,7 @@ async fn serve(
     // up a boot.
     restart.notify_started();
 
-    let (tracer, exporter) = otlp::init(&config.otlp)?;
+    let (tracer, exporter) = otlp::init();
     let agent_name = config.name.clone();
     let stop = signals.stop.clone();
     let takeover = restart.wait_for_release().await?;
@@ -170,8 +170,8 @@ async fn serve(
     }));
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
-    let exporter =
-        exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
+    let exporter = exporter
+        .map(|exporter| exporter.start("warren-agent", otlp_attributes(agent.info(), &agent_name)));
     let _filter_task =
         reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry.clone());
     let ready = agent.wait_until_ready();
@@ -247,12 +247,14 @@ async fn maintain_ready_file(
     }
 }
 
-/// Returns the OpenTelemetry resource that describes this agent.
-fn otlp_resource(info: &AgentInfo, agent_name: &str) -> OtlpResource {
-    OtlpResource::new("warren-agent", &info.id.to_string())
-        .with_attribute("warren.group.name", &info.group_name)
-        .with_attribute("warren.group.id", &info.group.to_string())
-        .with_attribute("warren.agent.name", agent_name)
+/// Returns the OpenTelemetry resource attributes that describe this agent.
+fn otlp_attributes(info: &AgentInfo, agent_name: &str) -> [(&'static str, String); 4] {
+    [
+        ("service.instance.id", info.id.to_string()),
+        ("warren.group.name", info.group_name.clone()),
+        ("warren.group.id", info.group.to_string()),
+        ("warren.agent.name", agent_name.to_owned()),
+    ]
 }
 
 impl AgentReadyFile {
@@ -295,11 +297,10 @@ fn reload_log_filter_on_change(
 
 fn overrides(args: &AgentArgs) -> ConfigOverrides {
     let overrides = ConfigOverrides {
-        otlp_headers: args.otlp.headers(),
         require_egress_policy: args.require_egress_policy,
         ..site_overrides(&args.site)
     };
-    overrides.with(&args.log).with(&args.otlp).with(json!({
+    overrides.with(&args.log).with(json!({
         "tunnels": args.tunnels,
         "raft_profile": args.raft_profile,
         "drain_timeout": args.drain_timeout,
@@ -311,24 +312,13 @@ fn overrides(args: &AgentArgs) -> ConfigOverrides {
 /// Builds the agent's config overrides from `site` and the environment, for commands such as
 /// `warren doctor` that do not accept all of the agent's flags.
 pub(crate) fn overrides_from_site_and_env(site: &SiteArgs) -> ConfigOverrides {
-    let otlp_headers = OtlpHeaderOverrides {
-        flags: Vec::new(),
-        environment: nonempty_env_var("WARREN_OTLP_HEADERS"),
-    };
-    ConfigOverrides {
-        otlp_headers,
-        ..site_overrides(site)
-    }
-    .with(json!({
+    site_overrides(site).with(json!({
         "tunnels": nonempty_env_var("WARREN_TUNNELS"),
         "raft_profile": nonempty_env_var("WARREN_RAFT_PROFILE"),
         "drain_timeout": nonempty_env_var("WARREN_DRAIN_TIMEOUT"),
         "threads": nonempty_env_var("WARREN_THREADS"),
         "log.filter": nonempty_env_var("WARREN_LOG"),
         "log.format": nonempty_env_var("WARREN_LOG_FORMAT"),
-        "otlp.endpoint": nonempty_env_var("WARREN_OTLP_ENDPOINT"),
-        "otlp.sample_ratio": nonempty_env_var("WARREN_OTLP_SAMPLE_RATIO"),
-        "otlp.ca": nonempty_env_var("WARREN_OTLP_CA"),
         "kubernetes.pod": nonempty_env_var("WARREN_POD"),
     }))
 }

@@ -6,9 +6,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde::Serialize;
-use warren_core::trace::OtlpHeaderOverrides;
-
-use super::nonempty_env_var;
 
 mod key_rotation_args;
 mod shared_agent_args;
@@ -260,9 +257,6 @@ pub(crate) struct GatewaySettings {
     pub(super) threads: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
-    pub(super) otlp: OtlpArgs,
-    #[command(flatten)]
-    #[serde(flatten)]
     pub(super) log: LogArgs,
 }
 
@@ -321,8 +315,6 @@ pub(crate) struct AgentArgs {
         help_heading = "Runtime"
     )]
     pub(super) threads: Option<String>,
-    #[command(flatten)]
-    pub(super) otlp: OtlpArgs,
     /// StatefulSet pod that runs this agent; if a scale-down removes the pod, the agent leaves its
     /// group
     #[arg(
@@ -358,54 +350,6 @@ pub(crate) struct AgentArgs {
     pub(crate) service: Option<String>,
     #[command(flatten)]
     pub(super) log: LogArgs,
-}
-
-/// Trace export flags.
-#[derive(Debug, Args, Serialize)]
-pub(crate) struct OtlpArgs {
-    /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT
-    /// [default: none]
-    #[arg(
-        long,
-        env = "WARREN_OTLP_ENDPOINT",
-        value_name = "URL",
-        help_heading = "Observability"
-    )]
-    #[serde(rename = "otlp.endpoint")]
-    otlp_endpoint: Option<String>,
-    /// Fraction of traces to export, 0 to 1; use the same value on gateways and agents [default: 1]
-    #[arg(
-        long,
-        env = "WARREN_OTLP_SAMPLE_RATIO",
-        value_name = "RATIO",
-        help_heading = "Observability"
-    )]
-    #[serde(rename = "otlp.sample_ratio")]
-    otlp_sample_ratio: Option<String>,
-    /// CA certificate (PEM) for verifying an HTTPS collector [default: system trust store]
-    #[arg(
-        long,
-        env = "WARREN_OTLP_CA",
-        value_name = "FILE",
-        help_heading = "Observability"
-    )]
-    #[serde(rename = "otlp.ca")]
-    otlp_ca: Option<PathBuf>,
-    /// Header to send to the collector, with its value read from FILE (repeatable). To pass values
-    /// directly, set WARREN_OTLP_HEADERS to NAME=VALUE,NAME=@FILE
-    #[arg(long, value_name = "NAME=@FILE", help_heading = "Observability")]
-    #[serde(skip)]
-    otlp_header: Vec<String>,
-}
-
-impl OtlpArgs {
-    pub(super) fn headers(&self) -> OtlpHeaderOverrides {
-        OtlpHeaderOverrides {
-            flags: self.otlp_header.clone(),
-            // Inline header values have no flag, because other users can read command lines.
-            environment: nonempty_env_var("WARREN_OTLP_HEADERS"),
-        }
-    }
 }
 
 /// Logging flags.

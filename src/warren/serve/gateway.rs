@@ -30,7 +30,7 @@ use crate::{
     telemetry::{
         Telemetry,
         metrics_server::{MetricsServer, MetricsState},
-        otlp::{self, OtlpResource},
+        otlp,
     },
 };
 
@@ -137,7 +137,7 @@ async fn serve(
         conditions.send_replace(not_accepting(STARTING));
     }
 
-    let (tracer, exporter) = otlp::init(&config.otlp)?;
+    let (tracer, exporter) = otlp::init();
     let stop = signals.stop.clone();
     let gateway = tokio::select! {
         built = Gateway::build(config, tracer, generation) => built?,
@@ -149,8 +149,8 @@ async fn serve(
     restart.wait_for_release().await?;
     restart.take_over(&server).await?;
     let info = GatewayReadyFile::new(&gateway, metrics);
-    let exporter =
-        exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
+    let attributes = [("service.instance.id", info.id.clone())];
+    let exporter = exporter.map(|exporter| exporter.start("warren-gateway", attributes));
     let mut is_serving = gateway.readiness();
     let _conditions_task = AbortOnDropHandle::new(tokio::spawn(forward_conditions(
         gateway.watch_conditions(),
@@ -250,7 +250,6 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliE
         store_password: secret_from_env("WARREN_STORE_PASSWORD"),
         // The key has no flag, because other users can read command lines.
         operator_key: secret_from_env("WARREN_OPERATOR_KEY"),
-        otlp_headers: args.otlp.headers(),
         kubernetes_api_server: warren_net::kubernetes::api_server_from_env(),
         ..GatewayOverrides::default().with(args)
     })

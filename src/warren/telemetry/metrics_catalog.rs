@@ -94,7 +94,7 @@ pub(crate) const CATALOG: &[MetricInfo] = &[
         OTLP_SPANS_TOTAL,
         MetricKind::Counter,
         &["result"],
-        "Number of trace spans, by OTLP export result. The result is exported, dropped (the queue was full), failed (the request failed) or rejected (the collector refused the span).",
+        "Number of trace spans, by OTLP export result. The result is exported, or failed (the collector was unreachable or rejected the request).",
     ),
 ];
 

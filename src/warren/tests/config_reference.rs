@@ -23,11 +23,11 @@ use super::{
 
 /// The keys that the gateway chart sets from other values, and therefore refuses under `config`.
 const GATEWAY_CHART_KEYS: &str = "data_dir listen public_url internal_url metrics ready_file caller_cert \
-    caller_key store store_password_file admin_token_file drain_timeout otlp apply kubernetes ingress.host \
+    caller_key store store_password_file admin_token_file drain_timeout apply kubernetes ingress.host \
     ingress.ports ingress.dedicated_ports advertised_host";
 /// The same for the agent chart.
 const AGENT_CHART_KEYS: &str = "data_dir gateways ca ca_fingerprint ca_config_map site_key token name \
-    peer_listen peer_advertise metrics drain_timeout otlp app kubernetes";
+    peer_listen peer_advertise metrics drain_timeout app kubernetes";
 
 #[test]
 fn reference_matches_the_declarations() {
@@ -153,7 +153,7 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
         tunnel_wait=agent_wait_timeout session_log=access_log gone_after=dead_peer_timeout \
         echo=echo_interval \
         resume_within=resume_timeout enrolments=enrollments_per_second \
-        listen=allowed_addresses session=session_ttl has=value url=endpoint sample=sample_ratio";
+        listen=allowed_addresses session=session_ttl has=value";
     let agent = "veto=egress drain=drain_timeout gone_after=dead_peer_timeout resume_within=resume_timeout \
         profile=raft_profile probe=health_check login=auth_method \
         mount=auth_mount about=description stays=persistent at_once=max_concurrency folder=working_dir \
@@ -225,18 +225,13 @@ fn with_real_files(example: String, dir: &Path) -> String {
     let files = [
         ("ca.pem", &ca),
         ("inspection.pem", &ca),
-        ("collector.pem", &ca),
         ("vault-ca.pem", &ca),
         ("company-ca.pem", &ca),
     ];
     let key = dir.join("site.key");
     fs::write(&key, &*warren_identity::SiteKey::generate()).unwrap();
     fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    let secrets = [
-        ("proxy.password", &secret),
-        ("collector.token", &secret),
-        ("site.key", &key),
-    ];
+    let secrets = [("proxy.password", &secret), ("site.key", &key)];
     let files = files.into_iter().chain(secrets);
     files.fold(example, |text, (name, path)| {
         text.replace(&format!("/etc/warren/{name}"), &path.display().to_string())

@@ -29,7 +29,7 @@ use tonic::{
 };
 
 /// A running collector. Dropping it stops the server.
-pub(crate) struct Collector {
+pub(super) struct Collector {
     pub(super) address: SocketAddr,
     store: SpanStore,
     runtime: Runtime,
@@ -61,7 +61,7 @@ pub(super) struct Span {
 }
 
 impl Collector {
-    pub(crate) fn start() -> Self {
+    pub(super) fn start() -> Self {
         Self::start_at(SocketAddr::from(([127, 0, 0, 1], 0)))
     }
 
@@ -82,7 +82,7 @@ impl Collector {
         }
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
@@ -113,7 +113,7 @@ impl Collector {
     }
 
     /// The latest `authorization` header from `warren-gateway` or `warren-agent`.
-    pub(crate) fn last_authorization(&self, service: &str) -> Option<String> {
+    pub(super) fn last_authorization(&self, service: &str) -> Option<String> {
         self.store.tokens.lock().unwrap().get(service).cloned()
     }
 

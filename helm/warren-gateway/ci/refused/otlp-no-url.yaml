@@ -1,3 +1,3 @@
 # refused: otlp.caSecret and otlp.headersSecret require otlp.endpoint
 publicUrl: https://gateway.example.com
-otlp: {headersSecret: {name: collector, keys: {authorization: token}}}
+otlp: {headersSecret: {name: collector}}

@@ -92,9 +92,6 @@ fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         .as_ref()
         .map(|kubernetes| kubernetes.service_account_dir.as_path());
     add("the Kubernetes service account", account, false);
-    for header in &config.otlp.headers {
-        add("an OTLP header", header.file(), false);
-    }
     let vault = live.secrets.vault.as_deref();
     let secrets = live
         .secrets
@@ -127,7 +124,6 @@ fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         .ca
         .iter()
         .chain(&config.extra_ca)
-        .chain(&config.otlp.ca)
         .chain(vault_ca)
         .chain(server_cas)
     {

@@ -12,7 +12,7 @@ use warren_core::{
         config_schema::ConfigSection,
     },
 };
-use warren_identity::{SiteKey, tls::check_ca_file};
+use warren_identity::SiteKey;
 use warren_net::{
     kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi},
     text_file,
@@ -164,9 +164,6 @@ fn apply_environment(
         root.report("egress.allow", EgressRules::CHOICE_ADVICE);
     }
     config.proxy.resolve(root, overrides);
-    config
-        .otlp
-        .resolve(root, &overrides.otlp_headers, check_ca_file);
     config.kubernetes_api = match (&config.kubernetes, overrides.kubernetes_api_server.clone()) {
         (Some(section), _) => Some(section.api()),
         (None, server) => server.map(|server| KubernetesApi {

@@ -208,34 +208,3 @@ fn gateway_url_requires_https_and_defaults_port() {
         assert!(text.parse::<GatewayUrl>().is_err(), "{text}");
     }
 }
-
-#[test]
-fn otlp_settings_merge_environment_and_hide_headers() {
-    let environment = Some("authorization=Bearer%20hush".into());
-    let otlp_headers = OtlpHeaderOverrides {
-        flags: Vec::new(),
-        environment,
-    };
-    let (_folder, path) = write_config("gateways: [https://a]\notlp: {sample_ratio: 0.5}\n");
-    let flags = ConfigOverrides {
-        otlp_headers,
-        ..ConfigOverrides::default()
-    }
-    .with(json!({"otlp.endpoint": "http://otel"}));
-    let config = AgentConfig::load(Some(&path), flags).unwrap();
-    assert_eq!(config.otlp.headers[0].name(), "authorization");
-    assert_eq!(config.otlp.sample_ratio.ratio(), 0.5);
-    assert!(!format!("{}{config:?}", config.dump()).contains("hush"));
-    std::fs::write(
-        &path,
-        "gateways: [https://a]\notlp: {sample_ratio: 0.5, ca: none.pem}\n",
-    )
-    .unwrap();
-    let message = config.reload().unwrap_err().to_string();
-    assert!(
-        message.contains("otlp.ca: requires an https:// collector"),
-        "{message}"
-    );
-    std::fs::write(&path, "gateways: [https://a]\notlp: {sample_ratio: 1}\n").unwrap();
-    assert_eq!(config.reload().unwrap().needs_restart, ["otlp"]);
-}

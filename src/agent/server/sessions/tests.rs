@@ -3,7 +3,7 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use warren_core::{
     config::LoginTarget,
-    trace::{SampleRatio, Span, SpanId, SpanSink},
+    trace::{Span, SpanId, SpanSink},
 };
 use warren_secrets::SecretStore;
 use warren_tunnel::{
@@ -347,12 +347,7 @@ impl SpanSink for RecordingSink {
 async fn dial_span_is_exported_before_session_span() {
     let site = TestSite::new();
     let sink = RecordingSink::default();
-    let agent = start_traced_agent(
-        &site,
-        HIGH_LIMITS,
-        Tracer::new(SampleRatio::ALL, sink.clone()),
-    )
-    .await;
+    let agent = start_traced_agent(&site, HIGH_LIMITS, Tracer::new(Arc::new(sink.clone()))).await;
     let target = start_echo_server().await;
     agent
         .member

@@ -28,11 +28,6 @@ impl TraceId {
         let whole = u128::from_be_bytes(self.0);
         ((whole >> 64) as u64, whole as u64)
     }
-
-    /// The low 64 bits, which decide sampling.
-    pub(super) fn low_half(self) -> u64 {
-        self.halves().1
-    }
 }
 
 impl fmt::Display for TraceId {
@@ -64,7 +59,7 @@ enum SpanIdDomain {
 impl SpanId {
     /// The ID of the root span, at the gateway that accepted the caller.
     pub fn root(trace: TraceId) -> Self {
-        Self::from_u64(trace.low_half())
+        Self::from_u64(trace.halves().1)
     }
 
     /// Returns the span ID of `gateway`'s attempt to open session `number` on an agent or peer

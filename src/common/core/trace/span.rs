@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
-use super::{SampleRatio, SpanId, TraceId};
+use super::{SpanId, TraceId};
 
 /// A finished step of a session.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,27 +33,25 @@ pub enum AttributeValue {
     Number(u64),
 }
 
-/// An exporter of finished spans. It never blocks: if its queue is full, the span is dropped and
-/// counted.
-pub trait SpanSink: Send + Sync {
+/// An exporter of finished spans.
+pub trait SpanSink: fmt::Debug + Send + Sync {
+    /// Whether the spans of `trace` are wanted. The answer may depend only on the ID and on
+    /// settings, so that every process gives the same one.
+    fn is_sampled(&self, _trace: TraceId) -> bool {
+        true
+    }
+
+    /// Never blocks: if the exporter's queue is full, the span is dropped.
     fn export(&self, span: Span);
 }
 
 /// A handle for emitting spans. Cheap to clone. The default discards them.
-#[derive(Clone, Default)]
-pub struct Tracer(Option<Arc<TracerInner>>);
-
-struct TracerInner {
-    sample: SampleRatio,
-    sink: Box<dyn SpanSink>,
-}
+#[derive(Debug, Clone, Default)]
+pub struct Tracer(Option<Arc<dyn SpanSink>>);
 
 impl Tracer {
-    pub fn new(sample: SampleRatio, sink: impl SpanSink + 'static) -> Self {
-        Self(Some(Arc::new(TracerInner {
-            sample,
-            sink: Box::new(sink),
-        })))
+    pub fn new(sink: Arc<dyn SpanSink>) -> Self {
+        Self(Some(sink))
     }
 
     /// Whether an exporter is configured.
@@ -63,23 +61,13 @@ impl Tracer {
 
     /// Whether `trace` is sampled. Check this before building a span.
     pub fn is_sampled(&self, trace: TraceId) -> bool {
-        self.0
-            .as_ref()
-            .is_some_and(|inner| inner.sample.is_sampled(trace))
+        !trace.is_zero() && self.0.as_ref().is_some_and(|sink| sink.is_sampled(trace))
     }
 
     pub fn emit(&self, span: Span) {
-        if let Some(inner) = &self.0 {
-            inner.sink.export(span);
+        if let Some(sink) = &self.0 {
+            sink.export(span);
         }
-    }
-}
-
-impl fmt::Debug for Tracer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Tracer")
-            .field(&self.0.as_ref().map(|inner| inner.sample))
-            .finish()
     }
 }
 

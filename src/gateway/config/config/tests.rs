@@ -1,5 +1,3 @@
-use std::fs;
-
 use serde_json::json;
 
 use super::*;
@@ -258,42 +256,6 @@ fn dump_omits_store_password_but_keeps_password_file() {
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("from-env"));
     let error = parse("store_password_file: /run/secrets/db\n").unwrap_err();
     assert_eq!(error.problems[0].path, "store_password_file");
-}
-
-#[test]
-fn otlp_settings_are_validated_with_the_config() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    let authority =
-        warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
-    fs::write(path("ca.pem"), authority.bundle_pem()).unwrap();
-    fs::write(path("token"), "Bearer hush\n").unwrap();
-    let otlp = |ca: &str| GatewayOverrides {
-        otlp_headers: OtlpHeaderOverrides {
-            flags: vec![format!("authorization=@{}", path("token"))],
-            environment: None,
-        },
-        ..GatewayOverrides::default()
-            .with(json!({"otlp.endpoint": "https://otel", "otlp.ca": path(ca)}))
-    };
-    let overrides = otlp("ca.pem");
-    let config = GatewayConfig::parse("f", "", &overrides).unwrap();
-    assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
-    assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("hush"));
-
-    for (ca, expected) in [
-        ("none.pem", "otlp.ca: failed to read"),
-        ("token", "no CA certificates found"),
-    ] {
-        let overrides = otlp(ca);
-        let error_text = GatewayConfig::parse("f", "listen: x\n", &overrides)
-            .unwrap_err()
-            .to_string();
-        assert!(
-            error_text.contains("2 errors") && error_text.contains(expected),
-            "{error_text}"
-        );
-    }
 }
 
 #[test]

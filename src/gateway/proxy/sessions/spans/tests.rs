@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use warren_core::{
     balance::SelectionRule,
     id::{AgentId, GroupId},
-    trace::{SampleRatio, SpanSink},
+    trace::SpanSink,
 };
 use warren_tunnel::ResetReason;
 
@@ -207,7 +207,7 @@ fn attempt_spans_are_emitted_once_at_open() {
 
     let sink = SpanNameSink::default();
     let log = SessionLog::new(SessionTracer::new(
-        Tracer::new(SampleRatio::ALL, sink.clone()),
+        Tracer::new(Arc::new(sink.clone())),
         gateway(),
     ));
     let meters = SessionMeters::for_group("g".into());
@@ -247,9 +247,22 @@ fn attempt_spans_are_emitted_once_at_open() {
 fn unsampled_trace_emits_no_spans() {
     use crate::sessions::{ResourceKey, SessionLog, SessionMeters};
 
+    #[derive(Debug)]
+    struct NeverSampled(SpanNameSink);
+
+    impl SpanSink for NeverSampled {
+        fn is_sampled(&self, _: TraceId) -> bool {
+            false
+        }
+
+        fn export(&self, span: Span) {
+            self.0.export(span);
+        }
+    }
+
     let sink = SpanNameSink::default();
     let log = SessionLog::new(SessionTracer::new(
-        Tracer::new("0".parse().unwrap(), sink.clone()),
+        Tracer::new(Arc::new(NeverSampled(sink.clone()))),
         gateway(),
     ));
     let meters = SessionMeters::for_group("g".into());

@@ -21,7 +21,7 @@ const OMITTED: &str = "(omitted)";
 const PUBLIC_KEYS: &str = "\
     app ca ca_config_map ca_fingerprint data_dir dead_peer_timeout dial_timeout drain_timeout \
     egress extra_ca folders gateways health_check kubernetes labels limits log metrics name \
-    otlp.ca otlp.endpoint peer_advertise peer_listen proxy.no_proxy proxy.password_file proxy.url \
+    peer_advertise peer_listen proxy.no_proxy proxy.password_file proxy.url \
     raft_profile release_keys resume_timeout site_key source_address status_page \
     commands.*.*.run.0 commands.*.*.max_output commands.*.*.queue_timeout commands.*.*.timeout \
     commands.*.*.user commands.*.*.working_dir \

@@ -3,15 +3,14 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use thiserror::Error;
-
-use crate::net::destination::Target;
+use warren_core::net::destination::Target;
 
 /// The standard port of OTLP over gRPC.
 const DEFAULT_PORT: u16 = 4_317;
 
 /// A collector that takes OTLP over gRPC: `http://HOST[:PORT]`, or `https://` for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CollectorUrl {
+pub(super) struct CollectorUrl {
     target: Target,
     is_tls: bool,
 }
@@ -22,19 +21,19 @@ pub struct CollectorUrl {
     "invalid collector URL: expected an OTLP/gRPC endpoint as http://HOST[:PORT] or https://HOST[:PORT], \
          without a path"
 )]
-pub struct CollectorUrlError;
+pub(super) struct CollectorUrlError;
 
 impl CollectorUrl {
-    pub fn target(&self) -> &Target {
+    pub(super) fn target(&self) -> &Target {
         &self.target
     }
 
-    pub fn is_tls(&self) -> bool {
+    pub(super) fn is_tls(&self) -> bool {
         self.is_tls
     }
 
     /// Whether the host is `localhost` or a loopback address.
-    pub fn is_loopback(&self) -> bool {
+    pub(super) fn is_loopback(&self) -> bool {
         let host = self.target.host();
         host == "localhost"
             || host

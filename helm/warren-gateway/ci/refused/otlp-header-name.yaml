@@ -1,3 +1,0 @@
-# refused: otlp
-publicUrl: https://gateway.example.com
-otlp: {endpoint: "https://collector:4317", headersSecret: {name: collector, keys: {Authorization: token}}}
