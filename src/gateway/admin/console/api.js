@@ -7,6 +7,7 @@ const REQUEST_TIMEOUT_MS = 35_000;
 
 // A failed request. `status` is 0 if the gateway did not respond. `field` names the invalid field, if there is one.
 export class ApiError extends Error {
+  /** @param {number} status @param {string} reason @param {string} detail @param {string} [field] */
   constructor(status, reason, detail, field) {
     super(detail);
     Object.assign(this, { status, reason, field });
@@ -17,6 +18,7 @@ export class ApiError extends Error {
 export const isSignedIn = () => currentToken() !== undefined;
 
 // Exchanges an API token for a console session.
+/** @param {string} text */
 export async function signIn(text) {
   const token = text.trim();
   // `fetch` throws if a header has other characters, which would look like a network error.
@@ -24,7 +26,7 @@ export async function signIn(text) {
   try {
     startSession((await send('POST', '/console/session', { token })).token);
   } catch (error) {
-    if (error.status !== 503) throw error;
+    if (/** @type {Failure} */ (error).status !== 503) throw error;
     // The store cannot save a session. The console must work during such an outage, if only in this tab.
     await send('GET', '/v1/whoami', { token });
     holdToken(token);
@@ -32,6 +34,7 @@ export async function signIn(text) {
 }
 
 // Signs all tabs in with a new session, and revokes any earlier one.
+/** @param {string} token */
 export function startSession(token) {
   storeSession(token).forEach(revokeSession);
 }
@@ -44,23 +47,33 @@ export function signOut() {
 }
 
 // If this fails, the session expires by itself, and the browser no longer has its token.
+/** @param {string} token */
 const revokeSession = (token) => send('DELETE', '/v1/auth/session', { token, keepalive: true }).catch(() => {});
 
 // Joins names into a URL path. A name may itself contain a slash.
-export const encodePath = (...names) => names.map(encodeURIComponent).join('/');
+/** @template {string[]} T @param {T} names */
+export const encodePath = (...names) => /** @type {JoinedPath<T>} */ (names.map(encodeURIComponent).join('/'));
 
+/** @type {Read} */
 export const get = (url, query = {}) => request('GET', url + queryString(query));
+/** @returns {Promise<GatewayInfo>} */
 export const getGateway = () => send('GET', '/console/gateway', { token: currentToken() });
+/** @type {RequestWithBody<'post'>} */
 export const post = (url, body) => request('POST', url, body);
+/** @type {RequestWithBody<'put'>} */
 export const put = (url, body, revision) => request('PUT', url, body, revision);
+/** @type {RequestWithBody<'patch'>} */
 export const patch = (url, body) => request('PATCH', url, body);
+/** @type {RequestWithQuery<'delete'>} */
 export const remove = (url, query = {}) => request('DELETE', url + queryString(query));
 
+/** @param {QueryParams} query */
 export function queryString(query) {
   const params = Object.entries(query).filter(([, value]) => value !== '' && value !== undefined);
-  return params.length ? `?${new URLSearchParams(params)}` : '';
+  return params.length ? `?${new URLSearchParams(/** @type {string[][]} */ (params))}` : '';
 }
 
+/** @param {string} method @param {string} url @param {object} [body] @param {number} [revision] */
 async function request(method, url, body, revision) {
   if (!isSignedIn()) throw new ApiError(401, 'missing_token', t`You are signed out.`);
   return send(method, `/v1/${url}`, { token: currentToken(), body, revision });
@@ -69,9 +82,11 @@ async function request(method, url, body, revision) {
 /**
  * @param {string} method
  * @param {string} path
- * @param {{token?: string, body?: any, revision?: number | string, keepalive?: boolean}} options
+ * @param {{token?: string, body?: object, revision?: number, keepalive?: boolean}} options
+ * @returns {Promise<any>}
  */
 async function send(method, path, { token, body, revision, keepalive }) {
+  /** @type {Record<string, string>} */
   const headers = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers['content-type'] = 'application/json';
   if (revision !== undefined) headers['if-match'] = `"${revision}"`;
@@ -86,6 +101,7 @@ async function send(method, path, { token, body, revision, keepalive }) {
   return checkResponse(response.status, payload, token);
 }
 
+/** @param {number} status @param {Partial<Api.Problem>} payload @param {string | undefined} token */
 async function checkResponse(status, payload, token) {
   if (status < 300) return payload;
   // The token is no longer valid, and more requests would only fill the audit log.

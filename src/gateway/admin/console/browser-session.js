@@ -7,6 +7,7 @@ const SESSION_PREFIX = 'warren-session:';
 // Why the last session ended: `expired` or `signed-out`. Empty while there is a session.
 const END_KEY = 'warren-session-end';
 
+/** @type {string | undefined} */
 let tabToken;
 let announcedToken = currentToken();
 let hasExpired = false;
@@ -29,6 +30,7 @@ export const sessionHasExpired = () => hasExpired;
 export const isFirstVisit = () => localStorage.getItem(END_KEY) === null;
 
 // Stores a session, and removes and returns the sessions that it replaces.
+/** @param {string} token */
 export function storeSession(token) {
   const replaced = storedTokens();
   tabToken = undefined;
@@ -38,12 +40,14 @@ export function storeSession(token) {
 }
 
 // Keeps a token in this tab's memory only.
+/** @param {string} token */
 export function holdToken(token) {
   tabToken = token;
   announceChange();
 }
 
 // Forgets `tokens` in all tabs. `reason` is `expired` or `signed-out`.
+/** @param {(string | undefined)[]} tokens @param {string} reason */
 export function removeTokens(tokens, reason) {
   if (tokens.includes(tabToken)) tabToken = undefined;
   localStorage.setItem(END_KEY, reason);

@@ -3,4 +3,5 @@
 // For example:
 //   de: { 'Delete {0}?': '{0} löschen?' },
 
+/** @type {Record<string, Record<string, string>>} */
 export const LANGUAGES = { en: {} };

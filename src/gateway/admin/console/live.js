@@ -5,10 +5,17 @@ import { flatten, refreshableView } from './dom.js';
 
 const POLL_INTERVAL_MS = 2000;
 
+/** @type {Set<{element: View, loading: number}>} */
 const views = new Set();
 
 // Returns a self-updating view. `load` receives `read`, which is `get` with the responses shared between the views of
 // one poll. `placeholder` is shown until the first response.
+/**
+ * @template T
+ * @param {(read: Read) => Promise<T>} load
+ * @param {(data: T) => Child} render
+ * @param {Child} [placeholder]
+ */
 export function liveView(load, render, placeholder) {
   const view = { element: refreshableView(loadOnce, render), loading: 0 };
   async function loadOnce(read = sharedReader()) {
@@ -25,6 +32,7 @@ export function liveView(load, render, placeholder) {
   return view.element;
 }
 
+/** @returns {Read} */
 function sharedReader() {
   const responses = new Map();
   return (resource, query = {}) => {

@@ -36,9 +36,10 @@ function showSignIn() {
   page.replaceChildren(signInPage());
 }
 
+/** @param {() => boolean} isCurrent @returns {Promise<Child>} */
 async function loadPage(isCurrent) {
   const route = currentRoute();
-  const importPage = () => import(`./${route.module}.js`).catch(() => {
+  const importPage = () => import(`./${/** @type {NonNullable<typeof route>} */ (route).module}.js`).catch(() => {
     throw new Error(t`Failed to load this page. Reload to try again.`);
   });
   const [module] = await Promise.all([route && importPage(), loadUser()]);
@@ -49,6 +50,7 @@ async function loadPage(isCurrent) {
   return module.show(...route.parameters);
 }
 
+/** @param {Failure} failure */
 function errorPage({ status, message }) {
   const isMissing = status === 404;
   return [

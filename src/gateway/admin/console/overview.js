@@ -11,14 +11,19 @@ import { currentRange, rangeButtons, rateStats, stat } from './ui/rates.js';
 import { href } from './router.js';
 import { t } from './i18n.js';
 
+/** @typedef {Problem & {isDown?: boolean, isOutage?: boolean}} RankedProblem */
+
 const MAX_GROUPS = 10;
 const MAX_PROBLEMS = 8;
 const MAX_EVENTS = 7;
+/** @type {Partial<Record<Api.GroupState, Api.Severity>>} */
 const SEVERITIES = { down: 'critical', degraded: 'critical', at_risk: 'warning' };
 
 // Shows the page.
 export function show() {
+  /** @param {Read} read */
   const load = (read) => read('overview', { range: currentRange(), page_size: MAX_GROUPS });
+  /** @type {View} */
   const view = liveView(load, (overview) => [
     pageHeader(t`Overview`, { actions: [rangeButtons(view.refresh), createGroupButton()] }),
     overview.total_size ? content(overview) : card('', noGroups()),
@@ -26,6 +31,7 @@ export function show() {
   return view;
 }
 
+/** @param {Api.Overview} overview */
 function content(overview) {
   const { groups, total_size: total, unhealthy_size: unhealthy, online_agents: online, agents } = overview;
   const { awaiting_setup_size: waiting } = overview;
@@ -48,8 +54,11 @@ function content(overview) {
 }
 
 // Returns one problem for each group that is unhealthy, lacks an agent or has failures. The group's page has the rest.
+/** @param {Api.Overview} overview */
 function findProblems({ groups, failures }) {
+  /** @type {Map<string, RankedProblem>} */
   const problems = new Map();
+  /** @param {string} id @param {string} name @param {RankedProblem} problem */
   const add = (id, name, problem) =>
     problems.set(id, { ...problem, title: `${name}: ${problem.title}`, links: [[t`Diagnose`, href('groups', id)]] });
   for (const { group } of groups) {
@@ -74,6 +83,7 @@ function findProblems({ groups, failures }) {
     else if (failure.group_id) add(failure.group_id, failure.group, { kind, title, count, time });
     else problems.set(title, { kind, title, count, time, links });
   }
+  /** @param {RankedProblem} problem */
   const rank = ({ isDown, isOutage, kind }) => (isOutage ? 2 + Number(isDown) : Number(kind === 'bad'));
   return [...problems.values()].sort((a, b) => rank(b) - rank(a) || a.title.localeCompare(b.title));
 }

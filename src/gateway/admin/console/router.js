@@ -31,7 +31,7 @@ export const ROUTES = [
 ];
 
 function splitFragment() {
-  const [, path, search] = location.hash.match(/^#?\/?([^?]*?)\/?(?:\?(.*))?$/s);
+  const [, path, search] = /** @type {RegExpMatchArray} */ (location.hash.match(/^#?\/?([^?]*?)\/?(?:\?(.*))?$/s));
   return { path, search };
 }
 
@@ -47,20 +47,24 @@ export function currentRoute() {
 }
 
 // Builds a link to a page, as in href('groups', id, 'agents') or href('sessions', { failed: true }).
+/** @param {...(string | QueryParams)} parts */
 export function href(...parts) {
-  const filters = typeof parts.at(-1) === 'object' ? parts.pop() : {};
-  return `#/${encodePath(...parts)}${queryString(filters)}`;
+  const filters = typeof parts.at(-1) === 'object' ? /** @type {QueryParams} */ (parts.pop()) : {};
+  return `#/${encodePath(.../** @type {string[]} */ (parts))}${queryString(filters)}`;
 }
 
 // Opens a page. Takes the same arguments as `href`.
+/** @param {...(string | QueryParams)} parts */
 export function go(...parts) {
   location.hash = href(...parts);
 }
 
 // Returns the query parameters of the current page, as strings.
+/** @returns {PageQuery} */
 export const query = () => Object.fromEntries(new URLSearchParams(splitFragment().search));
 
 // Changes query parameters without reloading the page. An empty or false value removes a parameter.
+/** @param {QueryParams} changes */
 export function setQuery(changes) {
   const kept = Object.entries({ ...query(), ...changes }).filter(([, value]) => value !== false);
   history.replaceState(null, '', `#/${splitFragment().path}${queryString(Object.fromEntries(kept))}`);

@@ -5,7 +5,10 @@ import { icon } from './ui/icons.js';
 import { can, whoami } from './user.js';
 import { t, translate } from './i18n.js';
 
+/** @typedef {[path: string, label: string, isAllowed?: boolean]} SidebarLink */
+
 // Each section has a title and links. Each link is [path, label, whether the user may open it].
+/** @returns {[title: string, links: SidebarLink[]][]} */
 const sections = () => [
   ['', [['', t`Overview`], ['groups', t`Groups`], ['agents', t`Agents`], ['sessions', t`Sessions`]]],
   [t`Access`, [
@@ -24,10 +27,13 @@ const sections = () => [
 ];
 
 // Returns the children of the sidebar. `current` is the path of the link to highlight.
+/** @param {string | undefined} current @param {Action} onSignOut */
 export function sidebarContent(current, onSignOut) {
   const { user } = whoami();
+  /** @param {SidebarLink} link */
   const link = ([path, label, isAllowed = true]) => isAllowed &&
     el('a', { href: `#/${path}`, 'aria-current': path === current && 'page' }, icon(path || 'overview'), label);
+  /** @param {EventOn<HTMLElement>} event */
   const onclick = ({ currentTarget: button }) => {
     button.ariaExpanded = String(button.ariaExpanded !== 'true');
   };

@@ -8,12 +8,14 @@ import { t } from './i18n.js';
 
 const TOKEN_LINK = '#token=';
 const LOOPBACK_HOSTS = ['127.0.0.1', '[::1]', 'localhost'];
+/** @type {Record<string, string>} */
 const TOKEN_ERRORS = {
   invalid_token: t`Invalid token. Check that you copied all of it, and that it has not been renewed.`,
   token_expired: t`This token has expired. Ask an admin to renew it.`,
 };
 
 // Reads and removes a value that the gateway embedded in the page, such as the result of an SSO sign-in.
+/** @param {string} name */
 function takeMeta(name) {
   const element = document.querySelector(`meta[name="warren-${name}"]`);
   element?.remove();
@@ -31,6 +33,7 @@ if (isSsoResult) {
 }
 if (ssoSession) startSession(ssoSession);
 
+/** @param {{reason: string, message: string}} error */
 const describeError = ({ reason, message }) => (Object.hasOwn(TOKEN_ERRORS, reason) ? TOKEN_ERRORS[reason] : message);
 
 // The demo prints a link with a token in the fragment. Only a gateway on this machine accepts such links: anywhere
@@ -71,9 +74,11 @@ export function signInPage() {
     !ssoUrl && tokenHelp());
 }
 
+/** @param {HTMLElement} error */
 function tokenForm(error) {
   const token = el('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password' });
   const submit = el('button', { type: 'submit', class: ssoUrl ? 'quiet' : 'primary' }, t`Sign in`);
+  /** @param {SubmitEvent} event */
   const onsubmit = async (event) => {
     event.preventDefault();
     submit.disabled = true;

@@ -4,6 +4,7 @@ import { relativeTime, colorBadge, formatBytes, el, table } from './dom.js';
 import { t, translate } from './i18n.js';
 
 const MAX_ROWS = 50;
+/** @type {Record<string, Badge>} */
 const HEALTH_BADGES = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable`], down: ['bad', t`Unreachable`] };
 
 // Labels for session outcomes and connection results. A code that reads well as it is needs no entry.
@@ -37,19 +38,29 @@ const OUTCOMES = {
 };
 
 // Falls back to the code itself, with spaces: a newer gateway or agent may report codes that are not listed.
+/** @param {Record<string, string>} labels @param {string} code */
 export const codeLabel = (labels, code) => (Object.hasOwn(labels, code) ? labels[code] : code.replaceAll('_', ' '));
+/** @param {string} code */
 export const outcomeLabel = (code) => codeLabel(OUTCOMES, code).replace(/^./, (first) => first.toUpperCase());
 
 // Returns whether an outcome or a connection result is an error. A caller that disconnects is not one.
+/** @param {string} code */
 export const isFailure = (code) => !['ok', 'open', 'closed', 'retired', 'caller_disconnected'].includes(code);
 
 // Returns the color of an outcome or a connection result.
+/** @param {string} code */
 export const outcomeKind = (code) => (isFailure(code) && 'bad') || (['ok', 'open'].includes(code) ? 'good' : 'neutral');
 
 // A badge that says an outcome in words.
+/** @param {string} code */
 export const outcomeBadge = (code) => colorBadge(outcomeKind(code), translate(outcomeLabel(code)));
 
 // `name` renders the first cell of each row.
+/**
+ * @template {Omit<StatusPage.Session, 'trace_id'> & {agent_name?: string}} Row
+ * @param {Row[]} sessions
+ * @param {(session: Row) => Child} name
+ */
 export function sessionRows(sessions, name) {
   return table(t`Sessions`, [
     [t`Session`, name],
@@ -65,9 +76,16 @@ export function sessionRows(sessions, name) {
 
 // A table of each resource's health on each agent, with the most problems first.
 // `healthOf` returns { status, detail }, { label } if health does not apply, or undefined if it is unknown.
+/**
+ * @template {{id: string, name: string}} Member
+ * @template {{name: string, problems: unknown[]}} Resource
+ * @param {{members: Member[], resources: Resource[]}} group
+ * @param {(member: Member, resource: Resource) => HealthReport | undefined} healthOf
+ */
 export function healthMatrix({ members, resources }, healthOf) {
   if (!members.length || !resources.length) return [];
   const rows = resources.toSorted((a, b) => b.problems.length - a.problems.length).slice(0, MAX_ROWS);
+  /** @type {Column<Resource>[]} */
   const columns = members.map((member) =>
     [member.name || member.id, (resource) => healthCell(healthOf(member, resource))]);
   return [el('section', {}, el('h2', {}, t`Resource health by agent`),
@@ -76,7 +94,8 @@ export function healthMatrix({ members, resources }, healthOf) {
       el('p', { class: 'soft' }, t`Showing ${rows.length} of ${resources.length} resources`) : '')];
 }
 
+/** @param {HealthReport | undefined} report */
 export function healthCell(report) {
-  const [kind, text] = HEALTH_BADGES[report?.status] ?? ['', report?.label ?? t`Unknown`];
+  const [kind, text] = HEALTH_BADGES[report?.status ?? ''] ?? ['', report?.label ?? t`Unknown`];
   return [el('span', { class: `badge ${kind}` }, text), el('div', { class: 'soft' }, report?.detail)];
 }

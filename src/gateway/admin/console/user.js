@@ -5,6 +5,7 @@ import { get } from './api.js';
 const ROLES = ['viewer', 'operator', 'admin'];
 const SCOPES = ['group', 'customer', 'global'];
 
+/** @type {Api.Whoami | undefined} */
 let identity;
 
 // Fetches the signed-in user, once per sign-in.
@@ -18,9 +19,10 @@ export function forgetUser() {
 }
 
 // Returns the response of `/v1/whoami`.
-export const whoami = () => identity;
+export const whoami = () => /** @type {Api.Whoami} */ (identity);
 
 // Returns whether the user has at least `role` and at least `scope`, as in can('admin', 'global').
+/** @param {Api.UserRole} role @param {'group' | 'customer' | 'global'} [scope] */
 export function can(role, scope = 'group') {
   if (!identity) return false;
   const { user } = identity;

@@ -4,6 +4,11 @@ import { relativeTime, badge, el, polledView, table } from './dom.js';
 import { healthMatrix, sessionRows, healthCell } from './tables.js';
 import { t } from './i18n.js';
 
+/**
+ * @template {'group' | 'config'} Url
+ * @param {Url} url
+ * @returns {Promise<{group: StatusPage.Group, config: StatusPage.Config}[Url]>}
+ */
 async function get(url) {
   const signal = AbortSignal.timeout(10_000);
   const response = await fetch(url, { signal }).catch(() => {
@@ -13,10 +18,13 @@ async function get(url) {
   return response.json();
 }
 
+/** @param {string} kind @param {string} text */
 const colored = (kind, text) => el('span', { class: `badge ${kind}` }, text);
+/** @param {string} title @param {...Child} content */
 const section = (title, ...content) => el('section', {}, el('h2', {}, title), ...content);
 const title = el('h1', {}, t`Agent status`);
 
+/** @param {StatusPage.Group} status */
 function gatewaySection({ gateway_outage: outage, gateways, gateway_urls: inUse }) {
   const names = el('p', { class: 'soft' }, (outage ? gateways : inUse).join(', '));
   if (!outage) return section(t`Gateway`, el('p', {}, colored('good', t`Connected`)), names);
@@ -26,6 +34,7 @@ function gatewaySection({ gateway_outage: outage, gateways, gateway_urls: inUse 
     outage.error && el('p', {}, outage.error), names);
 }
 
+/** @param {StatusPage.Group} status */
 function groupSection({ quorum, leader, revision, conditions }) {
   return section(t`Group`,
     el('p', {}, ...(quorum ? [colored('good', t`Has quorum`)] : [colored('warn', t`No quorum`), ' ', t`The configuration cannot be changed until quorum is restored.`])),
@@ -33,6 +42,7 @@ function groupSection({ quorum, leader, revision, conditions }) {
     el('p', { class: 'soft' }, leader ? t`Revision ${revision}, leader: ${leader}` : t`Revision ${revision}, no leader`));
 }
 
+/** @param {StatusPage.Group} status */
 const agentsSection = (status) => section(t`Agents`, table(t`Agents`, [
   [t`Name`, (agent) => (agent.id === status.agent_id ? el('strong', {}, agent.name) : agent.name)],
   [t`Status`, (agent) => [badge(agent.status), el('div', { class: 'soft' }, agent.message)]],
@@ -42,26 +52,32 @@ const agentsSection = (status) => section(t`Agents`, table(t`Agents`, [
 ], status.agents, t`This agent has not joined its group yet.`));
 
 // A resource's health as one agent reports it, in the form that the shared tables expect.
+/** @param {StatusPage.Resource} resource @param {string} agentId */
 function healthAt(resource, agentId) {
   const found = resource.agent_health[agentId];
   return found && { status: found.health, detail: found.message };
 }
 
 // The last report of an unresponsive agent may be stale, so it is not shown.
+/** @param {StatusPage.Group} status */
 function healthByAgent(status) {
+  /** @param {StatusPage.Health} report */
   const isUnhealthy = ({ health }) => health !== 'up';
   const all = status.resources.map((resource) => ({ ...resource, problems: Object.values(resource.agent_health).filter(isUnhealthy) }));
   return healthMatrix({ members: status.agents, resources: all }, (agent, resource) => (agent.status === 'No response' ? undefined : healthAt(resource, agent.id)));
 }
 
+/** @param {StatusPage.Group} status */
 const resourcesSection = (status) => section(t`Resources`, table(t`Resources`, [
   [t`Name`, (resource) => [resource.name, el('div', { class: 'soft' }, resource.description)]],
   [t`Target`, (resource) => el('code', {}, resource.target)],
   [t`Health from this agent`, (resource) => healthCell(healthAt(resource, status.agent_id))],
 ], status.resources, t`This group has no resources yet.`), truncationNote(status.resources, status.total_resources));
 
+/** @type {HTMLInputElement} */
 const failedOnly = el('input', { type: 'checkbox', onchange: () => state.refresh() });
 
+/** @param {StatusPage.Group} status @param {StatusPage.Agent | undefined} self */
 function sessionsSection(status, self) {
   const shown = failedOnly.checked ? status.failed_sessions : [...status.active_sessions, ...status.recent_sessions];
   // Retries share a trace ID, so it cannot be the key of a row.
@@ -70,12 +86,15 @@ function sessionsSection(status, self) {
     sessionRows(rows, ({ name }) => el('code', { title: name }, name.slice(0, 8))));
 }
 
+/** @param {StatusPage.Group} status */
 const secretsSection = ({ secrets: names }) => section(t`Group secrets`, el('p', {}, names.join(', ') || t`This group has no secrets.`));
 
+/** @param {unknown[]} shown @param {number} total */
 function truncationNote(shown, total) {
   return total > shown.length ? el('p', { class: 'soft' }, t`Showing ${shown.length} of ${total} resources`) : '';
 }
 
+/** @param {StatusPage.Config} config */
 function configContent({ revision, document: text, history }) {
   return [
     el('pre', { tabindex: 0, 'aria-label': t`Configuration, revision ${revision}` }, text),
@@ -85,6 +104,7 @@ function configContent({ revision, document: text, history }) {
   ];
 }
 
+/** @type {View} */
 const state = polledView(() => get('group'), (status) => {
   status.agents.sort((a, b) => a.name.localeCompare(b.name));
   const self = status.agents.find((agent) => agent.id === status.agent_id);
@@ -96,6 +116,7 @@ state.className = 'parts';
 
 // The configuration can be large, so it is loaded on demand.
 const configSection = el('section', {}, el('h2', {}, t`Configuration`));
+/** @type {HTMLButtonElement} */
 const showConfigButton = el('button', { type: 'button', class: 'quiet', onclick: () => showConfigButton.replaceWith(polledView(() => get('config'), configContent, 10_000)) }, t`Show configuration and history`);
 configSection.append(showConfigButton);
 

@@ -10,6 +10,7 @@ import { customerOptions } from './scopes.js';
 import { t } from '../i18n.js';
 
 // Opens the dialog that creates a caller, with the resources in `allow` selected. `onDone` receives the response.
+/** @param {{allow?: string[]}} [options] @param {(response: Api.CallerToken) => unknown} [onDone] */
 export async function createCaller({ allow = [] } = {}, onDone = (_response) => {}) {
   const [picker, customers] = await Promise.all([resourcePicker(allow), customerOptions()]);
   const networks = field('networks', t`Source networks`,
@@ -44,6 +45,7 @@ export async function createCaller({ allow = [] } = {}, onDone = (_response) => 
 }
 
 // Opens the dialog that changes which resources a caller can access.
+/** @param {Api.Caller} caller @param {Action} onDone */
 export async function editCaller(caller, onDone) {
   const picker = await resourcePicker(caller.allow);
   const note = el('p', {}, t`The token stays the same. Removing a resource terminates the caller’s sessions.`);
@@ -55,11 +57,13 @@ export async function editCaller(caller, onDone) {
 }
 
 // Asks, and then replaces a caller's token.
+/** @param {Api.Caller} caller @param {Action} onDone */
 export function rotateCaller(caller, onDone) {
   const consequence = [
     el('p', {}, t`The current token stops working immediately, and its open sessions are terminated.`),
     caller.dedicated_port && el('p', {}, t`The dedicated ports change too.`),
   ];
+  /** @type {FieldSpec} */
   const lifetime = ['ttl', t`New token expires`, '', { options: [['', t`Same lifetime as before`], ...lifetimes()] }];
   confirmDialog(t`Rotate the token of ${caller.name}?`, consequence, t`Rotate`, async ({ ttl }) => {
     const response = await requestFor(caller, (path) => post(`${path}/rotate`, { ttl: ttl || undefined }));
@@ -69,6 +73,7 @@ export function rotateCaller(caller, onDone) {
 }
 
 // Asks, and then deletes a caller.
+/** @param {Api.Caller} caller @param {Action} onDone */
 export function deleteCaller(caller, onDone) {
   const consequence = t`Its token stops working, and its open sessions are terminated.`;
   confirmDialog(t`Delete caller ${caller.name}?`, consequence, t`Delete`, async () => {
@@ -79,14 +84,18 @@ export function deleteCaller(caller, onDone) {
 
 const lifetimes = () => [...durationOptions(), ['0s', t`Never, or as late as the gateway allows`]];
 
+/** @template T @param {Api.Caller} caller @param {(path: `callers/${string}`) => Promise<T>} request */
 const requestFor = (caller, request) => byName(caller, (reference) => request(encodePath('callers', reference)));
 
+/** @param {{value: () => string[]}} picker */
 function selection(picker) {
   if (!picker.value().length) throw new Error(t`Select at least one resource.`);
   return picker.value();
 }
 
+/** @param {Api.CallerToken} response */
 function newToken({ caller, token, endpoints }) {
+  /** @param {Api.Endpoint} endpoint */
   const needsNoToken = ({ auth }) => ['none', 'source_network'].includes(auth);
   return [
     shownOnce(t`Copy the token for ${caller.name} now.`, token),

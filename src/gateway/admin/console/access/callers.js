@@ -17,7 +17,9 @@ const MAX_LINES = 3;
 
 // Shows the page.
 export function show() {
+  /** @param {PageQuery} query */
   const parameters = ({ search }) => ({ search: search?.toLowerCase() });
+  /** @type {PagedList} */
   const list = pagedList('callers', parameters, ({ callers }, isFiltered) => table(t`Callers`, [
     [t`Name`, (caller) => el('strong', {}, caller.name)],
     [t`Expiration`, (caller) => expiration(caller.expire_time)],
@@ -48,12 +50,14 @@ export function show() {
   ];
 }
 
+/** @param {string[]} texts */
 const lines = (texts, max = Infinity) => [
   texts.slice(0, max).map((text) => el('div', {}, text)),
   texts.length > max && el('div', { class: 'soft' }, t`and ${texts.length - max} more`),
 ];
 
 // Gateways do not store when a token was last used, but they keep recent sessions in memory.
+/** @param {Api.Caller} caller */
 async function showDetails(caller) {
   const { sessions: [latest] } = await get('sessions', { caller: caller.name, include_closed: true, page_size: 1 });
   const ports = caller.dedicated_ports.map(({ resource, host, port }) => `${resource}: ${host}:${port}`);

@@ -15,7 +15,9 @@ const MAX_GROUPS = 20;
 const DAYS = 30;
 
 // Shows the page.
+/** @param {string} name */
 export function show(name) {
+  /** @param {Read} read */
   const load = (read) => Promise.all([
     read(encodePath('customers', name)),
     read('overview', { customer: name, page_size: MAX_GROUPS }),
@@ -36,7 +38,9 @@ export function show(name) {
   ], pageHeader(name, { crumbs }));
 }
 
+/** @param {Api.Overview} overview @param {Api.DailyUsage[]} days */
 function usageStats({ online_agents: online, agents }, days) {
+  /** @param {string} label @param {number[]} values @param {(value: number) => string} format */
   const total = (label, values, format) =>
     stat(label, format(values.reduce((sum, value) => sum + value, 0)), sparkline(values));
   return el('dl', { class: 'stats', 'data-key': 'stats' },
@@ -45,17 +49,19 @@ function usageStats({ online_agents: online, agents }, days) {
     total(t`Data in ${DAYS} days`, days.map((day) => day.bytes_to_target + day.bytes_to_caller), formatBytes));
 }
 
+/** @param {Api.Customer} customer @param {Api.Overview} overview */
 function groupsCard({ name }, { groups, total_size: total }) {
   const all = total > groups.length && el('a', { href: href('groups', { customer: name }) }, t`View all ${total}`);
   return card({ title: t`Groups`, actions: all },
     groupTable(groups, t`This customer has no groups.`, { hasDetails: true }));
 }
 
+/** @param {Api.DailyUsage[]} days */
 function usageCard(days) {
   const active = days.filter((day) => day.sessions || day.bytes_to_target || day.bytes_to_caller);
   const rows = active.map((day) => ({ ...day, id: day.start_time })).reverse();
   return card(t`Daily usage`, table(t`Daily usage`, [
-    [t`Day (UTC)`, (day) => day.start_time.slice(0, 'YYYY-MM-DD'.length)],
+    [t`Day (UTC)`, (day) => /** @type {string} */ (day.start_time).slice(0, 'YYYY-MM-DD'.length)],
     [t`Sessions`, (day) => day.sessions, 'number'],
     [t`Failed`, (day) => day.failed_sessions, 'number'],
     [t`Sent`, (day) => formatBytes(day.bytes_to_target), 'number'],

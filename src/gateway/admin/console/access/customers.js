@@ -17,6 +17,7 @@ const MAX_GROUP_LINKS = 5;
 // Shows the page.
 export function show() {
   const mayManage = can('admin', 'global');
+  /** @type {PagedList} */
   const list = pagedList('customers', ({ search }) => ({ search }), ({ customers }, isFiltered) => table(t`Customers`, [
     [t`Name`, ({ name, display_name: title }) =>
       [el('a', { href: href('customers', name) }, name), el('div', { class: 'soft' }, title)]],
@@ -39,6 +40,7 @@ export function show() {
   ];
 }
 
+/** @param {Api.Customer} customer */
 function groupLinks({ name, groups }) {
   if (!groups.length) return el('span', { class: 'soft' }, t`None`);
   const rest = groups.length - MAX_GROUP_LINKS;
@@ -47,7 +49,9 @@ function groupLinks({ name, groups }) {
     rest > 0 && el('a', { href: href('customers', name) }, t`and ${rest} more`));
 }
 
+/** @param {Action} refresh */
 function createCustomer(refresh) {
+  /** @type {FieldSpec} */
   const name = ['name', t`Name`, t`Lowercase letters, digits and hyphens, such as acme. It cannot be changed.`,
     { required: true }];
   formDialog(t`Create customer`, [name, ...metadataFields({})], t`Create`, async (values) => {
@@ -57,6 +61,7 @@ function createCustomer(refresh) {
   });
 }
 
+/** @param {Api.Customer} customer @param {Action} refresh */
 function editCustomer(customer, refresh) {
   formDialog(t`Edit customer ${customer.name}`, metadataFields(customer), t`Save`, async (values) => {
     await patch(encodePath('customers', customer.name), metadataChanges(customer, values));
@@ -64,6 +69,7 @@ function editCustomer(customer, refresh) {
   });
 }
 
+/** @param {Api.Customer} customer @param {Action} refresh */
 function deleteCustomer({ name, groups }, refresh) {
   if (groups.length) throw new Error(t`Customer ${name} still has groups. Delete them first.`);
   const consequence = t`This also deletes the customer’s users, callers and webhooks. It cannot be undone.`;

@@ -6,21 +6,26 @@ import { field } from '../ui/forms.js';
 import { qualifiedName } from './scopes.js';
 import { t } from '../i18n.js';
 
+/** @typedef {{name: string, grant: string, customer?: string, note: string}} Choice */
+
 const MAX_SHOWN = 100;
 
 // Returns a fieldset in which the entries of `allow`, each `GROUP/RESOURCE` or `GROUP/*`, are selected. Its `value()`
 // returns the selection for the API, and `limitTo(customer)` offers only one customer's resources.
+/** @param {string[]} allow */
 export async function resourcePicker(allow) {
   const choices = await listChoices();
   // A resource can be missing because it was deleted or its group is offline. Editing must not drop it unnoticed.
   const missing = allow.filter((name) => !choices.some((choice) => choice.name === name));
   choices.unshift(...missing.map((name) => ({ name, grant: name, note: t`Not currently listed` })));
-  const selected = new Set(allow.map((name) => choices.find((choice) => choice.name === name)));
+  const selected = new Set(
+    allow.map((name) => /** @type {Choice} */ (choices.find((choice) => choice.name === name))));
   choices.sort((a, b) => Number(selected.has(b)) - Number(selected.has(a)));
   let offered = choices;
 
   const summary = el('small', { role: 'status' });
   const summarize = () => summary.replaceChildren(t`Selected: ${selected.size}`);
+  /** @param {Choice} choice */
   const checkbox = (choice) => field(undefined, choice.name, choice.note, {
     type: 'checkbox',
     checked: selected.has(choice),
@@ -50,6 +55,7 @@ export async function resourcePicker(allow) {
   const fieldset = el('fieldset', {}, el('legend', {}, t`Allowed resources`), el('div', {}, search, list, summary));
   return Object.assign(fieldset, {
     value: () => [...selected].map(({ grant }) => grant),
+    /** @param {string} customer */
     limitTo: (customer) => {
       offered = choices.filter((choice) => !customer || (choice.customer ?? customer) === customer);
       selected.forEach((choice) => offered.includes(choice) || selected.delete(choice));
@@ -58,6 +64,7 @@ export async function resourcePicker(allow) {
   });
 }
 
+/** @returns {Promise<Choice[]>} */
 async function listChoices() {
   const [{ groups }, { resources }] = await Promise.all([get('groups'), get('resources')]);
   const byGroup = Map.groupBy(resources, (resource) => resource.group);
@@ -65,7 +72,8 @@ async function listChoices() {
   return groups.flatMap(({ id, customer, name }) => {
     const group = qualifiedName(customer, name);
     // The name of a group without a customer is ambiguous if a customer's group has it too.
-    const reference = !customer && nameCounts.get(name).length > 1 ? id : group;
+    const reference = !customer && /** @type {Api.Group[]} */ (nameCounts.get(name)).length > 1 ? id : group;
+    /** @param {string} resource @param {string} note */
     const choice = (resource, note) =>
       ({ name: `${group}/${resource}`, grant: `${reference}/${resource}`, customer, note });
     return [

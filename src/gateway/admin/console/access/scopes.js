@@ -4,6 +4,7 @@ import { get } from '../api.js';
 import { can } from '../user.js';
 
 // Returns `GROUP` or `CUSTOMER/GROUP`.
+/** @param {string | undefined} customer @param {string} group */
 export const qualifiedName = (customer, group) => (customer ? `${customer}/${group}` : group);
 
 // Returns [ID, qualified name] for each group in the user's scope.

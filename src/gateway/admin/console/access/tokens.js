@@ -14,6 +14,7 @@ import { can } from '../user.js';
 import { t } from '../i18n.js';
 
 // The color and label of each state.
+/** @type {Record<Api.TokenState, Badge>} */
 const STATES = {
   active: ['good', t`Active`],
   expired: ['bad', t`Expired`],
@@ -25,7 +26,9 @@ const STATES = {
 // Shows the page.
 export async function show() {
   const groups = await groupOptions();
+  /** @param {PageQuery} query */
   const parameters = ({ group, state }) => ({ group, state });
+  /** @type {PagedList} */
   const list = pagedList('tokens', parameters, ({ tokens }, isFiltered) => table(t`Registration tokens`, [
     [t`Token`, (token) => [el('code', {}, token.id), el('div', { class: 'soft' }, describeOptions(token))]],
     [t`State`, (token) => colorBadge(...STATES[token.state])],
@@ -55,13 +58,16 @@ export async function show() {
   ];
 }
 
+/** @param {Api.Token} token */
 const describeOptions = (token) => [
   token.require_approval && t`Needs approval`, token.ephemeral && t`Ephemeral`, token.allow_relay && t`Relay allowed`,
 ].filter(Boolean).join(' · ');
 
+/** @param {string[][]} groups @returns {FieldSpec} */
 const groupField = (groups) =>
   ['group', t`Group`, '', { options: [['', t`Select a group`], ...groups], value: query().group, required: true }];
 
+/** @param {string[][]} groups @param {Action} refresh */
 function createToken(groups, refresh) {
   const checkbox = { type: 'checkbox' };
   const dialog = formDialog(t`Create registration token`, [
@@ -76,7 +82,9 @@ function createToken(groups, refresh) {
     const { token, install } = await post('tokens', request);
     refresh();
     dialog.classList.add('wide');
-    const platforms = Object.entries({ linux: 'Linux', docker: 'Docker', helm: 'Helm', windows: 'Windows' });
+    const platforms = /** @type {[Exclude<keyof Api.InstallCommands, 'gateway_url'>, string][]} */ (
+      Object.entries({ linux: 'Linux', docker: 'Docker', helm: 'Helm', windows: 'Windows' }));
+    /** @param {Api.InstallCommand} command */
     const command = ({ instructions, command: text }) => [el('p', {}, richText(instructions)), copyableText(text)];
     return [
       shownOnce(t`Copy the token or an install command now.`, token),
@@ -85,6 +93,7 @@ function createToken(groups, refresh) {
   });
 }
 
+/** @param {string[][]} groups @param {Action} refresh */
 function rotateTokens(groups, refresh) {
   const consequence = t`Every registration token of the group stops working. Enrolled agents are not affected.`;
   confirmDialog(t`Rotate a group’s tokens?`, consequence, t`Rotate`, async ({ group }) => {
@@ -94,6 +103,7 @@ function rotateTokens(groups, refresh) {
   }, { fields: [groupField(groups)] });
 }
 
+/** @param {Api.Token} token @param {Action} refresh */
 function revokeToken({ id }, refresh) {
   const consequence = t`No more agents can enroll with it. Enrolled agents are not affected.`;
   confirmDialog(t`Revoke token ${id}?`, consequence, t`Revoke`, async () => {

@@ -13,14 +13,17 @@ import { customerOptions, groupOptions } from './scopes.js';
 import { can, whoami } from '../user.js';
 import { t } from '../i18n.js';
 
+/** @param {Api.User} user */
 const isSelf = (user) => user.id === whoami().user.id;
+/** @param {Api.User} user */
 const roleName = ({ role }) => ({ viewer: t`Viewer`, operator: t`Operator`, admin: t`Admin` })[role];
-/** @param {{group?: string, customer?: string}} scope */
+/** @param {Partial<Api.User>} scope */
 const scopeName = ({ group, customer }) =>
   (group && t`Group ${group}`) || (customer && t`Customer ${customer}`) || t`Global`;
 
 // Shows the page.
 export function show() {
+  /** @type {PagedList} */
   const list = pagedList('users', ({ search }) => ({ search: search?.toLowerCase() }), ({ users }) => table(t`Users`, [
     [t`Name`, (user) => [el('strong', {}, user.name), ' ', isSelf(user) && colorBadge('info', t`You`)]],
     [t`Role`, roleName],
@@ -46,11 +49,14 @@ export function show() {
   ];
 }
 
+/** @param {Api.User} user */
 const fullName = ({ name, group, customer }) => (group || customer ? `${group || customer}/${name}` : name);
 
+/** @template T @param {Api.User} user @param {(path: `users/${string}`) => Promise<T>} request */
 const requestFor = (user, request) =>
   byName({ id: user.id, name: fullName(user) }, (reference) => request(encodePath('users', reference)));
 
+/** @param {Action} refresh */
 async function createUser(refresh) {
   const [customers, groups] = await Promise.all([customerOptions(), can('admin', 'customer') ? groupOptions() : []]);
   const scopes = [
@@ -77,6 +83,7 @@ async function createUser(refresh) {
   });
 }
 
+/** @param {Api.User} user @param {Action} refresh */
 function renewUser(user, refresh) {
   // Without an overlap, renewing your own token would sign you out before you could copy the new one.
   const overlaps = [!isSelf(user) && ['0s', t`Not at all`], ...durationOptions(30)].filter(Boolean);
@@ -91,21 +98,23 @@ function renewUser(user, refresh) {
   }, { danger: true });
 }
 
+/** @param {Api.User} user @param {Action} refresh */
 function deleteUser(user, refresh) {
+  /** @type {FieldSpec} */
   const revoke = ['revoke_tokens', t`Also revoke what this user created`,
     t`Deletes the user’s callers and webhooks, and revokes the user’s registration tokens.`, { type: 'checkbox' }];
   const consequence = t`The user’s API token stops working immediately.`;
   confirmDialog(t`Delete user ${fullName(user)}?`, consequence, t`Delete`, async (values) => {
     const issued = await requestFor(user, (path) => remove(path, values));
     await refresh();
-    const stillValid = [
+    const stillValid = /** @type {[label: string, names: string[]][]} */ ([
       ...(values.revoke_tokens ? [] : [
         [t`Callers`, issued.callers],
         [t`Registration tokens`, issued.registration_tokens],
         [t`Webhooks`, issued.webhooks],
       ]),
       [t`Users`, issued.users],
-    ].filter(([, names]) => names.length);
+    ]).filter(([, names]) => names.length);
     return stillValid.length > 0 && [
       el('p', {}, t`The user was deleted. These credentials that the user issued still work:`),
       facts(stillValid.map(([label, names]) => [label, names.join(', ')])),

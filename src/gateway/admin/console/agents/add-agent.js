@@ -12,9 +12,11 @@ import { fingerprintOf, generateSiteKey, publicKeyOf, sealingProblem } from '../
 import { pinKey, pinStatus } from '../secrets/site-key-pins.js';
 import { t } from '../i18n.js';
 
+/** @type {[Exclude<keyof Api.InstallCommands, 'gateway_url'>, string][]} */
 const PLATFORMS = [['linux', 'Linux'], ['docker', 'Docker'], ['helm', 'Helm'], ['windows', 'Windows']];
 
 // Opens the dialog. `replaced` is an agent to offer for revocation once a new one has enrolled.
+/** @param {Api.Group} group @param {AgentInGroup} [replaced] */
 export async function addAgent(group, replaced) {
   const [{ agents }, fingerprints, cryptoProblem] = await Promise.all([
     get('agents', { group: group.id, exclude_revoked: true }), knownFingerprints(group), sealingProblem(),
@@ -43,10 +45,11 @@ export async function addAgent(group, replaced) {
       newAgents(group, agents, replaced),
     ];
   });
-  followConditions(dialog.querySelector('form'));
+  followConditions(/** @type {HTMLFormElement} */ (dialog.querySelector('form')));
 }
 
 // The fingerprints of the site keys that the group's agents and secrets use.
+/** @param {Api.Group} group */
 async function knownFingerprints(group) {
   // The list is unavailable while no agent is connected, which is a common reason to add one.
   const list = await get(encodePath('groups', group.id, 'secrets')).catch(() => ({ secrets: [], site_keys: [] }));
@@ -54,6 +57,7 @@ async function knownFingerprints(group) {
   return [...await Promise.all(loaded), ...list.secrets.map((secret) => secret.site_key_fingerprint)].filter(Boolean);
 }
 
+/** @param {{hasKey: boolean, isFirst: boolean, cryptoProblem: string}} options */
 function siteKeyFields({ hasKey, isFirst, cryptoProblem }) {
   if (cryptoProblem) return [callout('info', t`The command will not install a site key.`, ' ', cryptoProblem)];
   return [
@@ -81,6 +85,7 @@ function tokenOptions() {
   ]);
 }
 
+/** @param {string} siteKey @param {string[]} fingerprints */
 async function verifySiteKey(siteKey, fingerprints) {
   // The key becomes part of a shell command, so it must not contain special characters.
   if (!/^wsk_[\w-]{43}$/.test(siteKey)) {
@@ -91,6 +96,7 @@ async function verifySiteKey(siteKey, fingerprints) {
   }
 }
 
+/** @param {Api.Group} group @param {string} siteKey */
 function newKeyNotice(group, siteKey) {
   return callout('warn', el('div', { class: 'parts' },
     el('p', {}, el('strong', {}, t`Save the site key.`), ' ',
@@ -98,8 +104,9 @@ function newKeyNotice(group, siteKey) {
     actionButton(t`Download site key`, () => download(`${group.name}-site.key`, `${siteKey}\n`))));
 }
 
+/** @param {Api.Token} info @param {Api.InstallCommands} install @param {string} siteKey */
 function installCommands(info, install, siteKey) {
-  const expires = new Date(info.expire_time).toLocaleString();
+  const expires = new Date(/** @type {string} */ (info.expire_time)).toLocaleString();
   return [
     tabPanels(t`Platform`, PLATFORMS.map(([platform, name]) => [name, () => [
       el('p', {}, install[platform].instructions),
@@ -112,10 +119,12 @@ function installCommands(info, install, siteKey) {
   ];
 }
 
+/** @param {Api.Group} group @param {Api.Agent[]} earlier @param {AgentInGroup} [replaced] */
 function newAgents(group, earlier, replaced) {
+  /** @type {View} */
   const view = liveView((read) => read('agents', { group: group.id, exclude_revoked: true }), ({ agents }) => {
     const added = agents.filter((agent) => !earlier.some(({ id }) => id === agent.id));
-    const canRevoke = agents.some(({ id }) => id === replaced?.id) && added.length > 0;
+    const canRevoke = replaced && agents.some(({ id }) => id === replaced.id) && added.length > 0;
     return [
       table(t`New agents`, [
         [t`Name`, (agent) => agent.name],

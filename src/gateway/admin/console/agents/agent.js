@@ -20,18 +20,23 @@ import { trafficCharts } from '../groups/traffic.js';
 import { can, whoami } from '../user.js';
 import { t, translate } from '../i18n.js';
 
+/** @typedef {Api.Agent & {group_id: string}} Agent */
+/** @typedef {[label: string, content: (agent: Agent) => Child | Promise<Child>]} AgentTab */
+
 const MAX_RESOURCES = 50;
 const USAGE_LABELS = { cpu: t`CPU`, memory: t`Memory`, files: t`Open files`, disk: t`Disk` };
 // By path: the label, and a function from the agent to the tab's content.
-const TABS = new Map([
+const TABS = new Map(/** @type {[string, AgentTab][]} */ ([
   ['', [t`Overview`, overviewTab]],
   ['sessions', [t`Sessions`, async ({ id }) => (await import('../sessions/sessions.js')).sessionList({ agent: id })]],
   ['log', [t`Log`, async (agent) => (await import('./log.js')).logTab(agent)]],
-]);
+]));
 
+/** @param {{id: string}} agent */
 const pathOf = ({ id }) => encodePath('agents', id);
 
 // Shows one tab of the agent with the given ID or name.
+/** @param {string} id */
 export async function show(id, tab = '') {
   if (!TABS.has(tab)) throw Object.assign(new Error(t`The console has no page at this address.`), { status: 404 });
   const agent = await get(pathOf({ id }));
@@ -42,17 +47,21 @@ export async function show(id, tab = '') {
     ];
   }
   const { id: groupId } = await get(encodePath('groups', agent.group));
-  const [, content] = TABS.get(tab);
+  const [, content] = /** @type {AgentTab} */ (TABS.get(tab));
   const body = await content({ ...agent, group_id: groupId });
+  /** @param {[Api.Agent, Api.GroupStatus | undefined]} responses */
   const render = ([latest, status]) => {
     const member = status?.members.find((candidate) => candidate.id === agent.id);
     return header({ ...member, ...latest, group_id: groupId }, tab, () => view.refresh());
   };
+  /** @param {Read} read */
   const load = (read) => Promise.all([read(pathOf(agent)), read(encodePath('groups', groupId, 'status'))]);
+  /** @type {View} */
   const view = liveView(load, render, render([agent, undefined]));
   return [view, body];
 }
 
+/** @param {Agent} agent @param {string} current @param {Action} refresh */
 function header(agent, current, refresh) {
   const edit = () => formDialog(t`Edit agent ${agent.name}`, metadataFields(agent), t`Save`, async (values) => {
     await patch(pathOf(agent), metadataChanges(agent, values));
@@ -75,8 +84,11 @@ function header(agent, current, refresh) {
   ];
 }
 
+/** @param {Agent} agent */
 function overviewTab({ id, group_id: groupId }) {
+  /** @param {Read} read */
   const load = (read) => Promise.all([read(pathOf({ id })), readGroup(read, groupId)]);
+  /** @type {View} */
   const view = liveView(load, ([agent, data]) => {
     const { status, topology } = data;
     const member = status.members.find((candidate) => candidate.id === id);
@@ -93,9 +105,11 @@ function overviewTab({ id, group_id: groupId }) {
   return view;
 }
 
+/** @param {Api.Agent} agent @param {Api.GroupMember | undefined} member */
 function details(agent, member) {
   const { gateway_version: gatewayVersion } = whoami();
   const isOnline = !['no_response', 'awaiting_approval'].includes(agent.status);
+  /** @param {string} text */
   const code = (text) => text && el('code', {}, text);
   const differs = agent.version && agent.version !== gatewayVersion;
   return facts([
@@ -117,6 +131,7 @@ function details(agent, member) {
   ]);
 }
 
+/** @param {Api.SystemUsage} usage @returns {Fact} */
 function usageFact({ kind, used, limit }) {
   const label = USAGE_LABELS[kind] ?? kind;
   const format = kind === 'files' ? String : formatBytes;
@@ -124,7 +139,9 @@ function usageFact({ kind, used, limit }) {
   return [label, [text, el('meter', { value: used / limit, high: 0.85, optimum: 0, 'aria-label': label })]];
 }
 
+/** @param {Api.GroupMember} member @param {Api.GroupStatus} status @param {Api.Topology} topology */
 function linksCard(member, { members }, { tunnels, peer_links: links }) {
+  /** @type {{id: string, to: Child, type: string, path: Child, rtt?: string}[]} */
   const rows = [
     ...tunnels.filter(({ agent_id: id }) => id === member.id).map(({ gateway, count, rtt }) =>
       ({ id: gateway, to: gateway, type: t`Gateway`, path: count === 1 ? t`1 tunnel` : t`${count} tunnels`, rtt })),
@@ -141,9 +158,11 @@ function linksCard(member, { members }, { tunnels, peer_links: links }) {
   ], rows, t`This agent has no connections.`));
 }
 
+/** @param {Api.GroupMember} member @param {Api.GroupStatus} status @param {Api.Topology} topology */
 function resourcesCard(member, { resources, group_id: group }, { edges }) {
   const rows = resources.map((resource) => ({ name: resource.name, health: resourceHealth(member, resource) }))
     .sort((a, b) => Number(!a.health.detail) - Number(!b.health.detail)).slice(0, MAX_RESOURCES);
+  /** @param {{name: string}} row */
   const ratesOf = ({ name }) => sumRates(edges.filter((edge) => edge.agent_id === member.id && edge.resource === name));
   return card(t`Resources`, table(t`Resources`, [
     [t`Resource`, ({ name }) => el('a', { href: href('groups', group, 'resources', name) }, name)],

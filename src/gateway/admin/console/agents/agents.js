@@ -7,9 +7,10 @@ import { pagedList } from '../ui/paged-list.js';
 import { href, query } from '../router.js';
 import { t } from '../i18n.js';
 
-/** @param {{search?: string, version?: string, customer?: string}} query */
+/** @param {PageQuery} query */
 const filters = ({ search, version, customer }) => ({ search, version, customer });
 
+/** @param {Api.Agent} agent */
 function lastSeen({ tunnels, conditions, last_seen_time: time }) {
   const isOnline = tunnels > 0 || conditions.some(({ code }) => code === 'via_peer_gateway');
   return isOnline ? t`Now` : time && relativeTime(time);
@@ -28,6 +29,7 @@ export function show() {
   ];
 }
 
+/** @param {Api.ListAgents} page */
 function agentTable({ agents, total_size: total }) {
   const isFiltered = Object.values(filters(query())).some(Boolean);
   return [

@@ -8,18 +8,23 @@ import { liveView } from '../live.js';
 import { query } from '../router.js';
 import { t } from '../i18n.js';
 
+/** @typedef {{number: number, text: string}} LogLine */
+
 const MAX_LINES = 2000;
 const LINE = /^(\S+)\s+(ERROR|WARN|INFO|DEBUG|TRACE) (.*)$/s;
+/** @type {Record<string, string>} */
 const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'info', DEBUG: 'neutral', TRACE: 'neutral' };
 // The view follows new lines while it is scrolled to within this many pixels of its end.
 const FOLLOW_MARGIN = 24;
 
+/** @param {LogLine} line */
 function isShown({ text }) {
   const { search = '', warnings } = query();
-  const isMinor = ['INFO', 'DEBUG', 'TRACE'].includes(text.match(LINE)?.[2]);
+  const isMinor = ['INFO', 'DEBUG', 'TRACE'].includes(text.match(LINE)?.[2] ?? '');
   return text.toLowerCase().includes(search.toLowerCase()) && !(warnings && isMinor);
 }
 
+/** @param {LogLine} line */
 function lineElement({ number, text }) {
   const [, time, level, message] = text.match(LINE) ?? [];
   return el('div', { 'data-key': number, class: LEVEL_KINDS[level] },
@@ -27,9 +32,12 @@ function lineElement({ number, text }) {
 }
 
 // Returns the tab's content.
+/** @param {Api.Agent} agent */
 export async function logTab(agent) {
   const path = encodePath('agents', agent.id, 'log');
+  /** @type {LogLine[]} */
   let lines = [];
+  /** @type {number | undefined} */
   let lastLine;
   async function fetchNewLines() {
     const after = lastLine;
@@ -44,12 +52,14 @@ export async function logTab(agent) {
   if (failure) return callout('warn', richText(failure.message));
 
   // Watch only the last line number, and fetch the new lines when it changes.
+  /** @param {Read} read */
   const load = async (read) => {
     const latest = Number((await read(path, { limit: 1 })).last_line);
     // The numbers start over when the agent restarts.
-    if (latest < lastLine) [lines, lastLine] = [[], undefined];
+    if (lastLine !== undefined && latest < lastLine) [lines, lastLine] = [[], undefined];
     if (latest !== lastLine) await fetchNewLines();
   };
+  /** @type {View} */
   const view = liveView(load, () => {
     const isFollowing = view.scrollHeight - view.scrollTop - view.clientHeight < FOLLOW_MARGIN;
     if (isFollowing) queueMicrotask(() => view.scrollTo(0, view.scrollHeight));

@@ -9,11 +9,15 @@ import { liveView } from '../live.js';
 import { can } from '../user.js';
 import { t } from '../i18n.js';
 
+/** @typedef {`groups/${string}/config`} ConfigPath */
+
 const MAX_REVISIONS = 20;
 const MAX_SUMMARY_ITEMS = 3;
 
 // Returns the list. `path` is the config's URL. `onRevision` is called with the newest revision after each update.
+/** @param {ConfigPath} path @param {(revision: number) => unknown} onRevision */
 export function configHistory(path, onRevision) {
+  /** @param {Read} read @returns {Promise<Api.ConfigHistory & {error?: Error}>} */
   const load = async (read) => {
     // The history comes from an agent, so it can be unavailable while the config is not. One more entry than is shown
     // provides the base of the oldest one's diff.
@@ -22,6 +26,7 @@ export function configHistory(path, onRevision) {
     if (history.entries.length) await onRevision(history.entries[0].revision);
     return history;
   };
+  /** @type {View} */
   const view = liveView(load, ({ entries, error }) => {
     const rows = entries.slice(0, MAX_REVISIONS)
       .map((entry, at) => ({ ...entry, id: entry.revision, previous: entries[at + 1], isCurrent: at === 0 }));
@@ -40,7 +45,9 @@ export function configHistory(path, onRevision) {
 }
 
 // Each line of `diff` is a sign and a setting. A changed resource has a line for each of its two versions.
+/** @param {string[]} diff */
 function summarize(diff) {
+  /** @type {Map<string, string>} */
   const changes = new Map();
   for (const line of diff) {
     const subject = /^. resource (\S+)/.exec(line)?.[1] ?? line.slice(2);
@@ -51,11 +58,18 @@ function summarize(diff) {
   return changes.size > MAX_SUMMARY_ITEMS ? t`${shown} and ${changes.size - MAX_SUMMARY_ITEMS} more` : shown;
 }
 
+/** @param {Api.HistoryEntry & {previous?: Api.HistoryEntry}} entry */
 function showChanges({ revision, document, previous, diff }) {
   const changes = previous ? diffView(t`Changes`, previous.document, document) : el('pre', {}, diff.join('\n'));
   openDialog(t`Changes in revision ${revision}`, changes, closeButton(t`Done`)).classList.add('wide');
 }
 
+/**
+ * @param {ConfigPath} path
+ * @param {Api.HistoryEntry} current
+ * @param {Api.HistoryEntry} entry
+ * @param {Action} refresh
+ */
 function rollBack(path, current, { revision, document }, refresh) {
   confirmDialog(t`Roll back to revision ${revision}?`, [
     el('p', {}, t`This saves a new revision with these changes:`),

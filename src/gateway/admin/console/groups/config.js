@@ -14,14 +14,17 @@ import { t } from '../i18n.js';
 const TYPING_PAUSE_MS = 400;
 
 // Unsaved edits by user and group, as { base, text }, so that they survive a visit to another page.
+/** @type {Map<string, {base: Api.ConfigDocument, text: string}>} */
 const drafts = new Map();
 
 addEventListener('beforeunload', (event) => drafts.size && event.preventDefault());
 
 // Returns the tab's content.
+/** @param {Api.Group} group */
 export function configTab(group) {
   const container = el('div', { class: 'parts', 'aria-busy': 'true' });
   const path = encodePath('groups', group.id, 'config');
+  /** @param {Error} error */
   const unavailable = (error) => card('', emptyState(t`The configuration is unavailable`, richText(error.message)));
   get(path).then((current) => new ConfigEditor(path, current).render(), unavailable).then((content) => {
     container.replaceChildren(...flatten(content));
@@ -35,6 +38,7 @@ class ConfigEditor {
   #draftKey;
   // The revision that the text is based on, as { revision, document }.
   #base;
+  /** @type {number | undefined} */
   #timer;
   #editor = yamlEditor({ label: t`Configuration`, readOnly: !can('operator'), onInput: () => this.#changed() });
   #state = el('span');
@@ -43,16 +47,19 @@ class ConfigEditor {
   #discard = actionButton(t`Discard changes`, () => this.#confirmDiscard());
   #review = actionButton(t`Review and save`, () => this.#reviewChanges(), { kind: 'primary' });
 
+  /** @param {`groups/${string}/config`} path @param {Api.ConfigDocument} current */
   constructor(path, current) {
     this.#path = path;
     this.#draftKey = `${whoami().user.id}/${path}`;
     const draft = drafts.get(this.#draftKey) ?? { base: current, text: current.document };
+    this.#base = draft.base;
     this.#load(draft.base, draft.text);
   }
 
   render() {
     const actions = can('operator') && [this.#discard, this.#review];
     // An editor without changes follows the group. One with changes finds out about a conflict when it saves.
+    /** @param {number} revision */
     const onRevision = async (revision) => {
       if (revision <= this.#base.revision || this.#isDirty()) return;
       const latest = await get(this.#path);
@@ -69,6 +76,7 @@ class ConfigEditor {
     return this.#editor.getText() !== this.#base.document;
   }
 
+  /** @param {Api.ConfigDocument} base */
   #load(base, text = base.document) {
     this.#base = base;
     this.#conflict.replaceChildren();
@@ -101,8 +109,10 @@ class ConfigEditor {
     return errors;
   }
 
+  /** @param {Api.DocumentError[]} errors */
   #showErrors(errors) {
     this.#editor.showErrors(errors);
+    /** @param {Api.DocumentError} error */
     const item = ({ line, path, message }) => el('li', {},
       line > 0 && actionButton(t`Line ${line}`, () => this.#editor.goToLine(line), { kind: 'link' }),
       ' ', path && [el('code', {}, path), ': '], richText(message));
@@ -126,13 +136,14 @@ class ConfigEditor {
         this.#load(await get(this.#path).catch(() => ({ revision, document })));
         toast(t`Saved revision ${revision}.`);
       } catch (failure) {
-        if (failure.reason !== 'revision_conflict') throw failure;
+        if (/** @type {Failure} */ (failure).reason !== 'revision_conflict') throw failure;
         this.#rebase(await get(this.#path));
       }
     }).classList.add('wide');
   }
 
   // Moves the user's edits on top of someone else's. Nothing is saved until the user has reviewed the result.
+  /** @param {Api.ConfigDocument} latest */
   #rebase(latest) {
     const [previous, text] = [this.#base.document, this.#editor.getText()];
     const merged = mergeTexts(previous, text, latest.document);

@@ -8,6 +8,8 @@ import { href } from '../router.js';
 import { outcomeLabel } from '../tables.js';
 import { t } from '../i18n.js';
 
+/** @typedef {Omit<Api.Condition, 'code'> & Partial<Api.Condition>} Symptom */
+
 const KINDS = { critical: 'bad', warning: 'warn', info: 'info' };
 // These repeat what the problems of the agents and resources say.
 const SUMMARY_CONDITIONS = ['no_agents', 'no_agents_serving', 'targets_unreachable'];
@@ -17,34 +19,45 @@ const AGENT_FAILURES = ['tunnel_lost', 'no_agent_available', 'agent_timeout', 'p
 const ONGOING_MS = 120_000;
 const MAX_NAMES = 3;
 
+/** @param {string} text */
 const capitalize = (text) => text.replace(/^./, (first) => first.toUpperCase());
+/** @param {string} text */
 const advice = (text) => `${capitalize(text)}.`;
+/** @param {Api.GroupMember} member */
 const agentLink = ({ id, name }) => [t`View ${name}`, href('agents', id)];
+/** @param {string} groupId @param {string} name */
 const resourceLink = (groupId, name) => [t`View ${name}`, href('groups', groupId, 'resources', name)];
 
+/** @param {string[]} names */
 function listNames(names) {
   const shown = names.slice(0, MAX_NAMES).join(', ');
   return names.length > MAX_NAMES ? t`${shown} and ${names.length - MAX_NAMES} more` : shown;
 }
 
 // Returns the items in lists that have the same key.
+/** @template T @param {T[]} items @param {(item: T) => unknown} keyOf @returns {T[][]} */
 function groupBy(items, keyOf) {
+  /** @type {Map<unknown, T[]>} */
   const groups = new Map();
   for (const item of items) groups.set(keyOf(item), [...groups.get(keyOf(item)) ?? [], item]);
   return [...groups.values()];
 }
 
 // The color of a problem on every page: red if an agent, a resource or the quorum is down.
-export const problemKind = (code, severity) => (['no_quorum', 'no_tunnel'].includes(code) ? 'bad' : KINDS[severity]);
+/** @param {string} code @param {Api.Severity | undefined} severity */
+export const problemKind = (code, severity) =>
+  (['no_quorum', 'no_tunnel'].includes(code) ? 'bad' : KINDS[/** @type {Api.Severity} */ (severity)]);
 
 // Returns the console's own summary of a condition, if it has one.
+/** @param {string} code @param {string} detail */
 function specificSummary(code, detail) {
   if (code === 'login_failed' && REJECTED_LOGIN.test(detail)) return t`user name or password rejected`;
   return code === 'no_tunnel' ? t`offline` : undefined;
 }
 
 // The message of a condition is `SUMMARY` or `SUMMARY: DETAIL`.
-export function conditionProblem({ code, severity, message, advice: fix }, subject) {
+/** @param {Symptom} condition @param {string} [subject] */
+export function conditionProblem({ code = '', severity, message, advice: fix }, subject) {
   const [general, ...rest] = message.split(': ');
   const detail = rest.join(': ');
   const summary = specificSummary(code, detail) ?? general;
@@ -54,13 +67,16 @@ export function conditionProblem({ code, severity, message, advice: fix }, subje
   return { kind: problemKind(code, severity), title, detail, fix: hasExited ? restart : advice(fix) };
 }
 
+/** @param {Api.GroupMember[]} members */
 function quorumFix(members) {
   return members.filter(({ role }) => ['leader', 'voter'].includes(role)).length === 2
     ? t`Start the missing agent. A group of two also recovers by itself within 20 seconds.`
     : t`Start the missing agents. If they are gone for good, recover the group.`;
 }
 
+/** @param {Api.GroupStatus} status */
 function groupProblems({ group_id: id, conditions, gateway_conditions: ofGateway, members }) {
+  /** @param {Api.Condition} condition */
   const isExplained = ({ code }) => SUMMARY_CONDITIONS.includes(code) ||
     (code === 'fewer_agents_than_expected' && members.some(({ status }) => status === 'no_response'));
   return [
@@ -73,6 +89,7 @@ function groupProblems({ group_id: id, conditions, gateway_conditions: ofGateway
   ];
 }
 
+/** @param {Api.GroupStatus} status */
 function agentProblems({ members }) {
   const found = members.flatMap((member) => member.conditions
     .filter(({ code, severity }) => severity !== 'info' && !SUMMARY_CONDITIONS.includes(code))
@@ -95,12 +112,14 @@ function agentProblems({ members }) {
 }
 
 // Returns the distinct errors of one resource: its conditions, or else the health checks that fail on some agents.
+/** @param {Api.GroupStatus} status @param {Api.Resource} resource @returns {Symptom[]} */
 function resourceErrors({ members, conditions: ofGroup }, resource) {
   if (resource.conditions.length) {
     return resource.conditions.filter(({ code }) => !ofGroup.some((other) => other.code === code));
   }
   const checks = members.filter(({ status }) => status !== 'no_response').flatMap((member) => member.problems
-    .filter((problem) => problem.resource === resource.name).map(({ health }) => ({ member, error: health.message })));
+    .filter((problem) => problem.resource === resource.name)
+    .map(({ health }) => ({ member, error: /** @type {Api.Health} */ (health).message })));
   return groupBy(checks, ({ error }) => error).map((same) => ({
     severity: 'warning',
     message: `${t`health checks fail on ${listNames(same.map(({ member }) => member.name))}`}: ${same[0].error}`,
@@ -108,6 +127,7 @@ function resourceErrors({ members, conditions: ofGroup }, resource) {
   }));
 }
 
+/** @param {Api.GroupStatus} status */
 function resourceProblems(status) {
   const found = status.resources.flatMap((resource) =>
     resourceErrors(status, resource).map((condition) => ({ name: resource.name, condition })));
@@ -120,10 +140,12 @@ function resourceProblems(status) {
 }
 
 // Whether a recent failure still needs attention. An agent with a rejected token may have stopped trying.
+/** @param {Api.RecentFailure} failure */
 export const isOngoing = ({ source, last_time: time }) =>
-  source === 'enrollment' || Date.now() - Date.parse(time) < ONGOING_MS;
+  source === 'enrollment' || Date.now() - Date.parse(/** @type {string} */ (time)) < ONGOING_MS;
 
 // Describes one of the API's recent failures.
+/** @param {Api.RecentFailure} failure @returns {Problem} */
 export function failureProblem({ source, group_id: group, resource, reason, message, actor, count, ...failure }) {
   const common = { kind: 'warn', count, time: failure.last_time, resources: [resource], detail: message };
   if (source === 'enrollment') {
@@ -147,9 +169,12 @@ export function failureProblem({ source, group_id: group, resource, reason, mess
 }
 
 // Returns the problems of a group. A failure is left out if one of the other problems is its cause.
+/** @param {Api.GroupStatus} status @param {Api.RecentFailure[]} failures @returns {Problem[]} */
 export function diagnose(status, failures) {
+  /** @type {Problem[]} */
   const causes = [...groupProblems(status), ...agentProblems(status), ...resourceProblems(status)];
   const hasOfflineAgent = status.members.some((member) => member.status === 'no_response');
+  /** @param {Api.RecentFailure} failure */
   const isExplained = ({ source, reason, resource }) => source !== 'enrollment' && reason !== 'token_expired' &&
     ((hasOfflineAgent && AGENT_FAILURES.includes(reason)) ||
       causes.some((cause) => cause.resources?.includes(resource)));

@@ -7,6 +7,7 @@ import { href } from '../router.js';
 import { t } from '../i18n.js';
 
 // By kind: the color and icon, the label in a chart's legend, and the sentence for a list.
+/** @type {Record<Api.MarkerKind, {kind: string, label?: string, text: (agent: string, revision: number) => string}>} */
 export const EVENTS = {
   quorum_lost: { kind: 'bad', label: t`Quorum lost`, text: () => t`Quorum lost` },
   agent_offline: { kind: 'bad', label: t`Failover`, text: (agent) => t`${agent} went offline` },
@@ -19,11 +20,14 @@ export const EVENTS = {
 };
 
 // Describes one of the API's markers.
+/** @param {Api.Marker} marker */
 export const eventText = (marker) =>
   EVENTS[marker.kind]?.text(marker.agent_name || marker.agent_id, marker.revision) ?? marker.message;
 
 // A panel that lists markers. With `showGroup`, each links to its group.
+/** @param {Api.Marker[]} markers */
 export function eventsCard(markers, { showGroup = false } = {}) {
+  /** @param {Api.Marker} marker */
   const item = (marker) => {
     const kind = EVENTS[marker.kind]?.kind ?? 'info';
     return el('li', { class: kind }, icon(kind),

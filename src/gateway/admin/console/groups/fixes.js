@@ -5,6 +5,7 @@ import { t } from '../i18n.js';
 const REPORT_BUG = t`Report this as a bug, and include the logs of the gateway and the agent.`;
 
 // By outcome code, as listed in docs/reference/status-codes.md.
+/** @type {Record<string, string>} */
 const FIXES = {
   dns_failed: t`Check the spelling of the target’s host name, and that the agents’ DNS server knows it.`,
   refused: t`Check that the service is running and listens on the target’s port.`,
@@ -46,6 +47,7 @@ export const REJECTED_LOGIN =
   /password authentication failed|access denied for user|login failed for user|invalid credentials/i;
 
 // A health check has only a message, and one code can have several causes. These patterns take precedence.
+/** @type {[pattern: RegExp, fix: string][]} */
 const FIXES_BY_MESSAGE = [
   [/failed to resolve/, FIXES.dns_failed],
   [REJECTED_LOGIN, t`The target rejected the user name or password. Set the secret again with the current password.`],
@@ -53,6 +55,7 @@ const FIXES_BY_MESSAGE = [
 ];
 
 // Returns a sentence that says what to do about a failure, or '' if there is no advice.
+/** @param {string} code */
 export function likelyFix(code, message = '') {
   const [, fix] = FIXES_BY_MESSAGE.find(([pattern]) => pattern.test(message)) ?? [];
   return fix ?? (Object.hasOwn(FIXES, code) ? FIXES[code] : '');

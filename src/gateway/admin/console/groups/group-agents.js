@@ -12,12 +12,17 @@ import { can } from '../user.js';
 import { t, translate } from '../i18n.js';
 
 // The badge already says that an agent is offline, so this says why.
+/** @param {Api.Condition} condition */
 const shortCause = ({ code, message }) => message.split(': ')[code === 'no_tunnel' ? 1 : 0];
 
 // Returns the tab's content.
+/** @param {Api.Group} group */
 export function agentsTab({ id }) {
+  /** @type {View} */
   const view = liveView((read) => readGroup(read, id), ({ status, topology }) => {
+    /** @param {Api.GroupMember} agent */
     const ratesOf = (agent) => sumRates(topology.edges.filter((edge) => edge.agent_id === agent.id));
+    /** @param {Api.GroupMember} agent */
     const actions = (agent) => menu(agent.name, [
       can('operator') && { label: t`View log`, href: href('agents', agent.id, 'log') },
       ...agentActions({ ...agent, group_id: id }, view.refresh),

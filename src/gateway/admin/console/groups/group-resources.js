@@ -19,12 +19,15 @@ const TYPE_LABELS = {
 };
 
 // Names a resource's type.
+/** @param {Api.Resource} resource */
 export const typeLabel = ({ type }) => TYPE_LABELS[type] ?? type;
 
 // The address, folder or command set that a resource leads to.
+/** @param {Api.Resource} resource */
 export const targetOf = ({ target, folder, commands }) => target || (folder ?? commands)?.name || '';
 
 // Says who can connect to a resource.
+/** @param {Api.Resource} resource */
 export function accessLabel({ auth, allowed_networks: networks }) {
   const from = networks.length > 0 && el('div', { class: 'soft' }, t`Only from ${networks.join(', ')}`);
   if (auth === 'token') return [t`Token required`, from];
@@ -32,11 +35,13 @@ export function accessLabel({ auth, allowed_networks: networks }) {
 }
 
 // The button that shows how to connect to a resource.
+/** @param {Api.Group} group @param {Api.Resource} resource @param {string} [kind] */
 export function connectButton(group, resource, kind) {
   const open = async () => (await import('../resources/connect.js')).connect(group, resource);
   return actionButton(t`Connect`, open, { kind, subject: resource.name });
 }
 
+/** @param {Api.Resource} resource */
 function matches(resource) {
   const { search = '', unhealthy } = query();
   const text = [resource.name, resource.display_name, resource.description, targetOf(resource)].join(' ');
@@ -44,9 +49,12 @@ function matches(resource) {
 }
 
 // Returns the tab's content.
+/** @param {Api.Group} group */
 export function resourcesTab({ id }) {
   const pages = pager(() => view.refresh());
+  /** @type {View} */
   const view = liveView((read) => readGroup(read, id), ({ group, status, topology }) => {
+    /** @param {Api.Resource} resource */
     const ratesOf = ({ name }) => sumRates(topology.edges.filter((edge) => edge.resource === name));
     const found = status.resources.filter(matches);
     const first = Number(pages.token());

@@ -11,12 +11,17 @@ import { go } from '../router.js';
 import { can } from '../user.js';
 import { t } from '../i18n.js';
 
+/** @param {Api.Group} group */
 const pathOf = (group) => encodePath('groups', group.id);
 
 // Returns the tab's content.
+/** @param {Api.Group} initial */
 export function settingsTab(initial) {
+  /** @param {Read} read */
   const load = (read) => Promise.all([read(pathOf(initial)), read(`${pathOf(initial)}/status`)]);
+  /** @type {View} */
   const view = liveView(load, ([group, status]) => {
+    /** @param {string} label @param {(group: Api.Group, refresh: Action) => unknown} open @param {string} [kind] */
     const button = (label, open, kind) => actionButton(label, () => open(group, view.refresh), { kind });
     const needsRecovery = status.conditions.some(({ code }) => code === 'no_quorum');
     return [
@@ -46,6 +51,7 @@ export function settingsTab(initial) {
   return view;
 }
 
+/** @param {Api.Group} group @param {Action} refresh */
 function edit(group, refresh) {
   formDialog(t`Edit group`, [expectedAgentsField(group), ...metadataFields(group)], t`Save`, async (values) => {
     await patch(pathOf(group), { ...metadataChanges(group, values), expected_agents: Number(values.expected_agents) });
@@ -53,10 +59,11 @@ function edit(group, refresh) {
   });
 }
 
+/** @param {Api.Group} group @param {Action} refresh */
 async function recover(group, refresh) {
-  const path = `${pathOf(group)}/recover`;
+  const path = /** @type {const} */ (`${pathOf(group)}/recover`);
   const plan = await post(path, { dry_run: true });
-  const survivor = plan.agents.find(({ id }) => id === plan.survivor);
+  const survivor = /** @type {Api.RecoveryCandidate} */ (plan.agents.find(({ id }) => id === plan.survivor));
   const consequence = [
     el('p', {}, t`${survivor.name} will continue as the only voter. The others rejoin if they come back.`),
     table(t`Agents`, [
@@ -74,6 +81,7 @@ async function recover(group, refresh) {
   });
 }
 
+/** @param {Api.Group} group */
 function deleteGroup(group) {
   const consequence = group.agents
     ? t`Its agents will be revoked, and its resources and secrets will be deleted. This cannot be undone.`

@@ -10,9 +10,11 @@ import { can } from '../user.js';
 import { t } from '../i18n.js';
 
 // Returns `GROUP` or `CUSTOMER/GROUP`.
+/** @param {Api.Group} group */
 export const groupName = ({ customer, name }) => qualifiedName(customer, name);
 
 // `activities` are the groups of an overview response. With `hasDetails`, the table says why a group is unhealthy.
+/** @param {Api.GroupActivity[]} activities @param {Child} [empty] */
 export function groupTable(activities, empty, { hasDetails = false } = {}) {
   const rows = activities.map(({ group, ...activity }) => ({ ...group, ...activity }));
   return table(t`Groups`, [

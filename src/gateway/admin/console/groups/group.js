@@ -16,11 +16,13 @@ import { trafficCharts } from './traffic.js';
 import { can } from '../user.js';
 import { t } from '../i18n.js';
 
+/** @typedef {[label: string, content: (group: Api.Group) => Child | Promise<Child>]} GroupTab */
+
 const MAX_PROBLEMS = 10;
 const MAX_EVENTS = 8;
 
 // By path: the label, and a function from the group to the tab's content.
-const TABS = new Map([
+const TABS = new Map(/** @type {[string, GroupTab][]} */ ([
   ['', [t`Overview`, overviewTab]],
   ['agents', [t`Agents`, async (group) => (await import('./group-agents.js')).agentsTab(group)]],
   ['resources', [t`Resources`, async (group) => (await import('./group-resources.js')).resourcesTab(group)]],
@@ -28,20 +30,24 @@ const TABS = new Map([
   ['secrets', [t`Secrets`, async (group) => (await import('../secrets/secrets.js')).secretsTab(group)]],
   ['config', [t`Config`, async (group) => (await import('./config.js')).configTab(group)]],
   ['settings', [t`Settings`, async (group) => (await import('./group-settings.js')).settingsTab(group)]],
-]);
+]));
 
 // Shows one tab of the group with the given ID or name.
+/** @param {string} id */
 export async function show(id, tab = '') {
   if (!TABS.has(tab)) throw Object.assign(new Error(t`The console has no page at this address.`), { status: 404 });
   const group = await get(encodePath('groups', id));
-  const [, content] = TABS.get(tab);
+  const [, content] = /** @type {GroupTab} */ (TABS.get(tab));
   const body = await content(group);
   const path = encodePath('groups', group.id);
+  /** @param {Read} read */
   const load = (read) => Promise.all([read(path), read(`${path}/status`)]);
   return [liveView(load, ([latest, status]) => header(latest, tab, status), header(group, tab)), body];
 }
 
+/** @param {Api.Group} group @param {string} current @param {Api.GroupStatus} [status] */
 function header(group, current, status) {
+  /** @type {Record<string, number | undefined>} */
   const counts = { agents: status?.members.length, resources: status?.resources.length };
   const addAgent = async () => (await import('../agents/add-agent.js')).addAgent(group);
   // The overview tab lists the causes of these states in full.
@@ -64,7 +70,9 @@ function header(group, current, status) {
   ];
 }
 
+/** @param {Api.Group} group */
 function overviewTab({ id }) {
+  /** @type {View} */
   const view = liveView((read) => readGroup(read, id), (data) => {
     const { status, topology, traffic } = data;
     const problems = diagnose(status, traffic.failures);

@@ -12,7 +12,7 @@ import { t, translate } from '../i18n.js';
 
 const STATES = ['down', 'degraded', 'at_risk', 'healthy', 'awaiting_setup'];
 
-/** @param {{search?: string, customer?: string, unhealthy?: string, state?: string}} query */
+/** @param {PageQuery} query */
 const filters = ({ search, customer, unhealthy, state }) => ({ search, customer, unhealthy, state });
 
 // Shows the page.

@@ -8,18 +8,23 @@ const MAX_AGENTS = 9;
 const MAX_NAME_LENGTH = 11;
 const [WIDTH, HEIGHT, RADIUS] = [240, 190, 62];
 // From the worst path to the best.
+/** @type {Record<string, string>} */
 const PATHS = { down: t`Down`, relayed: t`Relayed`, direct: t`Direct` };
+/** @type {Record<string, string>} */
 const PATH_KINDS = { down: 'bad', relayed: 'warn', direct: 'good' };
 
 // Returns the worse of the paths that two agents report for their link.
+/** @param {Api.PeerLink[]} links @param {string} a @param {string} b */
 export function peerPath(links, a, b) {
   const reports = links.filter(({ agent_id: from, peer_id: to }) => [from, to].includes(a) && [from, to].includes(b));
   return Object.keys(PATHS).find((path) => reports.some((report) => report.path === path)) ?? 'down';
 }
 
 // A badge for a result of `peerPath`.
+/** @param {string} path */
 export const pathBadge = (path) => colorBadge(PATH_KINDS[path], PATHS[path]);
 
+/** @param {Api.GroupMember & {x: number, y: number}} point @param {Api.GroupMember[]} members */
 function agentPoint({ id, name, role, status, x, y }, members) {
   const isAbove = y < HEIGHT / 2 - 1;
   // Names tend to differ at the end.
@@ -33,6 +38,7 @@ function agentPoint({ id, name, role, status, x, y }, members) {
 }
 
 // Returns the diagram with its legend, or nothing for a group without peers.
+/** @param {Api.GroupStatus} status @param {Api.Topology} topology */
 export function peerLinks({ members, quorum }, { peer_links: links }) {
   const joined = members.filter(({ role }) => role !== 'none').slice(0, MAX_AGENTS);
   if (joined.length < 2) return '';
@@ -44,8 +50,10 @@ export function peerLinks({ members, quorum }, { peer_links: links }) {
     const path = peerPath(links, a.id, b.id);
     return { a, b, path, text: t`${a.name} and ${b.name}: ${PATHS[path]}` };
   }));
+  /** @param {typeof pairs[number]} pair */
   const line = ({ a, b, path, text }) =>
     svg('line', { class: path, x1: a.x, y1: a.y, x2: b.x, y2: b.y }, svg('title', {}, text));
+  /** @param {string} path */
   const key = (path) => el('small', {},
     svg('svg', { width: 18, height: 8, 'aria-hidden': 'true' }, svg('line', { class: path, x2: 18, y1: 4, y2: 4 })),
       PATHS[path]);

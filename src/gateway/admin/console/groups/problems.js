@@ -5,7 +5,8 @@ import { icon } from '../ui/icons.js';
 import { callout, richText } from '../ui/layout.js';
 import { t } from '../i18n.js';
 
-function problemItem({ kind, title, detail, fix, links = [], count, time }) {
+/** @param {Problem} problem */
+function problemItem({ kind, title, detail, fix, links = [], count = 0, time }) {
   const when = [count > 1 && [t`${count} times, last`, ' '], relativeTime(time)];
   return el('li', { class: kind, 'data-key': title }, icon(kind),
     el('div', {},
@@ -16,11 +17,13 @@ function problemItem({ kind, title, detail, fix, links = [], count, time }) {
 }
 
 // A panel with one entry for each problem, or nothing if there are none.
+/** @param {Problem[]} problems @param {Child} [footer] */
 export const problemsCard = (problems, footer) => problems.length > 0 &&
   el('section', { 'data-key': 'problems' }, el('h2', {}, t`Needs attention`),
     el('ul', { class: 'problems' }, problems.map(problemItem)), footer);
 
 // A warning that a response lacks the data of some gateways, or nothing.
+/** @param {Api.UnreachableGateway[]} gateways */
 export const unreachableNote = (gateways) => gateways.length > 0 &&
   callout('warn',
     t`These figures omit gateways that did not respond: ${gateways.map(({ gateway }) => gateway).join(', ')}`);

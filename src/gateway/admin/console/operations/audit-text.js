@@ -3,6 +3,7 @@
 import { t } from '../i18n.js';
 
 // For each category of action: its label, and the phrase for an object with and without a name.
+/** @type {Record<string, (name: string) => string[]>} */
 const NOUNS = {
   agents: (name) => [t`Agents`, t`agent ${name}`, t`an agent`],
   callers: (name) => [t`Callers`, t`caller ${name}`, t`a caller`],
@@ -23,6 +24,7 @@ const NOUNS = {
 };
 
 // For each verb or whole action: its past tense, and the infinitive for a failed attempt. `it` is the object.
+/** @type {Record<string, (it: string) => string[]>} */
 const VERBS = {
   add: (it) => [t`added ${it}`, t`add ${it}`],
   apply: () => [t`applied a declarative setup`, t`apply a declarative setup`],
@@ -61,6 +63,7 @@ const VERBS = {
 };
 
 // Like VERBS, for actions whose subject is a name followed by a value.
+/** @type {Record<string, (name: string, value: string) => string[]>} */
 const ACTIONS_WITH_VALUE = {
   'agents.set-admin-state': (agent, state) => [t`set agent ${agent} to ${state}`, t`set agent ${agent} to ${state}`],
   'agents.set-tier': (agent, tier) => [t`moved agent ${agent} to tier ${tier}`, t`move agent ${agent} to tier ${tier}`],
@@ -82,6 +85,7 @@ const ACTIONS_WITH_VALUE = {
 };
 
 // What the gateway noticed about an agent. The outcome of these entries is an explanation, and not an error.
+/** @type {Record<string, (it: string) => string>} */
 const OBSERVATIONS = {
   'agents.adopt': (it) => t`restored ${it} to the store`,
   'agents.adopt-certificate': (it) => t`accepted a newer certificate from ${it}`,
@@ -94,6 +98,7 @@ const OBSERVATIONS = {
 };
 
 // The color and label of each result.
+/** @type {Record<string, Badge>} */
 const RESULTS = {
   ok: ['good', t`Succeeded`],
   observed: ['info', t`Notice`],
@@ -108,8 +113,10 @@ const RESULTS = {
 export const actionCategories = () => Object.entries(NOUNS).map(([category, noun]) => [category, noun('')[0]]);
 
 // Returns an entry's `actor`, the `predicate` that completes the sentence, and its `result` as [color, label].
+/** @param {Api.AuditEntry} entry */
 export function describeEntry(entry) {
   const { action, outcome } = entry;
+  /** @type {string} */
   const result = (OBSERVATIONS[action] && 'observed') || (Object.hasOwn(RESULTS, outcome) && outcome) || 'failed';
   const [done, attempted] = phrases(entry);
   const failure = result === 'permission denied' ? t`was not allowed to ${attempted}` : t`failed to ${attempted}`;
@@ -117,6 +124,7 @@ export function describeEntry(entry) {
   return { actor: withNames(entry.actor, entry.names), predicate, result: RESULTS[result] };
 }
 
+/** @param {Api.AuditEntry} entry */
 function phrases({ action, subject: raw, names }) {
   const [category, verb] = action.split('.');
   const subject = withNames(raw, names);
@@ -132,7 +140,9 @@ function phrases({ action, subject: raw, names }) {
 }
 
 // Replaces IDs with names. Where the name already follows the ID, as in `agt-0k3v9m2xqd db-1`, it appears once.
+/** @param {string} text @param {Api.AuditEntry['names']} names */
 function withNames(text, names) {
+  /** @param {string} word */
   const nameOf = (word) => word.replace(/^(agt|cus|grp)-[a-z0-9]+/, (id) => names[id] ?? id);
   return text.split(' ').filter((word, at, words) => at === 0 || word !== nameOf(words[at - 1])).map(nameOf).join(' ');
 }

@@ -14,12 +14,14 @@ import { t } from '../i18n.js';
 
 const EXPORT_PAGE_SIZE = 500;
 const TIME_FORMAT = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
+/** @type {(keyof Api.AuditEntry)[]} */
+const CSV_FIELDS = ['actor', 'actor_id', 'actor_address', 'action', 'subject', 'customer', 'group', 'outcome'];
+/** @type {CsvColumn<Api.AuditEntry>[]} */
 const CSV_COLUMNS = [
   ['id', (entry) => entry.id],
   ['time', (entry) => entry.create_time],
   ['event', (entry) => sentence(describeEntry(entry))],
-  ...['actor', 'actor_id', 'actor_address', 'action', 'subject', 'customer', 'group', 'outcome']
-    .map((key) => [key, (entry) => entry[key]]),
+  ...CSV_FIELDS.map(/** @returns {CsvColumn<Api.AuditEntry>} */ (key) => [key, (entry) => entry[key]]),
   ['changes', (entry) => entry.changes.join('\n')],
 ];
 
@@ -30,7 +32,8 @@ export async function show() {
     [t`Event`, eventDetails, 'wide'],
     [t`Result`, (entry) => colorBadge(...describeEntry(entry).result)],
     [t`Scope`, ({ customer, group }) => (group ? qualifiedName(customer, group) : customer)],
-    [t`Time`, (entry) => el('span', { class: 'soft nowrap' }, TIME_FORMAT.format(new Date(entry.create_time)))],
+    [t`Time`, (entry) => el('span', { class: 'soft nowrap' },
+      TIME_FORMAT.format(new Date(/** @type {string} */ (entry.create_time))))],
   ], entries, isFiltered ? t`No entries match the filters.` : t`Nothing has been recorded yet.`));
   const filters = filterBar([
     ['search', t`Search`, { type: 'search', maxlength: 255 }],
@@ -49,26 +52,33 @@ export async function show() {
   ];
 }
 
+/** @param {PageQuery} query */
 const parameters = ({ search, actor, action, group, failed, ...range }) =>
   ({ search, actor, action, group, failed, ...timeBounds(range) });
 
+/** @param {{actor: string, predicate: string}} description */
 const sentence = ({ actor, predicate }) => `${actor} ${predicate}`;
 
+/** @param {string} token @param {PageQuery} filters */
 async function fetchPage(token, filters) {
   const page = await get('audit', { ...parameters(filters), page_size: EXPORT_PAGE_SIZE, page_token: token });
   return { rows: page.entries, next: page.next_page_token };
 }
 
 // A link can filter by a value that is not among the options, such as one action or a deleted group.
+/** @param {string} name @param {string} allLabel @param {string[][]} options */
 function choices(name, allLabel, options) {
   const current = query()[name];
   const isListed = !current || options.some(([value]) => value === current);
   return { options: [['', allLabel], ...options, ...(isListed ? [] : [current])] };
 }
 
+/** @param {Api.AuditEntry} entry */
 function eventDetails(entry) {
   const { actor, predicate } = describeEntry(entry);
+  /** @param {'actor' | 'action'} name */
   const filterLink = (name) => el('a', { href: href('audit', { ...query(), [name]: entry[name] }) }, entry[name]);
+  /** @param {string} line */
   const change = (line) => el('div', { class: { '+': 'good', '-': 'bad' }[line[0]] }, line);
   return el('details', { class: 'event' },
     el('summary', {}, el('strong', {}, actor), ' ', predicate),

@@ -7,6 +7,7 @@ import { can } from '../user.js';
 import { t } from '../i18n.js';
 
 // The color and label of each state.
+/** @type {Record<Api.GatewayState, Badge>} */
 const STATES = { online: ['good', t`Online`], unreachable: ['warn', t`Unreachable`], offline: ['bad', t`Offline`] };
 
 // Shows the page.
@@ -23,12 +24,15 @@ export function show() {
   ])];
 }
 
+/** @param {string} gateway @param {Api.Condition} condition */
 const conditionCallout = (gateway, { message, advice }) =>
   callout('warn', el('p', {}, el('strong', {}, `${gateway}: `), richText(message)),
     advice && el('p', {}, richText(advice)));
 
+/** @param {Api.Gateway[]} gateways */
 function gatewayTable(gateways) {
   // Only a gateway that answered has reported its counts.
+  /** @param {'agents' | 'sessions'} key @returns {(gateway: Api.Gateway) => Child} */
   const ifOnline = (key) => (gateway) => gateway.state === 'online' && gateway[key];
   return table(t`Gateways`, [
     [t`Gateway`, ({ id, current }) =>

@@ -18,6 +18,7 @@ export function show() {
     description: t`Alerts by webhook and email when a group becomes unhealthy or recovers.`,
   });
   if (!can('viewer', 'global')) return [header, card('', emptyState('', t`This page needs global scope.`))];
+  /** @type {View} */
   const list = liveView((read) => read('notifications/receivers'), ({ receivers }) => table(t`Receivers`, [
     [t`Name`, (receiver) => el('strong', {}, receiver.name)],
     [t`State`, deliveryState],
@@ -32,11 +33,13 @@ export function show() {
   return [header, card('', list), card({ title: t`Add a receiver`, description }, copyableText(EXAMPLE))];
 }
 
+/** @param {Api.Receiver} receiver */
 function deliveryState({ last_error: error, last_send_time: sent }) {
   if (error) return [colorBadge('bad', t`Failing`), el('div', { class: 'soft' }, richText(error))];
   return sent ? colorBadge('good', t`Working`) : colorBadge('neutral', t`Not used yet`);
 }
 
+/** @param {string} name */
 async function sendTest(name) {
   const { warning } = await post(encodePath('notifications', 'receivers', name, 'test'), {});
   if (warning) showNotice(t`Sent a test notification to ${name}, with errors: ${warning}`);

@@ -9,6 +9,7 @@ import { toast } from '../ui/layout.js';
 import { customerOptions } from '../access/scopes.js';
 import { t } from '../i18n.js';
 
+/** @type {Record<string, string>} */
 const EVENT_NAMES = {
   'warren.agent.connected': t`Agent connected`,
   'warren.agent.disconnected': t`Agent disconnected`,
@@ -20,17 +21,22 @@ const EVENT_NAMES = {
 };
 
 // Returns the label of an event type.
+/** @param {string} type */
 export const eventName = (type) => (type === '*' ? t`All events` : EVENT_NAMES[type] ?? type);
 
 // Returns a webhook's host, which identifies it without the path, where a secret may be.
+/** @param {Api.Webhook} webhook */
 export const webhookHost = ({ url }) => url.split('/')[2];
 
 // Shows whether a webhook's deliveries are held back.
+/** @param {Api.Webhook} webhook */
 export const webhookBadge = ({ paused }) => (paused ? colorBadge('warn', t`Paused`) : colorBadge('good', t`Active`));
 
 // Opens the dialog that creates a webhook.
+/** @param {Action} onDone */
 export async function createWebhook(onDone) {
   const customers = await customerOptions();
+  /** @type {FormField} */
   const owner = customers.length > 0
     && ['customer', t`Customer`, t`Whose events to send.`, { options: [['', t`All groups`], ...customers] }];
   formDialog(t`Create webhook`, webhookFields({}, owner), t`Create`, async (values) => {
@@ -41,6 +47,7 @@ export async function createWebhook(onDone) {
 }
 
 // Returns the menu items for a webhook.
+/** @param {Api.Webhook} webhook @param {Action} onChanged @param {Action} onDeleted */
 export function webhookActions(webhook, onChanged, onDeleted) {
   const path = encodePath('webhooks', webhook.id);
   const host = webhookHost(webhook);
@@ -55,6 +62,7 @@ export function webhookActions(webhook, onChanged, onDeleted) {
     toast(t`${host} accepted the test event.`);
   };
   const togglePaused = () => patch(path, { paused: !webhook.paused }).then(onChanged);
+  /** @type {FieldSpec} */
   const overlap = ['overlap', t`Also sign with the current secret for`, '',
     { options: [['0s', t`No longer`], ...durationOptions(30)], value: days(1) }];
   const rotate = () => confirmDialog(t`Rotate the signing secret?`,
@@ -77,13 +85,14 @@ export function webhookActions(webhook, onChanged, onDeleted) {
   ];
 }
 
-/** @param {{url?: string, description?: string, event_types?: string[]}} webhook */
+/** @param {Partial<Api.Webhook>} webhook @param {FormField} [owner] @returns {FormField[]} */
 function webhookFields({ url, description, event_types: chosen = ['*'] }, owner) {
   const isAll = chosen.includes('*');
   const types = new Set([...Object.keys(EVENT_NAMES), ...(isAll ? [] : chosen)]);
   const events = el('fieldset', { hidden: isAll }, el('legend', {}, t`Events`),
     el('div', { class: 'picker' }, [...types].map((type) =>
       field('event_types', eventName(type), '', { type: 'checkbox', value: type, checked: chosen.includes(type) }))));
+  /** @param {ControlEvent} event */
   const onchange = ({ target }) => events.toggleAttribute('hidden', target.checked);
   return [
     ['url', t`URL`, t`An https URL on a public address, unless the gateway allows your network.`,
@@ -95,6 +104,7 @@ function webhookFields({ url, description, event_types: chosen = ['*'] }, owner)
   ];
 }
 
+/** @param {FormValues} values */
 function settings({ url, description, all_events: isAll, event_types: types }) {
   // The API takes an empty list to mean all events, or no change.
   if (!isAll && !types.length) throw new Error(t`Select at least one event.`);

@@ -16,13 +16,16 @@ import { t } from '../i18n.js';
 
 const SOON_MS = 60_000;
 // The color and label of each delivery state.
+/** @type {Record<Api.DeliveryState, Badge>} */
 const STATES = { pending: ['warn', t`Pending`], delivered: ['good', t`Delivered`], failed: ['bad', t`Failed`] };
 
 // Shows the page.
+/** @param {string} id */
 export async function show(id) {
   const path = encodePath('webhooks', id);
   // An unknown ID should replace the whole page with an error.
   await get(path);
+  /** @type {View} */
   const summary = liveView((read) => read(path), (webhook) => {
     const host = webhookHost(webhook);
     setTitle(host);
@@ -48,8 +51,11 @@ export async function show(id) {
   return [summary, card(t`Deliveries`, filters, list)];
 }
 
+/** @param {`webhooks/${string}`} path */
 function deliveryList(path) {
+  /** @param {{id: string}} delivery */
   const retry = ({ id }) => post(`${path}/${encodePath('deliveries', id, 'retry')}`, {}).then(list.refresh);
+  /** @param {Api.ListDeliveries} page @param {boolean} isFiltered */
   const render = ({ deliveries }, isFiltered) => table(t`Deliveries`, [
     [t`Event`, eventDetails],
     [t`State`, (delivery) => colorBadge(...STATES[delivery.state])],
@@ -64,10 +70,12 @@ function deliveryList(path) {
       () => retry(delivery), { subject: delivery.id }), 'actions'],
   ], deliveries.map((delivery) => ({ ...delivery, id: delivery.event.id })),
   isFiltered ? t`No deliveries are in this state.` : t`No deliveries yet. Events appear here as they occur.`);
+  /** @type {PagedList} */
   const list = pagedList(`${path}/deliveries`, ({ state }) => ({ state }), render);
   return list;
 }
 
+/** @param {Api.Delivery} delivery */
 function eventDetails({ event }) {
   const { customer, group, agent, resource } = event.data;
   const subject = [group && qualifiedName(customer?.name, group.name), (agent ?? resource)?.name].filter(Boolean);

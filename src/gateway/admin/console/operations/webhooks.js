@@ -15,6 +15,7 @@ export function show() {
   if (!can('admin', 'customer')) {
     return [pageHeader(t`Webhooks`), card('', emptyState('', t`Only a global or customer admin can see this.`))];
   }
+  /** @type {PagedList} */
   const list = pagedList('webhooks', () => ({}), ({ webhooks }) => table(t`Webhooks`, [
     [t`Endpoint`, (webhook) => [
       el('a', { href: href('webhooks', webhook.id) }, webhookHost(webhook)),

@@ -2,19 +2,26 @@
 // text from the configuration. Each reads the caller's token from CALLER_TOKEN, because WARREN_TOKEN often holds an
 // API token, which must never be sent as a password.
 
+/** @typedef {{host: string, port: string, address: string, user: string, needsCa: boolean}} Endpoint */
+
 // For libpq, which has no portable way to select the system's CA certificates.
 const SYSTEM_CA_FILE = '/etc/ssl/certs/ca-certificates.crt';
 
+/** @param {...(string | false)} parts */
 const lines = (...parts) => parts.filter((part) => part !== false).join('\n');
+/** @param {string} url @param {boolean} needsCa */
 const curl = (url, needsCa) => `curl ${needsCa ? '--cacert ca.pem ' : ''}-u "caller:$CALLER_TOKEN" ${url}`;
+/** @param {string} url @param {string} user */
 const jdbc = (url, user) => lines('var connection = DriverManager.getConnection(', `    "jdbc:${url}",`,
   `    "${user}", System.getenv("CALLER_TOKEN"));`);
+/** @param {string} imported @param {string} create @param {Endpoint} endpoint */
 const nodePool = (imported, create, { host, port, user, needsCa }) => lines(needsCa && 'import fs from \'node:fs\';',
   `import ${imported};`, '', `const pool = ${create}({`, `  host: '${host}', port: ${port},`,
   `  user: '${user}', password: process.env.CALLER_TOKEN,`,
   needsCa ? '  ssl: { ca: fs.readFileSync(\'ca.pem\') },' : '  ssl: { rejectUnauthorized: true },', '});');
 
 // `needsCa` is false if the gateway has a public certificate.
+/** @type {Record<string, (endpoint: Endpoint) => Record<string, string>>} */
 const CLIENTS = {
   postgres: (endpoint) => {
     const { host, port, address, user, needsCa } = endpoint;
@@ -66,6 +73,7 @@ const CLIENTS = {
 
 // Returns [client name, text] for each client of a resource. `name` is its full name, such as `acme/site-1/orders`.
 // `gateway` is the response of /console/gateway.
+/** @param {string} name @param {Api.Group} group @param {Api.Resource} resource @param {GatewayInfo} gateway */
 export function clientCommands(name, group, resource, gateway) {
   const endpoint = endpointOf(resource);
   const user = `${group.id}.${resource.name}`;
@@ -76,8 +84,9 @@ export function clientCommands(name, group, resource, gateway) {
 }
 
 // Returns the { host, port, address } that clients connect to, or undefined if the resource has no open port.
+/** @param {Api.Resource} resource */
 export function endpointOf(resource) {
   if (resource.type === 'tcp' && resource.auth === 'token') return undefined;
-  const [address, host, port] = /^\[?(.*?)\]?:(\d+)$/.exec(resource.host) ?? [];
+  const [address, host, port] = /** @type {string[]} */ (/^\[?(.*?)\]?:(\d+)$/.exec(resource.host) ?? []);
   return host && { host, port, address };
 }

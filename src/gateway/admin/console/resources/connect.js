@@ -9,10 +9,12 @@ import { can } from '../user.js';
 import { t } from '../i18n.js';
 
 // Opens the dialog.
+/** @param {Api.Group} group @param {Api.Resource} resource */
 export async function connect(group, resource) {
   const gateway = await getGateway();
   const name = [group.customer, group.name, resource.name].filter(Boolean).join('/');
   const createToken = async () => (await import('../access/caller-form.js')).createCaller({ allow: [name] }, () => {});
+  /** @type {Tab[]} */
   const clients = clientCommands(name, group, resource, gateway).map(([client, text]) => [client, () => [
     copyableText(text, client),
     client === 'warren connect' && el('p', { class: 'soft' },
@@ -22,12 +24,13 @@ export async function connect(group, resource) {
     directAccess(resource),
     el('h3', {}, t`With a caller token`),
     el('p', {}, richText(t`Set \`CALLER_TOKEN\` to a caller’s token that allows \`${name}\`.`)),
-    gateway.ca ? actionButton(t`Download ca.pem`, () => download('ca.pem', gateway.ca)) : '',
+    gateway.ca ? actionButton(t`Download ca.pem`, () => download('ca.pem', /** @type {string} */ (gateway.ca))) : '',
     can('operator') && actionButton(t`Create caller token`, createToken),
     tabPanels(t`Client`, clients),
     closeButton(t`Done`)).classList.add('wide');
 }
 
+/** @param {Api.Resource} resource */
 function directAccess(resource) {
   const endpoint = endpointOf(resource);
   if (resource.type !== 'tcp') return '';

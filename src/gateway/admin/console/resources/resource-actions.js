@@ -10,9 +10,11 @@ import { outcomeBadge } from '../tables.js';
 import { can } from '../user.js';
 import { t } from '../i18n.js';
 
+/** @template {string[]} T @param {Api.Group} group @param {Api.Resource} resource @param {T} rest */
 const pathOf = (group, resource, ...rest) => encodePath('groups', group.id, 'resources', resource.name, ...rest);
 
 // Returns the menu items that the user's role allows. `refresh` runs after the resource has been deleted.
+/** @param {Api.Group} group @param {Api.Resource} resource @param {Action} refresh */
 export function resourceActions(group, resource, refresh) {
   return can('operator') ? [
     { label: t`Test connection`, onSelect: () => testResource(group, resource) },
@@ -22,12 +24,14 @@ export function resourceActions(group, resource, refresh) {
 }
 
 // Opens a dialog with a connection test.
+/** @param {Api.Group} group @param {Api.Resource} resource */
 export function testResource(group, resource) {
   const title = t`Connection test for ${resource.name}`;
   openDialog(title, connectionTest(group, resource), closeButton(t`Done`)).classList.add('wide');
 }
 
 // Makes each agent connect to the resource, and returns an element that shows the results.
+/** @param {Api.Group} group @param {Api.Resource} resource */
 export function connectionTest(group, resource) {
   const output = el('div', { class: 'parts', 'aria-live': 'polite' });
   const run = async () => {
@@ -40,6 +44,7 @@ export function connectionTest(group, resource) {
   return el('div', { class: 'parts' }, output, actionButton(t`Test again`, run));
 }
 
+/** @param {Api.ProbeResult[]} results */
 function testResults(results) {
   if (!results.length) return [callout('info', t`No agent serves this resource yet, so it cannot be tested.`)];
   const failures = results.filter(({ result }) => result !== 'ok');
@@ -58,6 +63,7 @@ function testResults(results) {
   ];
 }
 
+/** @param {Api.Group} group @param {Api.Resource} resource @param {Action} refresh */
 function deleteResource(group, resource, refresh) {
   const consequence = t`Callers can no longer connect to it, and its port is released. Open sessions continue.`;
   confirmDialog(t`Delete resource ${resource.name}?`, consequence, t`Delete`, async () => {

@@ -7,7 +7,12 @@ import { callout } from '../ui/layout.js';
 import { LOCAL_TYPES, LOGIN_TYPES, alwaysNeedsToken } from './resource-request.js';
 import { t } from '../i18n.js';
 
+/** @typedef {(name: string, label: string, hint?: string, attributes?: FieldAttributes) => FieldElement} Input */
+/** @typedef {(name: string, label: string, hint: string, required?: boolean) => FieldElement} SecretInput */
+/** @typedef {{type: Api.ResourceType, input: Input, secret: SecretInput}} Parts */
+
 // The name of each type, what it is for, and a sample target.
+/** @type {Record<string, {label: string, description: string, sample?: string}>} */
 export const RESOURCE_TYPES = {
   postgres: { label: 'PostgreSQL', description: t`Callers log in with a token`, sample: 'db.corp:5432' },
   mysql: { label: t`MySQL or MariaDB`, description: t`Callers log in with a token`, sample: 'db.corp:3306' },
@@ -20,12 +25,15 @@ export const RESOURCE_TYPES = {
 };
 
 // Returns the fields for `initial`, the result of `initialValues`. `secrets` lists the names of the group's secrets.
+/** @param {{group: Api.Group, secrets: string[]}} wizard @param {FormValues} initial */
 export function resourceFields({ group, secrets }, initial) {
   const { type } = initial;
+  /** @type {Input} */
   const input = (name, label, hint, attributes) => field(name, label, hint, typeof initial[name] === 'boolean'
     ? { type: 'checkbox', checked: initial[name] }
     : { value: initial[name], ...attributes });
   const suggestions = el('datalist', { id: 'secret-names' }, secrets.map((value) => el('option', { value })));
+  /** @type {SecretInput} */
   const secret = (name, label, hint, required) =>
     withNewSecretButton(input(name, label, hint, { list: suggestions.id, required }), group, initial);
   const hasTarget = !LOCAL_TYPES.includes(type);
@@ -46,6 +54,7 @@ export function resourceFields({ group, secrets }, initial) {
   ];
 }
 
+/** @param {Parts} parts */
 function entryField({ type, input }) {
   const example = type === 'folder' ? 'folders:\n  invoices:\n    path: /srv/invoices'
     : 'commands:\n  tools:\n    reindex:\n      run: [/usr/local/bin/reindex]';
@@ -56,6 +65,7 @@ function entryField({ type, input }) {
   ];
 }
 
+/** @param {Parts} parts */
 function loginFields({ type, input, secret }) {
   return [
     input('user', type === 'ldap' ? t`Bind DN` : t`User`, t`The account that agents log in with.`, { required: true }),
@@ -64,11 +74,13 @@ function loginFields({ type, input, secret }) {
   ];
 }
 
+/** @param {Parts} parts */
 function httpAuthFields({ input, secret }) {
   const methods = [
     ['', t`None`], ['basic', 'Basic'], ['bearer', t`Bearer token`], ['header', t`Custom header`], ['ntlm', 'NTLM'],
     ['oauth', t`OAuth client credentials`],
   ];
+  /** @param {string[]} names @param {...Child} fields */
   const only = (names, ...fields) => conditional(({ auth }) => names.includes(auth), fields);
   return [
     input('auth', t`Authentication`, t`The credentials that agents add to each request.`, { options: methods }),
@@ -80,6 +92,7 @@ function httpAuthFields({ input, secret }) {
   ];
 }
 
+/** @param {Parts} parts */
 function tlsFields({ type, input, secret }) {
   const isHttp = type === 'http';
   const modes = [
@@ -96,7 +109,9 @@ function tlsFields({ type, input, secret }) {
 }
 
 // Nothing is preselected for a port that can be unprotected, so the user has to choose.
+/** @param {Parts} parts @param {FormValues} initial */
 function accessFields({ type, input }, initial) {
+  /** @param {FormValues} values */
   const tokenOptional = (values) => !alwaysNeedsToken({ type, ...values });
   const choices = radioGroup('callers', t`Who can connect`, [
     ['token', t`Callers with a token`, type === 'tcp' ? t`Through a dedicated port or a forwarded local port.` : ''],
@@ -117,6 +132,7 @@ function accessFields({ type, input }, initial) {
   ];
 }
 
+/** @param {Parts} parts @param {boolean} hasTarget */
 function advancedFields({ type, input, secret }, hasTarget) {
   const policies = [
     ['p2c', t`Better of two random agents`], ['round_robin', t`Round robin`], ['least_sessions', t`Fewest sessions`],
@@ -144,6 +160,7 @@ function advancedFields({ type, input, secret }, hasTarget) {
   ];
 }
 
+/** @param {Api.ResourceType} type @param {Input} input */
 function applicationCheckFields(type, input) {
   return [
     ['http', 'tcp'].includes(type) && [
@@ -159,16 +176,18 @@ function applicationCheckFields(type, input) {
 }
 
 // Adds a button that stores a secret, with a policy that allows just what the form has so far.
+/** @param {FieldElement} secretField @param {Api.Group} group @param {FormValues} initial */
 function withNewSecretButton(secretField, group, initial) {
   const { input } = secretField;
   const create = async () => {
-    const values = { ...initial, ...formValues(input.form) };
-    const passwordUse = { header: `header:${values.header}`, oauth: 'oauth-client', '': 'database' }[values.auth];
+    const values = { ...initial, ...formValues(/** @type {HTMLFormElement} */ (input.form)) };
+    const passwordUse =
+      { header: `header:${values.header}`, oauth: 'oauth-client', '': 'database' }[/** @type {string} */ (values.auth)];
     const [suffix, use] = {
       secret: [values.auth ? 'credentials' : 'password', passwordUse ?? 'authorization'],
       tls_ca: ['ca', 'ca-bundle'],
       client_certificate: ['certificate', 'client-certificate'],
-    }[input.name];
+    }[/** @type {'secret' | 'tls_ca' | 'client_certificate'} */ (input.name)];
     const policy = {
       servers: [values.target, values.fallback_targets].filter(Boolean),
       uses: [use],

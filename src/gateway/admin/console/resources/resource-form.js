@@ -12,12 +12,16 @@ import { href } from '../router.js';
 import { can } from '../user.js';
 import { t } from '../i18n.js';
 
+/** @typedef {{group: Api.Group, secrets: string[], element: HTMLElement}} Wizard */
+
 const POLL_MS = 200;
 const MAX_POLLS = 10;
 // The form's names for the API's nested fields, without the leading type.
+/** @type {Record<string, string>} */
 const FIELD_NAMES = { name: 'entry', password: 'secret', 'tls.ca': 'tls_ca', 'tls.pin': 'tls_pin' };
 
 // Shows the page. Without a `name`, it creates a resource.
+/** @param {string} groupId @param {string} [name] */
 export async function show(groupId, name) {
   const path = encodePath('groups', groupId);
   const [group, resource, { secrets }] = await Promise.all([
@@ -38,26 +42,32 @@ export async function show(groupId, name) {
   return [header, element];
 }
 
+/** @param {Wizard} wizard @param {number} current @param {string} title @param {...Child} content */
 function showStep({ element }, current, title, ...content) {
   const steps = [t`Type`, t`Settings`, t`Connection test`];
   element.replaceChildren(
     el('ol', { class: 'steps' }, steps.map((step, at) => el('li', { 'aria-current': at === current && 'step' }, step))),
     card(title, content));
-  Object.assign(element.querySelector('h2'), { tabIndex: -1 }).focus({ preventScroll: true });
+  const heading = /** @type {HTMLElement} */ (element.querySelector('h2'));
+  Object.assign(heading, { tabIndex: -1 }).focus({ preventScroll: true });
   scrollTo(0, 0);
 }
 
+/** @param {Wizard} wizard */
 function showTypes(wizard) {
-  const choices = Object.entries(RESOURCE_TYPES).map(([type, { label, description }]) =>
+  const types = /** @type {[Api.ResourceType, typeof RESOURCE_TYPES[string]][]} */ (Object.entries(RESOURCE_TYPES));
+  const choices = types.map(([type, { label, description }]) =>
     el('button', { type: 'button', class: 'quiet', onclick: () => showSettings(wizard, { type }) },
       el('strong', {}, label), el('small', {}, description)));
   showStep(wizard, 0, t`What do you want to connect to?`, el('div', { class: 'tiles' }, choices));
 }
 
 // `resource` has only a `type` until it has been created.
+/** @param {Wizard} wizard @param {ResourceDraft} resource */
 function showSettings(wizard, resource) {
   const { group } = wizard;
   const initial = initialValues(resource);
+  /** @param {FormValues} entered */
   const save = async (entered) => {
     const values = applyEdits(initial, entered);
     const saved = await (resource.name ? update(group, resource, values) : create(group, values)).catch((error) => {
@@ -74,10 +84,12 @@ function showSettings(wizard, resource) {
   showStep(wizard, 1, RESOURCE_TYPES[resource.type].label, followConditions(element));
 }
 
+/** @param {Api.Group} group @param {FormValues} values */
 const create = (group, values) => post(encodePath('groups', group.id, 'resources'), createRequest(values));
 
+/** @param {Api.Group} group @param {ResourceDraft} resource @param {FormValues} values */
 async function update(group, resource, values) {
-  const path = encodePath('groups', group.id, 'resources', resource.name);
+  const path = encodePath('groups', group.id, 'resources', /** @type {string} */ (resource.name));
   // Only a change to this resource is a conflict, not one elsewhere in the group's config.
   const current = await get(path);
   if (current.revision !== resource.revision) {
@@ -87,6 +99,7 @@ async function update(group, resource, values) {
 }
 
 // An agent that has not applied the change yet would test the old settings.
+/** @param {Api.Group} group @param {Api.Resource} saved */
 async function afterAgentsCaughtUp(group, saved) {
   let resource = saved;
   for (let polls = 0; resource.pending_agents > 0 && polls < MAX_POLLS; polls += 1) {
@@ -96,6 +109,7 @@ async function afterAgentsCaughtUp(group, saved) {
   return resource;
 }
 
+/** @param {Wizard} wizard @param {Api.Resource} resource */
 function showTest(wizard, resource) {
   const { group } = wizard;
   const edit = async () => showSettings(wizard, await get(encodePath('groups', group.id, 'resources', resource.name)));

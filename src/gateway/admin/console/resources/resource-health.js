@@ -4,6 +4,7 @@ import { colorBadge } from '../dom.js';
 import { t } from '../i18n.js';
 
 // Returns the color and the text that sum up from how many agents a resource is reachable.
+/** @param {Api.Resource} resource */
 export function reachability({ healthy_agents: up, total_agents: total, pending_agents: pending, conditions }) {
   if (conditions.some(({ severity }) => severity === 'critical')) return { kind: 'bad', text: t`Unavailable` };
   if (!up && pending) return { kind: 'neutral', text: t`Checking` };
@@ -12,6 +13,7 @@ export function reachability({ healthy_agents: up, total_agents: total, pending_
 }
 
 // A badge for `reachability`.
+/** @param {Api.Resource} resource */
 export function reachabilityBadge(resource) {
   const { kind, text } = reachability(resource);
   return colorBadge(kind, text);
@@ -20,6 +22,7 @@ export function reachabilityBadge(resource) {
 // Returns { status, detail } for a resource on one agent, { label } if the agent does not serve it, or no status if
 // its health is unknown. The API lists only problems. Their absence means "up" only if the agent is online and has run
 // its health checks.
+/** @param {Api.GroupMember} member @param {Api.Resource} resource @returns {HealthReport} */
 export function resourceHealth(member, resource) {
   if (!resource.selected_agent_ids.includes(member.id)) return { label: t`Not selected` };
   const health = member.problems.find((problem) => problem.resource === resource.name)?.health;

@@ -1,5 +1,7 @@
 // Converts between the resource form's values and the API's resources. All values are strings, except for checkboxes.
 
+/** @typedef {Api.PasswordAuth & Api.BearerAuth & Api.HeaderAuth & Api.OAuthClientCredentials} Credentials */
+
 // The types whose settings are an account that agents log in with.
 export const LOGIN_TYPES = ['postgres', 'mysql', 'sqlserver', 'ldap'];
 // The types that refer to an entry in the agents' config files, and have no target.
@@ -9,21 +11,29 @@ export const LOCAL_TYPES = ['folder', 'commands'];
 const COUPLED_FIELDS = [['target', 'fallback_targets'], ['callers', 'allowed_networks']];
 
 // Splits a list that is separated by commas or whitespace.
+/** @param {string} text */
 export const splitList = (text) => text.split(/[\s,]+/).filter(Boolean);
 
+/** @param {string} name */
 const secretRef = (name) => (name ? { secret: name } : undefined);
 
 // Whether the resource uses the site's credentials, files or commands, so that callers always need a token.
+/** @param {FormValues} values */
 export function alwaysNeedsToken(values) {
   if (values.type !== 'http') return values.type !== 'tcp';
   return Boolean(values.auth || values.client_certificate || (values.tls === 'verify' && values.tls_ca));
 }
 
 // Returns the form's values for a resource. For a new one, pass only its `type`.
+/** @param {ResourceDraft} resource @returns {FormValues} */
 export function initialValues(resource) {
-  const settings = resource[resource.type] ?? {};
+  /** @type {TypeSettings} */
+  const settings = /** @type {SettingsByType} */ (resource)[resource.type] ?? {};
+  /** @type {[method?: string, credentials?: Credentials]} */
   const [auth = '', credentials = settings] = Object.entries(settings.auth ?? {})[0] ?? [];
   const secret = credentials.password ?? credentials.token ?? credentials.value ?? credentials.client_secret;
+  // The lists are optional only in requests.
+  const selector = /** @type {Required<Api.AgentSelector> | undefined} */ (resource.agents);
   const values = {
     type: resource.type,
     name: resource.name,
@@ -50,8 +60,8 @@ export function initialValues(resource) {
     allowed_networks: resource.allowed_networks?.join(', '),
     listen: resource.listen,
     policy: resource.policy ?? (resource.type === 'folder' ? 'active_standby' : 'p2c'),
-    agent_names: resource.agents?.names.join(', '),
-    agent_labels: resource.agents?.labels.join(', '),
+    agent_names: selector?.names.join(', '),
+    agent_labels: selector?.labels.join(', '),
     health_check_off: Boolean(resource.health_check?.disabled),
     health_check_interval: resource.health_check?.interval?.replace('s', ''),
     health_check_path: resource.health_check?.path,
@@ -68,17 +78,21 @@ export function initialValues(resource) {
 }
 
 // Returns `initial` with the values that the user changed, trimmed. A text input drops line breaks, which is no change.
+/** @param {FormValues} initial @param {FormValues} entered */
 export function applyEdits(initial, entered) {
   const edits = Object.entries(entered).filter(([name, value]) => value !== initial[name]?.replace?.(/[\r\n]/g, ''));
   return { ...initial, ...Object.fromEntries(edits.map(([name, value]) => [name, value.trim?.() ?? value])) };
 }
 
 // Returns the request that creates a resource.
+/** @param {FormValues} values */
 export const createRequest = (values) => ({ name: values.name, type: values.type, ...changedFields(values, {}) });
 
 // Returns the request that updates `resource`. It has only the fields that the user changed.
+/** @param {FormValues} values @param {Partial<Api.Resource>} resource */
 export const updateRequest = (values, resource) => changedFields(values, resource);
 
+/** @param {FormValues} values @param {Partial<Api.Resource>} resource */
 function changedFields(values, resource) {
   const initial = initialValues({ type: values.type, ...resource });
   const [before, after] = [initial, values].map((version) => apiFields(version, resource));
@@ -90,7 +104,9 @@ function changedFields(values, resource) {
 }
 
 // The API replaces nested objects as a whole, so each starts as a copy that keeps what the form does not show.
+/** @param {FormValues} values @param {Partial<Api.Resource>} resource @returns {Record<string, unknown>} */
 function apiFields(values, resource) {
+  const type = /** @type {Api.ResourceType} */ (values.type);
   return {
     display_name: values.display_name,
     description: values.description,
@@ -105,10 +121,11 @@ function apiFields(values, resource) {
     max_sessions: Number(values.max_sessions),
     bandwidth: values.bandwidth || 'none',
     proxy_protocol: values.proxy_protocol,
-    ...(values.type === 'tcp' ? {} : { [values.type]: { ...resource[values.type], ...typeSettings(values) } }),
+    ...(type === 'tcp' ? {} : { [type]: { ...resource[type], ...typeSettings(values) } }),
   };
 }
 
+/** @param {FormValues} values */
 function healthCheck(values) {
   const settings = {
     interval: values.health_check_interval && `${values.health_check_interval}s`,
@@ -121,6 +138,7 @@ function healthCheck(values) {
   return Object.fromEntries(Object.entries(settings).filter(([, value]) => value));
 }
 
+/** @param {FormValues} values */
 function typeSettings(values) {
   if (LOCAL_TYPES.includes(values.type)) return { name: values.entry };
   const trust = values.tls === 'verify' ? { ca: secretRef(values.tls_ca), pin: values.tls_pin || undefined } : {};
@@ -129,6 +147,7 @@ function typeSettings(values) {
   if (values.type !== 'http') {
     return { user: values.user, password: secret, database: values.database || undefined, tls };
   }
+  /** @type {Record<string, Credentials>} */
   const credentials = {
     basic: { user: values.user, password: secret },
     ntlm: { user: values.user, password: secret },

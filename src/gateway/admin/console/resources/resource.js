@@ -28,6 +28,7 @@ const POLICIES = {
 };
 
 // Shows the resource `name` of the group with the given ID or name.
+/** @param {string} groupId @param {string} name */
 export async function show(groupId, name) {
   const path = encodePath('groups', groupId);
   const [group, initial] = await Promise.all([get(path), get(`${path}/${encodePath('resources', name)}`)]);
@@ -39,8 +40,10 @@ export async function show(groupId, name) {
   return [view, el('h2', {}, t`Sessions`), sessionList({ group: group.id, resource: name })];
 }
 
+/** @param {Api.Group} group */
 const crumbs = (group) => [[t`Groups`, href('groups')], [groupName(group), href('groups', group.id, 'resources')]];
 
+/** @param {Api.Group} group @param {Api.Resource} resource */
 function header(group, resource) {
   const items = resourceActions(group, resource, () => go('groups', group.id, 'resources'));
   return pageHeader(resource.name, {
@@ -51,6 +54,7 @@ function header(group, resource) {
   });
 }
 
+/** @param {Api.Resource} resource @param {GroupData} data */
 function content(resource, { status, topology, traffic }) {
   const own = { ...status, resources: [resource] };
   const edges = topology.edges.filter((edge) => edge.resource === resource.name);
@@ -67,13 +71,16 @@ function content(resource, { status, topology, traffic }) {
   ];
 }
 
+/** @param {Api.FailingTarget} failure */
 function failingTarget({ target, agent_name: agent, message }) {
   return el('div', {}, t`${target} from ${agent}: ${message}`);
 }
 
+/** @param {Api.Resource} resource @param {string} group */
 function details(resource, group) {
+  /** @param {string | undefined} text */
   const code = (text) => text && el('div', {}, el('code', {}, text));
-  const login = resource[resource.type];
+  const login = /** @type {SettingsByType} */ (resource)[resource.type];
   const secret = login?.password?.secret;
   const check = resource.health_check;
   return facts([

@@ -7,6 +7,7 @@ import { t } from '../i18n.js';
 export const MAX_VALUE_BYTES = 16_384;
 
 const randomKey = () => crypto.getRandomValues(new Uint8Array(32));
+/** @param {Uint8Array} bytes */
 const toBase64Url = (bytes) =>
   btoa(String.fromCharCode(...bytes)).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');
 
@@ -21,6 +22,7 @@ export async function sealingProblem() {
 export const generateSiteKey = () => `wsk_${toBase64Url(randomKey())}`;
 
 // Returns the public key of a site key.
+/** @param {string} siteKey */
 export async function publicKeyOf(siteKey) {
   const material = await crypto.subtle.importKey('raw', concatBytes(siteKey.trim()), 'HKDF', false, ['deriveBits']);
   const hkdf = { name: 'HKDF', hash: 'SHA-256', salt: concatBytes('warren site key 1'), info: concatBytes('x25519') };
@@ -29,14 +31,16 @@ export async function publicKeyOf(siteKey) {
 }
 
 // Returns the fingerprint of a public site key.
+/** @param {string} publicKey */
 export async function fingerprintOf(publicKey) {
   const digest = new Uint8Array(await crypto.subtle.digest('SHA-256', decodePublicKey(publicKey)));
   const digits = [...digest.slice(0, 16)].map((byte) => byte.toString(16).padStart(2, '0')).join('');
-  return digits.match(/.{4}/g).join('-');
+  return /** @type {string[]} */ (digits.match(/.{4}/g)).join('-');
 }
 
 // Encrypts `value`, a string or bytes, and binds it to its group, name and policy. `policy` is JSON text.
 // Only tests may pass `ephemeralKey`.
+/** @param {{publicKey: string, groupId: string, name: string, value: string | Uint8Array, policy: string}} secret */
 export async function seal({ publicKey, groupId, name, value, policy }, ephemeralKey = randomKey()) {
   const plaintext = concatBytes(value);
   if (!plaintext.length || plaintext.length > MAX_VALUE_BYTES) {
@@ -49,6 +53,7 @@ export async function seal({ publicKey, groupId, name, value, policy }, ephemera
   return `${header}.${toBase64Url(body)}`;
 }
 
+/** @param {string} text */
 function decodePublicKey(text) {
   const encoded = /^wsp_([\w-]{43})$/.exec(text)?.[1];
   // The text is not quoted, because it may be the site key itself.

@@ -10,6 +10,11 @@ import { t } from '../i18n.js';
 
 // Returns the form `fields` that establish the key, and `resolve`, which returns the key for the form's values.
 // `reported` has the key of each connected agent, and at least one is not empty.
+/**
+ * @param {Api.Group} group
+ * @param {Api.AgentSiteKey[]} reported
+ * @returns {Promise<{fields: Node[], resolve: (values: FormValues) => string | Promise<string>}>}
+ */
 export async function sealingKeyFields(group, reported) {
   const publicKey = reported[0].public_key;
   if (reported.some((key) => key.public_key !== publicKey)) {
@@ -33,10 +38,12 @@ export async function sealingKeyFields(group, reported) {
   return { fields: [question], resolve };
 }
 
+/** @param {Api.Group} group @param {string} reason */
 function enteredKey(group, reason) {
   const hint = richText(t`Starts with wsp_. Get it from \`warren site-key show\` at the site.`);
   return {
     fields: [callout('warn', reason), field('public_key', t`Public site key`, hint, { required: true })],
+    /** @param {FormValues} values */
     async resolve(values) {
       const publicKey = values.public_key.trim();
       await fingerprintOf(publicKey).catch((error) => {

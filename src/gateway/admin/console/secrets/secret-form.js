@@ -11,13 +11,21 @@ import { MAX_VALUE_BYTES, seal, sealingProblem } from './seal.js';
 import { sealingKeyFields } from './sealing-key.js';
 import { t } from '../i18n.js';
 
+/** @typedef {Partial<Api.SecretPolicy>} Policy */
+
 const HEADER_PREFIX = 'header:';
 
 // Opens the dialog. `secret` is a stored secret to update, or has a suggested `name` and `policy` for a new one.
 // `onSaved` receives the secret's name.
+/**
+ * @param {Api.Group} group
+ * @param {Partial<Omit<Api.Secret, 'policy'>> & {policy?: Policy}} secret
+ * @param {(name: string) => unknown} onSaved
+ */
 export async function setSecret(group, secret, onSaved) {
   const isStored = Boolean(secret.update_time);
   const title = isStored ? t`Update secret ${secret.name}` : t`Add secret`;
+  /** @param {...string} reason */
   const refuse = (...reason) => openDialog(title, callout('warn', reason), closeButton(t`Close`));
   const problem = await sealingProblem();
   if (problem) {
@@ -25,7 +33,7 @@ export async function setSecret(group, secret, onSaved) {
   }
   const { secrets, site_keys: reported } = await get(encodePath('groups', group.id, 'secrets')).catch((error) => {
     if (error.reason !== 'no_agent_available') throw error;
-    return { site_keys: [] };
+    return { secrets: [], site_keys: [] };
   });
   if (!reported.some((key) => key.public_key)) {
     return refuse(t`No connected agent has a site key, which is needed to encrypt a secret.`, ' ',
@@ -54,11 +62,13 @@ export async function setSecret(group, secret, onSaved) {
     toast(t`Saved secret ${name}.`);
     await onSaved(name);
   });
-  return followConditions(dialog.querySelector('form'));
+  return followConditions(/** @type {HTMLFormElement} */ (dialog.querySelector('form')));
 }
 
+/** @param {Policy} policy */
 function policyFields({ servers = [], uses = ['database', 'authorization'], ...policy }) {
   const headers = uses.filter((use) => use.startsWith(HEADER_PREFIX)).map((use) => use.slice(HEADER_PREFIX.length));
+  /** @param {string[]} option */
   const choice = ([value, label]) => field('use', label, '', {
     type: 'checkbox', value, checked: uses.some((use) => use.split(':')[0] === value),
   });
@@ -82,6 +92,7 @@ function policyFields({ servers = [], uses = ['database', 'authorization'], ...p
   ];
 }
 
+/** @param {Policy} policy */
 function limitFields(policy) {
   return [
     field('users', t`Allowed user names`, t`By default, any.`, { value: policy.users?.join(', ') }),
@@ -92,6 +103,7 @@ function limitFields(policy) {
   ];
 }
 
+/** @param {Policy} policy */
 function verificationFields(policy) {
   const modes = [['', t`Default`], ['verify', t`Verified TLS`], ['require', t`Any TLS`], ['none', t`No TLS required`]];
   return [
@@ -99,7 +111,8 @@ function verificationFields(policy) {
       { options: modes, value: policy.min_tls }),
     field('server_ca', t`Server CA certificates`, t`In PEM format. By default, agents use their system’s CAs.`,
       { type: 'textarea', rows: 3 }),
-    policy.server_ca_count > 0 && field('drop_ca', t`Remove the current CA certificates`, '', { type: 'checkbox' }),
+    Boolean(policy.server_ca_count) &&
+      field('drop_ca', t`Remove the current CA certificates`, '', { type: 'checkbox' }),
     field('server_pins', t`Server certificate fingerprints`, t`Each as sha256:HEX.`,
       { value: policy.server_pins?.join(', ') }),
     field('virtual_hosts', t`Allowed virtual hosts`, t`By default, only the target’s own host name.`,
@@ -109,6 +122,7 @@ function verificationFields(policy) {
   ];
 }
 
+/** @param {FormValues} values */
 async function readValue({ file, value, use }) {
   if (!file.name && !value) throw new FieldError('value', t`Enter a value or choose a file.`);
   if (!file.name) return value;
@@ -123,6 +137,7 @@ async function readValue({ file, value, use }) {
 }
 
 // Windows PowerShell writes UTF-16, with a byte order mark.
+/** @param {Uint8Array} bytes */
 function decodeText(bytes) {
   const encoding = { 0xff: 'utf-16le', 0xfe: 'utf-16be' }[bytes[0]] ?? 'utf-8';
   try {
@@ -133,6 +148,7 @@ function decodeText(bytes) {
   }
 }
 
+/** @param {FormValues} values @param {Policy | undefined} current */
 function readPolicy(values, current) {
   if (!values.use.length) throw new FieldError('use', t`Select at least one use.`);
   // The API does not return the certificates, so an update would otherwise drop them unnoticed.
@@ -142,7 +158,7 @@ function readPolicy(values, current) {
   const headerUses = () => splitList(values.headers).map((name) => HEADER_PREFIX + name);
   return {
     for: splitList(values.servers),
-    use: values.use.flatMap((use) => (use === 'header' ? headerUses() : use)),
+    use: /** @type {string[]} */ (values.use).flatMap((use) => (use === 'header' ? headerUses() : use)),
     virtual_hosts: splitList(values.virtual_hosts),
     token_url: values.token_url,
     min_tls: values.min_tls || undefined,

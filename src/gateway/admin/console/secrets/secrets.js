@@ -11,14 +11,18 @@ import { can } from '../user.js';
 import { t } from '../i18n.js';
 
 // Returns the tab's content.
+/** @param {Api.Group} group */
 export function secretsTab(group) {
   const path = encodePath('groups', group.id);
+  /** @param {Partial<Api.Secret>} secret */
   const edit = async (secret) => (await import('./secret-form.js')).setSecret(group, secret, view.refresh);
+  /** @param {Read} read */
   const load = async (read) => {
     const { members, resources } = await read(`${path}/status`);
     const { secrets } = members.length ? await read(`${path}/secrets`) : { secrets: [] };
     return secrets.map((secret) => ({ ...secret, users: resources.filter((resource) => uses(resource, secret)) }));
   };
+  /** @type {View} */
   const view = liveView(load, (secrets) => table(t`Secrets`, [
     [t`Name`, (secret) => secret.name],
     [t`Allowed servers`, (secret) => secret.policy?.servers.map((server) => el('div', {}, el('code', {}, server)))],
@@ -38,8 +42,11 @@ export function secretsTab(group) {
   }, view);
 }
 
-const uses = (resource, { name }) => JSON.stringify(resource[resource.type] ?? {}).includes(`{"secret":"${name}"}`);
+/** @param {Api.Resource} resource @param {Api.Secret} secret */
+const uses = (resource, { name }) =>
+  JSON.stringify(/** @type {SettingsByType} */ (resource)[resource.type] ?? {}).includes(`{"secret":"${name}"}`);
 
+/** @param {Api.Group} group @param {Api.Secret & {users: Api.Resource[]}} secret @param {Action} refresh */
 function deleteSecret(group, secret, refresh) {
   const users = secret.users.map(({ name }) => name).join(', ');
   const consequence = users ? t`These resources will stop working: ${users}.` : t`No resource uses this secret.`;

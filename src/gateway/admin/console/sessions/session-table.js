@@ -11,8 +11,9 @@ import { can } from '../user.js';
 import { t } from '../i18n.js';
 
 // Returns how long a session lasted, or has lasted so far.
+/** @param {Api.Session} session */
 export function sessionDuration({ start_time: start, end_time: end }) {
-  const ms = Math.max(0, (end ? Date.parse(end) : Date.now()) - Date.parse(start));
+  const ms = Math.max(0, (end ? Date.parse(end) : Date.now()) - Date.parse(/** @type {string} */ (start)));
   const seconds = Math.floor(ms / 1000);
   if (ms < 1000) return t`${ms} ms`;
   if (seconds < 60) return t`${seconds} s`;
@@ -21,9 +22,11 @@ export function sessionDuration({ start_time: start, end_time: end }) {
 }
 
 // Returns whether the session is open and the user may terminate it.
+/** @param {Api.Session} session */
 export const canTerminate = (session) => !session.end_time && can('operator');
 
 // Asks before terminating a session, and then calls `refresh`.
+/** @param {Api.Session} session @param {Action} refresh */
 export function confirmTermination(session, refresh) {
   const caller = session.caller_name || session.caller_address;
   const consequence = t`The connection from ${caller} to ${session.resource} is reset. The caller can connect again.`;
@@ -35,10 +38,18 @@ export function confirmTermination(session, refresh) {
 }
 
 // Shows `sessions` without the columns that the `fixed` filters make redundant. Each distinct message appears once.
+/**
+ * @param {Api.Session[]} sessions
+ * @param {{fixed: PageQuery, isActive: boolean, empty: Child, refresh: Action}} options
+ */
 export function sessionTable(sessions, { fixed, isActive, empty, refresh }) {
+  /** @param {Child} content */
   const soft = (content) => content && el('div', { class: 'soft' }, content);
+  /** @param {Api.Session} session */
   const isFirstWithMessage = (session) => sessions.find(({ message }) => message === session.message) === session;
+  /** @param {Api.Session} session */
   const messageOnce = (session) => session.message && isFirstWithMessage(session) && soft(richText(session.message));
+  /** @param {Api.Session} session */
   const terminate = (session) => canTerminate(session) &&
     actionButton(t`Terminate`, () => confirmTermination(session, refresh), {
       kind: 'quiet danger', subject: t`session ${session.id}`,

@@ -34,12 +34,14 @@ const CLOCK = new Intl.DateTimeFormat(undefined, {
 });
 
 // Shows the events of a session in order.
+/** @param {Api.Session} session */
 export function sessionTimeline(session) {
-  const start = Date.parse(session.start_time);
+  const start = Date.parse(/** @type {string} */ (session.start_time));
   const { outcome, end_time: end } = session;
   const wasOpen = outcome === 'closed' || session.attempts.some(({ result }) => result === 'ok');
+  /** @param {Api.Attempt} attempt @param {number} index */
   const attemptEvent = (attempt, index) => event(outcomeKind(attempt.result),
-    start + parseFloat(attempt.start_offset) * 1000, attemptContent(attempt, index));
+    start + parseFloat(/** @type {string} */ (attempt.start_offset)) * 1000, attemptContent(attempt, index));
   const ending = wasOpen || !isFailure(outcome) ? t`Session ended` : t`Session failed to open`;
   return el('ol', { class: 'session-timeline', 'aria-label': t`Timeline` },
     event('neutral', start, el('strong', {}, t`Caller connected`)),
@@ -47,9 +49,11 @@ export function sessionTimeline(session) {
     end && event(outcomeKind(outcome), Date.parse(end), el('strong', {}, ending)));
 }
 
+/** @param {string} kind @param {number} ms @param {Child} content */
 const event = (kind, ms, content) => el('li', { class: kind },
   el('time', { datetime: new Date(ms).toISOString(), class: 'soft' }, CLOCK.format(ms)), el('div', {}, content));
 
+/** @param {Api.Attempt} attempt @param {number} index */
 function attemptContent(attempt, index) {
   const caption = t`Agents considered for attempt ${index + 1}`;
   return [
@@ -66,6 +70,7 @@ function attemptContent(attempt, index) {
   ];
 }
 
+/** @param {Api.Attempt} attempt @param {Api.Candidate} candidate */
 function decision(attempt, { agent_id: id, exclusion_reason: reason }) {
   if (id === attempt.agent_id) return el('strong', {}, t`Selected`);
   return reason ? t`Skipped: ${translate(codeLabel(EXCLUSIONS, reason))}` : t`Eligible`;

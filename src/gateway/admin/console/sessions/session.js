@@ -16,22 +16,26 @@ import { t } from '../i18n.js';
 const crumbs = () => [[t`Sessions`, href('sessions')]];
 
 // `id` is a session ID or a trace ID.
+/** @param {string} id */
 export async function show(id) {
   const path = encodePath('sessions', id);
   const first = await get(path).catch((error) => (error.status === 404 ? undefined : Promise.reject(error)));
   if (!first) return missingPage(id);
   // The resource may have been deleted since.
-  const resource = first.resource &&
-    await get(encodePath('groups', first.group, 'resources', first.resource)).catch(() => undefined);
+  const resource = first.resource
+    ? await get(encodePath('groups', first.group, 'resources', first.resource)).catch(() => undefined) : undefined;
+  /** @param {Api.Session} session */
   const render = (session) => sections(session, resource?.target, () => view.refresh());
   // An ended session never changes, and stays on the screen even after the gateway has discarded its record.
   if (first.end_time) return render(first);
+  /** @type {View} */
   const view = liveView((read) => read(path), render);
   view.classList.add('parts');
   view.append(...render(first).filter(Boolean));
   return view;
 }
 
+/** @param {string} id */
 const missingPage = (id) => [
   pageHeader(t`Session not found`, { crumbs: crumbs() }),
   card('', emptyState('',
@@ -39,6 +43,7 @@ const missingPage = (id) => [
     linkButton(t`Search sessions`, href('sessions', { view: 'history' })))),
 ];
 
+/** @param {Api.Session} session @param {string | undefined} target @param {Action} refresh */
 function sections(session, target, refresh) {
   const { group, resource, outcome } = session;
   const actions = [
@@ -56,6 +61,7 @@ function sections(session, target, refresh) {
   ].filter(Boolean);
 }
 
+/** @param {Api.Session} session */
 function diagnosis({ outcome, message }) {
   const fix = isFailure(outcome) && likelyFix(outcome, message);
   return (message || fix) && callout(isFailure(outcome) ? 'bad' : 'info',
@@ -63,9 +69,11 @@ function diagnosis({ outcome, message }) {
     fix && el('p', {}, t`Likely fix:`, ' ', richText(fix)));
 }
 
+/** @param {string | undefined} time */
 const absoluteTime = (time) =>
   time && new Date(time).toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'long' });
 
+/** @param {Api.Session} session */
 const details = (session) => [
   facts([
     [t`Started`, absoluteTime(session.start_time)],

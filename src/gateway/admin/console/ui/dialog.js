@@ -8,6 +8,7 @@ import { t } from '../i18n.js';
 const COPIED_MS = 2000;
 
 // Opens a dialog and returns it. Add the class `wide` to it for tables or long commands.
+/** @param {string} title @param {...Child} content */
 export function openDialog(title, ...content) {
   const dialog = el('dialog', { 'aria-label': title }, el('h2', {}, title), content);
   dialog.addEventListener('close', () => dialog.remove());
@@ -17,8 +18,10 @@ export function openDialog(title, ...content) {
 }
 
 // A button that closes the dialog that it is in.
+/** @param {string} label */
 export function closeButton(label) {
-  const onclick = ({ target }) => target.closest('dialog').close();
+  /** @param {EventOn<HTMLElement>} event */
+  const onclick = ({ currentTarget }) => /** @type {HTMLDialogElement} */ (currentTarget.closest('dialog')).close();
   return el('button', { type: 'button', class: 'quiet close', onclick }, label);
 }
 
@@ -26,10 +29,11 @@ export function closeButton(label) {
  * Opens a dialog with a `form`, and returns the dialog. It stays open after an error.
  * `onSubmit` may return elements that replace the form, such as a new token.
  * @param {string} title
- * @param {any[]} fields
+ * @param {FormField[]} fields
  * @param {string} label
- * @param {Function} onSubmit
+ * @param {(values: FormValues) => unknown} onSubmit
  * @param {{danger?: boolean}} [options]
+ * @returns {HTMLDialogElement}
  */
 export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
   const element = form(fields, label, async (values) => {
@@ -48,12 +52,13 @@ export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
  * Asks before a destructive action. `consequence` says what will happen. With `typeToConfirm`, the user must type that
  * name. `fields` are extra form fields, whose values `onConfirm` receives.
  * @param {string} title
- * @param {any} consequence
+ * @param {Child} consequence
  * @param {string} label
- * @param {Function} onConfirm
- * @param {{typeToConfirm?: string, fields?: any[]}} [options]
+ * @param {(values: FormValues) => unknown} onConfirm
+ * @param {{typeToConfirm?: string, fields?: FormField[]}} [options]
  */
 export function confirmDialog(title, consequence, label, onConfirm, { typeToConfirm: name, fields = [] } = {}) {
+  /** @type {FormField} */
   const check = name && ['confirmation', t`Type ${name} to confirm`, '', { required: true }];
   return formDialog(title, [el('div', { class: 'parts' }, consequence), ...fields, check], label, (values) => {
     if (name && values.confirmation.trim() !== name) throw new FieldError('confirmation', t`The name does not match.`);
@@ -62,9 +67,12 @@ export function confirmDialog(title, consequence, label, onConfirm, { typeToConf
 }
 
 // Preformatted text with a copy button. `subject` names the text for screen readers.
+/** @param {string} text @param {string} [subject] */
 export function copyableText(text, subject) {
+  /** @param {EventOn<HTMLElement>} event */
   const onclick = async ({ currentTarget: button }) => {
-    getSelection().selectAllChildren(button.previousSibling);
+    const selection = /** @type {Selection} */ (getSelection());
+    selection.selectAllChildren(/** @type {Node} */ (button.previousSibling));
     // If the browser denies access to the clipboard, the text stays selected for the user to copy.
     if (!await navigator.clipboard?.writeText(text).then(() => true, () => false)) return;
     button.replaceChildren(icon('good'));

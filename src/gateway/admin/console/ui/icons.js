@@ -2,8 +2,10 @@
 
 import { svg } from '../dom.js';
 
+/** @param {number} x @param {number} y @param {number} r */
 const circle = (x, y, r) => `M${x - r} ${y}a${r} ${r} 0 1 0 ${2 * r} 0a${r} ${r} 0 1 0 ${-2 * r} 0`;
 
+/** @type {Record<string, string>} */
 const PATHS = {
   overview: 'M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z',
   groups: `${circle(10, 4.5, 2)}${circle(4.5, 15, 2)}${circle(15.5, 15, 2)}M9 6.5l-3.5 6.5M11 6.5l3.5 6.5M7 15h6`,
@@ -28,5 +30,6 @@ const PATHS = {
 };
 
 // A decorative icon in the current text color.
+/** @param {string} name */
 export const icon = (name) =>
   svg('svg', { class: 'icon', viewBox: '0 0 20 20', 'aria-hidden': 'true' }, svg('path', { d: PATHS[name] }));

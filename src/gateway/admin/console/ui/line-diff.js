@@ -1,10 +1,13 @@
 // Compares and merges texts line by line.
 
+/** @typedef {{start: number, end: number, lines: string[]}} Edit */
+
 // Above this size of the comparison table, the differing part is reported as one replacement.
 const MAX_TABLE_CELLS = 4_000_000;
 
 // Returns the edits that turn the lines `before` into the lines `after`, in order. Each is { start, end, lines }, and
 // replaces `before.slice(start, end)` with `lines`.
+/** @param {string[]} before @param {string[]} after @returns {Edit[]} */
 export function diffLines(before, after) {
   const shortest = Math.min(before.length, after.length);
   let [head, tail] = [0, 0];
@@ -14,6 +17,7 @@ export function diffLines(before, after) {
   if (old.length * updated.length > MAX_TABLE_CELLS) return [{ start: head, end: head + old.length, lines: updated }];
   const common = commonLengths(old, updated);
   const edits = [];
+  /** @type {Edit | undefined} */
   let edit;
   for (let [i, j] = [0, 0]; i < old.length || j < updated.length;) {
     if (old[i] === updated[j]) {
@@ -33,6 +37,7 @@ export function diffLines(before, after) {
 }
 
 // Combines two edited versions of the text `base`. Returns undefined if they change the same or adjacent lines.
+/** @param {string} base @param {string} mine @param {string} theirs */
 export function mergeTexts(base, mine, theirs) {
   let lines = base.split('\n');
   const edits = [mine, theirs].flatMap((text) => diffLines(lines, text.split('\n'))).sort((a, b) => b.start - a.start);
@@ -42,6 +47,7 @@ export function mergeTexts(base, mine, theirs) {
 }
 
 // Cell [i][j] is the length of the longest common subsequence of `a.slice(i)` and `b.slice(j)`.
+/** @param {string[]} a @param {string[]} b */
 function commonLengths(a, b) {
   const table = Array.from({ length: a.length + 1 }, () => new Uint16Array(b.length + 1));
   for (let i = a.length - 1; i >= 0; i -= 1) {

@@ -5,9 +5,11 @@ import { FieldError } from './forms.js';
 import { t } from '../i18n.js';
 
 // Returns each label as `KEY=VALUE`.
+/** @param {Metadata['labels']} labels */
 export const labelLines = (labels) => Object.entries(labels).map(([key, value]) => `${key}=${value}`).sort();
 
 // The entries for `facts`.
+/** @param {Metadata} object @returns {Fact[]} */
 export const metadataFacts = ({ display_name: title, external_id: id, labels }) => [
   [t`Display name`, title],
   [t`External ID`, id],
@@ -16,7 +18,8 @@ export const metadataFacts = ({ display_name: title, external_id: id, labels }) 
 
 /**
  * The form fields for an object's metadata.
- * @param {{display_name?: string, external_id?: string, labels?: Record<string, string>}} object
+ * @param {Partial<Metadata>} object
+ * @returns {FieldSpec[]}
  */
 export const metadataFields = ({ display_name: title, external_id: id, labels = {} }) => [
   ['display_name', t`Display name`, '', { value: title, maxlength: 128 }],
@@ -26,10 +29,11 @@ export const metadataFields = ({ display_name: title, external_id: id, labels = 
 ];
 
 // Returns the request that gives `object` the `values` of `metadataFields`.
+/** @param {Partial<Metadata>} object @param {FormValues} values */
 export function metadataChanges(object, values) {
   // The API keeps omitted labels, and removes those with an empty value.
   const removed = Object.keys(object.labels ?? {}).map((key) => [key, '']);
-  const labels = values.labels.split('\n').filter((line) => line.trim()).map((line) => {
+  const labels = /** @type {string} */ (values.labels).split('\n').filter((line) => line.trim()).map((line) => {
     const [, key, value] = line.match(/^\s*([^=]+?)\s*=\s*(.*?)\s*$/) ?? [];
     if (!key) throw new FieldError('labels', t`Expected KEY=VALUE, but found “${line.trim()}”.`);
     return [key, value];
@@ -39,7 +43,8 @@ export function metadataChanges(object, values) {
 
 /**
  * The form field for the number of agents that a group should have.
- * @param {{expected_agents?: number}} [group]
+ * @param {Partial<Api.Group>} [group]
+ * @returns {FieldSpec}
  */
 export const expectedAgentsField = ({ expected_agents: expected } = {}) => [
   'expected_agents', t`Expected agents`,

@@ -5,21 +5,23 @@ import { query, setQuery } from '../router.js';
 import { t } from '../i18n.js';
 
 const MINUTE_MS = 60_000;
+/** @type {Record<string, number>} */
 const UNIT_MS = { m: MINUTE_MS, h: 60 * MINUTE_MS, d: 24 * 60 * MINUTE_MS };
 const PERIOD = /^(\d{1,4})([mhd])$/;
 
 /**
  * Returns the API's `since_time` and `until_time` for a page's query. The start of a period is rounded down to the
  * minute, so that a live view does not change its request on every update.
- * @param {{since?: string, until?: string}} query
+ * @param {PageQuery} query
  */
 export function timeBounds({ since, until }) {
-  const [, count, unit] = PERIOD.exec(since) ?? [];
+  const [, count, unit] = PERIOD.exec(since ?? '') ?? [];
   const start = unit && new Date(Math.floor(Date.now() / MINUTE_MS) * MINUTE_MS - Number(count) * UNIT_MS[unit]);
   return { since_time: start ? start.toISOString() : since, until_time: until };
 }
 
 // Returns the fields for a `filterBar`. `onChange` runs after the URL has changed.
+/** @param {Action} onChange */
 export function timeRangeFields(onChange) {
   const { since = '', until } = query();
   const periods = [
@@ -51,9 +53,11 @@ export function timeRangeFields(onChange) {
   return [range, from, to];
 }
 
+/** @param {FieldElement} bound */
 const toUtc = ({ input }) => new Date(input.value).toJSON() ?? '';
 
+/** @param {string | undefined} time */
 function toLocal(time) {
-  const date = new Date(time);
+  const date = new Date(time ?? NaN);
   return new Date(date.getTime() - date.getTimezoneOffset() * MINUTE_MS).toJSON()?.slice(0, 'YYYY-MM-DDThh:mm'.length);
 }
