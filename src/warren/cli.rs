@@ -106,13 +106,13 @@ pub(crate) enum CliCommand {
     Version(version::VersionArgs),
     /// Run a gateway, or install it as a system service
     Gateway(Box<GatewayCommand>),
-    /// Run an agent, or install it as a system service
+    /// Run, install or pause the agent on this host
     Agent(Box<AgentCommand>),
     /// Manage customers (the tenants that own groups)
     Customers(ApiCommand<customers::CustomersCommand>),
     /// Manage groups (sets of agents that serve the same site)
     Groups(ApiCommand<groups::GroupsCommand>),
-    /// Manage enrolled agents: list, drain, revoke and more
+    /// Manage the agents of any site, through the gateway
     Agents(ApiCommand<agents::AgentsCommand>),
     /// Update the agents of sites that have opted in
     Updates(ApiCommand<updates::UpdatesCommand>),
@@ -155,21 +155,22 @@ pub(crate) enum CliCommand {
     /// Create or inspect the key that encrypts a site's secrets
     #[command(subcommand)]
     SiteKey(site_key::SiteKeyCommand),
-    /// List and test webhook and email alert receivers
+    /// List and test the receivers of alerts for operators
     Notifications(ApiCommand<notifications::NotificationsCommand>),
-    /// Manage the webhooks that receive lifecycle events
+    /// Manage the URLs that receive events for applications
     Webhooks(ApiCommand<webhooks::WebhooksCommand>),
-    /// View the lifecycle events of agents, groups and resources
+    /// View what happened to agents, groups and resources
     Events(ApiCommand<events::EventsCommand>),
-    /// View the audit log
+    /// View who changed what, and which requests were denied
     Audit(ApiCommand<audit::AuditCommand>),
     /// Show live session activity and recent failures
     ///
     /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2
     /// seconds.
     Top(top::TopArgs),
-    /// Manage saved gateway connections (contexts)
-    Context(ApiCommand<contexts::ContextCommand>),
+    /// List and switch between saved logins (contexts)
+    #[command(subcommand)]
+    Context(contexts::ContextCommand),
     /// Diagnose connectivity from this machine to the gateway
     ///
     /// Run this on the agent's machine with the same settings as the agent. It checks each hop and

@@ -28,9 +28,11 @@ fn agent_log_is_readable_remotely_only_while_enabled() {
         1
     );
 
-    // `--debug` enables debug lines for the remote reader without changing the agent's local log.
+    // Debug lines are enabled for the remote reader without changing the agent's local log.
     let detailed = || {
-        site.run_json(&["agents", "logs", "agent-1", "--lines", "1000", "--debug"])["lines"]
+        site.run_json(&[
+            "agents", "logs", "agent-1", "--lines", "1000", "--level", "debug",
+        ])["lines"]
             .to_string()
     };
     let echo = site.create_resource("echo", target::echo());

@@ -99,7 +99,7 @@ impl ContextFile {
         match self.contexts.get(name) {
             Some(context) => Ok(Some(context)),
             None if self.contexts.is_empty() => Err(CliError::usage(format!(
-                "context `{name}` not found; create it with `warren context set {name} --api URL`"
+                "context `{name}` not found; create it with `warren login URL --context {name}`"
             ))),
             None => Err(CliError::usage(format!(
                 "context `{name}` not found; available contexts: {}",

@@ -59,7 +59,7 @@ pub(crate) enum AgentsCommand {
     ///
     /// A site can disable remote log access with `remote_logs: false` in the agent's config file.
     #[command(
-        after_help = "Examples:\n  warren agents logs agent-1 --follow\n  warren agents logs agent-1 --follow --debug"
+        after_help = "Examples:\n  warren agents logs agent-1 --follow\n  warren agents logs agent-1 --follow --level debug"
     )]
     Logs(logs::LogsArgs),
     /// Approve an agent that is waiting to enroll, to use the gateway's relay, or to renew its

@@ -28,11 +28,8 @@ pub(crate) struct LogsArgs {
     /// Keep printing new lines until interrupted
     #[arg(long, short)]
     follow: bool,
-    /// Enable debug logging until 10 minutes after this command exits; the agent's local log is
-    /// not affected
-    #[arg(long)]
-    debug: bool,
-    /// Minimum level to show: error, warn, info or debug (debug implies --debug)
+    /// Minimum level to show: error, warn, info or debug. The last enables debug logging until 10
+    /// minutes after this command exits; the agent's local log is not affected
     #[arg(long, value_name = "LEVEL")]
     level: Option<Level>,
 }
@@ -46,7 +43,7 @@ pub(super) async fn run(
         agent: args.selector.resolve_id(api).await?,
         after_line: 0,
         limit: args.lines,
-        debug: args.debug || args.level >= Some(Level::DEBUG),
+        debug: args.level >= Some(Level::DEBUG),
     };
     let mut log = with_deadline(api.agents().get_log(request.clone())).await?;
     loop {
