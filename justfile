@@ -103,7 +103,7 @@ test-all *filter:
 [group("test")]
 test-sdks:
     sdk/tests/install-tools
-    cargo test -p warren-cluster-tests --test scenarios -- --ignored sdks::
+    cargo test --workspace --test scenarios -- --ignored sdks::
 
 # Run the slow simulation that CI skips
 [group("test")]

@@ -78,7 +78,7 @@ struct Args {
     #[arg(long)]
     list: bool,
     /// Print the scenarios' output as they write it
-    #[arg(long, alias = "nocapture", alias = "show-output")]
+    #[arg(long, aliases = ["nocapture", "show-output"], overrides_with = "no_capture")]
     no_capture: bool,
     /// Print only failures and totals
     #[arg(long, short)]
@@ -89,6 +89,9 @@ struct Args {
     /// Accepted because the built-in runner does. The output has no colors.
     #[arg(long, hide = true)]
     color: Option<String>,
+    /// Accepted because the built-in runner does.
+    #[arg(long, hide = true, value_parser = ["pretty", "terse"])]
+    format: Option<String>,
     /// Run one scenario in this process, as for a debugger
     #[arg(long, value_name = "NAME")]
     in_process: Option<String>,

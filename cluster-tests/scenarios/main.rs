@@ -23,7 +23,7 @@ mod resources;
 mod routing;
 mod secrets;
 
-/// These tests need an earlier build, so `.ci/run` skips them by the module's name.
+/// These tests take minutes or need an earlier build, so `.ci/run` skips them by the module's name.
 /// `just release-check` runs them.
 mod manual {
     mod hot_restart;
