@@ -44,8 +44,8 @@ pub mod wait;
 pub use binary::{cargo, warren, warren_binary, warren_in};
 #[cfg(feature = "cluster")]
 pub use deployment::Deployment;
-#[cfg(feature = "cluster")]
 pub use empty_release::with_empty_release;
+#[cfg(feature = "cluster")]
 pub use extra_gateway::ExtraGateway;
 pub use faults::clock::FakeClock;
 pub use faults::relay::Relay;
