@@ -15,11 +15,13 @@ use zstd::{
 use crate::machine::TunnelRole;
 
 mod content;
+mod expansion_limit;
 mod fast_link;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use content::ContentScanner;
+pub use expansion_limit::ExpansionLimit;
 pub(crate) use fast_link::FastLinkDetector;
 
 /// Maximum size of a block's payload, and of its content after decompression, in bytes.

@@ -18,7 +18,7 @@ use warren_core::{
     id::{AgentId, GroupId},
     limits::quota::{Quota, QuotaExceeded},
 };
-use warren_tunnel::shaper::Shaper;
+use warren_tunnel::compression::ExpansionLimit;
 
 use super::Registry;
 
@@ -48,7 +48,7 @@ pub(crate) struct ReportBudget {
 #[derive(Debug)]
 pub(crate) struct TenantReportBudget {
     pub(crate) cpu: CpuShare,
-    pub(crate) expansion: Arc<Shaper>,
+    pub(crate) expansion: Arc<ExpansionLimit>,
     reserved_bytes: AtomicU64,
     fetches: Arc<Semaphore>,
 }
@@ -76,11 +76,9 @@ impl Registry {
     pub(crate) fn tenant_report_budget(&self, group: GroupId) -> Arc<TenantReportBudget> {
         let tenant = self.directory().tenant(group);
         let create = || {
-            let expansion = Arc::<Shaper>::default();
-            expansion.set_rate(Some(TENANT_EXPANSION_RATE));
             Arc::new(TenantReportBudget {
                 cpu: CpuShare::new(TENANT_CPU_DIVISOR),
-                expansion,
+                expansion: Arc::new(ExpansionLimit::new(TENANT_EXPANSION_RATE)),
                 reserved_bytes: AtomicU64::new(0),
                 fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
             })

@@ -5,21 +5,23 @@
 use std::{
     collections::VecDeque,
     io,
+    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use warren_net::sampled;
 
 use super::{FirstRead, SessionError, SessionStream, now, spend_task_budget};
 use crate::{
-    compression::{BlockCodec, BlockError, MAX_BLOCK_LEN},
+    compression::{BlockCodec, BlockError, ExpansionLimit, MAX_BLOCK_LEN},
     frame::{OpenRequest, ResetReason},
     machine::TunnelRole,
     metrics,
-    shaper::{ShapedFlow, Shaper},
+    shaper::ShapedFlow,
 };
 
 /// A byte that the peer did not have to send costs more of the task's budget. The reader then
@@ -48,9 +50,9 @@ pub(in crate::connection) struct CompressedSession {
     balance: isize,
     expected_ratio: usize,
     /// See [`SessionStream::limit_expansion`].
-    expansion_limit: Option<Box<ShapedFlow>>,
-    /// Bytes that the last block gained, and that `expansion_limit` has not granted yet.
-    expansion_debt: usize,
+    expansion_limit: Option<Arc<ExpansionLimit>>,
+    /// Set until `expansion_limit` allows `unread` to be read.
+    expansion_turn: Option<oneshot::Receiver<()>>,
 }
 
 impl CompressedSession {
@@ -70,7 +72,7 @@ impl CompressedSession {
             balance: 0,
             expected_ratio: 1,
             expansion_limit: None,
-            expansion_debt: 0,
+            expansion_turn: None,
         })
     }
 
@@ -86,14 +88,12 @@ impl CompressedSession {
         Poll::Ready(len.min(self.balance as usize * self.expected_ratio))
     }
 
-    /// Waits until the expansion limit allows another block.
+    /// Waits until the expansion limit allows `unread` to be read.
     fn poll_expansion_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
-        while let Some(flow) = &self.expansion_limit
-            && self.expansion_debt > 0
-        {
-            let granted = ready!(flow.poll_allowance(cx, self.expansion_debt));
-            flow.consume(granted);
-            self.expansion_debt = self.expansion_debt.saturating_sub(granted);
+        if let Some(turn) = &mut self.expansion_turn {
+            // An error means that the runtime is shutting down.
+            let _ = ready!(Pin::new(turn).poll(&mut Context::from_waker(cx.waker())));
+            self.expansion_turn = None;
         }
         Poll::Ready(())
     }
@@ -125,10 +125,9 @@ impl SessionStream {
 
     /// Charges `limit` for the bytes that received data gains by decompression. They cost the peer
     /// no bandwidth, so no link limits them.
-    pub fn limit_expansion(&self, limit: Arc<Shaper>) {
+    pub fn limit_expansion(&self, limit: Arc<ExpansionLimit>) {
         if let Some(compressed) = &self.compressed {
-            let flow = ShapedFlow::new([limit, Arc::default()]);
-            compressed.lock().expansion_limit = Some(Box::new(flow));
+            compressed.lock().expansion_limit = Some(limit);
         }
     }
 
@@ -242,7 +241,6 @@ impl SessionStream {
         compressed: &mut CompressedSession,
     ) -> Poll<Result<(), SessionError>> {
         while compressed.unread.is_empty() && compressed.failure.is_none() {
-            ready!(compressed.poll_expansion_turn(cx));
             let wanted = compressed.codec.wanted_len();
             let input = ready!(self.shared.with_session(self.session, |state| {
                 self.poll_recv_wire(state, cx, wanted)
@@ -262,9 +260,11 @@ impl SessionStream {
             let gained = compressed.unread.len().saturating_sub(wire_len);
             if gained > 0 {
                 spend_task_budget(gained * GAINED_BYTE_WEIGHT);
-                compressed.expansion_debt = gained;
+                let limit = compressed.expansion_limit.as_ref();
+                compressed.expansion_turn = limit.and_then(|limit| limit.charge(gained));
             }
         }
+        ready!(compressed.poll_expansion_turn(cx));
         Poll::Ready(match &compressed.failure {
             Some(error) => Err(self.reset_as_corrupt(error)),
             None => Ok(()),

@@ -3,10 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::{
-    compression::tests::rows,
-    shaper::{Shaper, ShaperPair},
-};
+use crate::{compression::ExpansionLimit, compression::tests::rows, shaper::ShaperPair};
 
 impl TunnelPair {
     /// Opens a session with a preface. The agent has not started compression yet.
@@ -204,8 +201,7 @@ async fn reader_yields_after_a_bounded_number_of_tiny_reads() {
 async fn sessions_share_a_limit_on_expanded_bytes() {
     const RATE: u64 = 1 << 20;
     let pair = tunnel_pair(1 << 20);
-    let limit = Arc::<Shaper>::default();
-    limit.set_rate(Some(RATE));
+    let limit = Arc::new(ExpansionLimit::new(RATE));
     let mut meters = Vec::new();
     let mut agents = Vec::new();
     for _ in 0..2 {
@@ -220,4 +216,53 @@ async fn sessions_share_a_limit_on_expanded_bytes() {
     sleep(4 * SECOND).await;
     let received: u64 = meters.iter().map(|meter| meter.received()).sum();
     assert!((3 * RATE..5 * RATE).contains(&received), "{received}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn sessions_that_share_a_limit_yield_together_and_an_idle_one_blocks_none() {
+    const LEN: usize = 256 << 10;
+    let pair = tunnel_pair(1 << 20);
+    let limit = Arc::new(ExpansionLimit::new(u64::MAX));
+    let mut sessions = Vec::new();
+    for _ in 0..40 {
+        let (gateway, agent) = pair.open_with_compression().await;
+        gateway.limit_expansion(limit.clone());
+        agent.start_compression();
+        agent.send_bytes(vec![0; LEN].into()).await.unwrap();
+        sessions.push((Arc::new(gateway), agent));
+    }
+    sleep(SECOND).await;
+    let (idle, _agent) = sessions.pop().unwrap();
+    read_until_pending(&idle, LEN).await;
+    for (gateway, _) in &sessions {
+        let gateway = gateway.clone();
+        tokio::spawn(async move { while let Ok(Some(_)) = gateway.recv_bytes().await {} });
+    }
+    let mut received = 0;
+    for _ in 0..10_000 {
+        tokio::task::yield_now().await;
+        let total: u64 = sessions.iter().map(|(it, _)| it.meter().received()).sum();
+        // One turn of this task can overlap three rounds, of up to one and a half blocks each.
+        assert!(total - received <= 288 << 10, "{}", total - received);
+        received = total;
+    }
+    assert_eq!(received as usize, sessions.len() * LEN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_parser_of_expanded_bytes_gets_half_of_the_time() {
+    let pair = tunnel_pair(1 << 20);
+    let (gateway, agent) = pair.open_with_compression().await;
+    gateway.limit_expansion(Arc::new(ExpansionLimit::new(u64::MAX)));
+    agent.start_compression();
+    agent.send_bytes(vec![0; 8 << 20].into()).await.unwrap();
+    let meter = gateway.meter();
+    tokio::spawn(async move {
+        while let Ok(Some(_)) = gateway.recv_bytes().await {
+            tokio::time::advance(SECOND / 10).await;
+        }
+    });
+    sleep(4 * SECOND).await;
+    let blocks = meter.received() >> 16;
+    assert!((15..25).contains(&blocks), "{blocks}");
 }
