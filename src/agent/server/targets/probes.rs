@@ -52,7 +52,7 @@ pub(crate) use scheduler::HealthResults;
 use scheduler::ProbeScheduler;
 
 /// Maximum number of concurrent probes. Further probes wait.
-const MAX_CONCURRENT_PROBES: usize = 32;
+const MAX_CONCURRENT_PROBES: usize = scheduler::MAX_DOWN_PROBES + 16;
 /// Capacity of the queue of session dial outcomes. Further outcomes are dropped.
 const DIAL_OUTCOME_QUEUE_LEN: usize = 64;
 /// Health changes are batched for this long before they are reported.

@@ -20,11 +20,14 @@ use warren_core::{
 
 use crate::targets::DialOutcome;
 
+/// Maximum number of concurrent probes of resources that are down. Each may take its whole timeout,
+/// so they must leave slots for the resources that callers are using.
+pub(super) const MAX_DOWN_PROBES: usize = 32;
 /// While a resource's health is changing, the probe interval is divided by this factor.
 const FAST_PROBE_DIVISOR: u32 = 5;
 /// How long a failed session marks a resource as suspect when its probes are disabled.
 const SESSION_FAILURE_TTL: Duration = Duration::from_secs(30);
-/// A probe's result counts for this many intervals.
+/// A probe's result counts for this many intervals, each with the wait for a free slot.
 const RESULT_TTL_INTERVALS: u32 = 3;
 /// A result counts for at least this long, because a probe can take longer than a short interval.
 const MIN_RESULT_TTL: Duration = Duration::from_secs(60);
@@ -75,6 +78,8 @@ struct ResourceProbeState {
     tracker: HealthTracker,
     /// When the next probe is due. `None` while a probe is running, or if probes are disabled.
     due: Option<Instant>,
+    /// How long the latest probe waited for a free slot.
+    queue_delay: Duration,
     /// Whether the resource's health has been determined at least once. Until then, there is
     /// nothing to report.
     is_evaluated: bool,
@@ -128,6 +133,7 @@ impl ProbeScheduler {
                     // A restarted agent resumes from the health that it last reported.
                     tracker: HealthTracker::from_status(view.state.resource_status(view.me, name)),
                     due: Some(now),
+                    queue_delay: Duration::ZERO,
                     is_evaluated: false,
                     expires_at: Some(now + MIN_RESULT_TTL),
                 });
@@ -212,13 +218,24 @@ impl ProbeScheduler {
     /// Returns the resource whose probe has been due for longest, and marks its probe as running.
     /// Every resource therefore gets its turn, even if probes become due faster than they finish.
     pub(super) fn take_due_probe(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
-        let (name, state) = self
-            .resources
-            .iter_mut()
-            .filter(|(_, state)| state.due.is_some_and(|due| due <= now))
-            .min_by_key(|(_, state)| state.due)?;
+        let (due, name) = self.next_probe().filter(|(due, _)| *due <= now)?;
+        let name = name.clone();
+        let state = self.resources.get_mut(&name)?;
         state.due = None;
-        Some((name.clone(), state.kind.clone()))
+        state.queue_delay = now - due;
+        Some((name, state.kind.clone()))
+    }
+
+    /// Returns the earliest probe that [`MAX_DOWN_PROBES`] does not hold back, and when it is due.
+    fn next_probe(&self) -> Option<(Instant, &Name)> {
+        let is_down = |state: &ResourceProbeState| state.tracker.status() == HealthState::Down;
+        let running = self.resources.values().filter(|state| state.due.is_none());
+        let may_probe_down = running.filter(|state| is_down(state)).count() < MAX_DOWN_PROBES;
+        self.resources
+            .iter()
+            .filter(|(_, state)| may_probe_down || !is_down(state))
+            .filter_map(|(name, state)| Some((state.due?, name)))
+            .min()
     }
 
     /// Returns whether a resource with probes is waiting for the result of one.
@@ -232,8 +249,8 @@ impl ProbeScheduler {
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.resources
             .values()
-            .flat_map(|state| [state.due, state.expires_at])
-            .flatten()
+            .filter_map(|state| state.expires_at)
+            .chain(self.next_probe().map(|(due, _)| due))
             .min()
     }
 
@@ -318,7 +335,8 @@ impl ProbeScheduler {
             HealthCheckMode::Interval(every) => every,
             HealthCheckMode::AgentDefault => interval,
         };
-        state.expires_at = Some(now + MIN_RESULT_TTL.max(interval * RESULT_TTL_INTERVALS));
+        let ttl = (interval + state.queue_delay) * RESULT_TTL_INTERVALS;
+        state.expires_at = Some(now + ttl.max(MIN_RESULT_TTL));
         let changed = state.tracker.record_check(evidence);
         let interval = if state.tracker.may_change_on_next_check() {
             interval / FAST_PROBE_DIVISOR
@@ -865,6 +883,47 @@ mod tests {
             );
             run_due_probe(&mut scheduler, evidence, late);
             assert_eq!(scheduler.health_of(&db()), Some(status));
+        }
+    }
+
+    #[test]
+    fn silent_targets_neither_delay_a_healthy_resource_nor_make_results_flap() {
+        const TIMEOUT: Duration = Duration::from_secs(20);
+        const SETTLED_S: u64 = 600;
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let start = Instant::now();
+        let device = |number| {
+            let name = format!("device-{number}").parse().unwrap();
+            testing::resource(name, Resource::new("silent:1".parse().unwrap()))
+        };
+        testing::install(&mut group.state, (0..200).map(device).collect());
+        group.put("db:1");
+        scheduler.apply_config(&group.view(), start);
+        let mut running: Vec<(Instant, Name, ResourceKind, CheckResult)> = Vec::new();
+        let mut db_probed = start;
+        for second in 0..2 * SETTLED_S {
+            let now = start + Duration::from_secs(second);
+            for (_, name, kind, result) in running.extract_if(.., |(end, ..)| *end <= now) {
+                scheduler.record_probe(&name, &kind, result, "", INTERVAL, now, 0);
+            }
+            scheduler.expire_results(now);
+            while running.len() < super::super::MAX_CONCURRENT_PROBES
+                && let Some((name, kind)) = scheduler.take_due_probe(now)
+            {
+                if name == db() {
+                    db_probed = now;
+                    running.push((now, name, kind, CheckResult::Pass));
+                } else {
+                    running.push((now + TIMEOUT, name, kind, CheckResult::Fail));
+                }
+            }
+            let expired = scheduler.take_reset_resources();
+            if second > SETTLED_S {
+                assert_eq!(expired, []);
+                assert!(now - db_probed < 2 * INTERVAL);
+                assert!(scheduler.next_due() > Some(now), "the checker would spin");
+            }
         }
     }
 }
