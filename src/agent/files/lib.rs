@@ -364,7 +364,7 @@ struct ListedEntry {
 impl FolderConfig {
     /// Opens the directory and creates a request handler for it.
     fn create_handler(&self, shared: Arc<FolderShared>) -> io::Result<FolderHandler> {
-        // A jump can only be noticed after a first reading.
+        // The clock is trusted only some time after its first reading.
         LazyLock::force(&CLOCK);
         let dir = Arc::new(self.open_dir()?);
         // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute
@@ -533,11 +533,10 @@ fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
     }
 }
 
-/// Tells whether the ages of files can be trusted.
-static CLOCK: LazyLock<Mutex<TrustedClock>> = LazyLock::new(|| {
-    let now_s = wall_clock_s();
-    Mutex::new(TrustedClock::new(now_s, now_s, Instant::now()))
-});
+/// Tells whether the ages of files can be trusted. The clock may have jumped before the agent
+/// started, so it is in doubt at first.
+static CLOCK: LazyLock<Mutex<TrustedClock>> =
+    LazyLock::new(|| Mutex::new(TrustedClock::new(0, wall_clock_s(), Instant::now())));
 
 fn wall_clock_s() -> u64 {
     let since_epoch = SystemTime::UNIX_EPOCH.elapsed();

@@ -316,6 +316,11 @@ async fn listing_removes_abandoned_temp_files() {
         names
     };
     let root = DavPath::new("/").unwrap();
+    let config = folder_config(folder.path(), true);
+    let inner = config.create_handler(Arc::default()).unwrap().fs;
+    assert!(inner.read_dir(&root, ReadDirMeta::Data).await.is_ok());
+    assert_eq!(names().len(), 3, "the clock is in doubt after a start");
+    *CLOCK.lock() = TrustedClock::new(wall_clock_s(), wall_clock_s(), Instant::now());
     for (may_write, remaining) in [
         (
             false,
@@ -328,9 +333,10 @@ async fn listing_removes_abandoned_temp_files() {
         assert!(inner.read_dir(&root, ReadDirMeta::Data).await.is_ok());
         assert_eq!(names(), remaining);
     }
+    listing_keeps_an_upload_that_has_just_been_given_an_old_time().await;
 }
 
-#[tokio::test]
+/// Needs a clock that is trusted, and all tests of the process share the clock.
 async fn listing_keeps_an_upload_that_has_just_been_given_an_old_time() {
     let temp = tempfile::tempdir().unwrap();
     let inner = folder_config(temp.path(), true)

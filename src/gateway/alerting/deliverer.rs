@@ -158,14 +158,23 @@ fn is_due_alert(attempt: &AttemptRecord) -> bool {
 async fn attempt(
     task: Arc<EventTask>,
     destination: Destination,
-    delivery: DeliveryRecord,
+    mut delivery: DeliveryRecord,
 ) -> AttemptRecord {
     let result = with_timeout(
         ATTEMPT_TIMEOUT,
         Box::pin(send(&task, &destination, &delivery)),
     )
     .await;
-    let attempt = decide_outcome(destination, &delivery, &result, now_ms(), rand::random());
+    let now_ms = now_ms();
+    // A jump of the clock ends every retry period. It can also cause the failure, by making the
+    // receiver's certificate look expired.
+    if result.is_err()
+        && now_ms >= delivery.retry_until_ms
+        && let Ok(time) = task.store.read_retention_time().await
+    {
+        delivery.retry_until_ms += now_ms.saturating_sub(time.trusted_s * 1_000);
+    }
+    let attempt = decide_outcome(destination, &delivery, &result, now_ms, rand::random());
     report_attempt(&attempt, result.as_ref().err());
     attempt
 }
@@ -391,5 +400,18 @@ mod tests {
         };
         delivery.remaining = decide(&delivery, Err(deferred), 0).remaining;
         assert_eq!(decide(&delivery, TIMED_OUT, 0).remaining, ["b@x"]);
+    }
+
+    #[tokio::test]
+    async fn clock_jump_does_not_end_the_retries() {
+        let now_s = now_ms() / 1_000;
+        for (trusted_s, state) in [(60, DeliveryState::Pending), (now_s, DeliveryState::Failed)] {
+            let dir = tempfile::tempdir().unwrap();
+            let task = event_task(&dir).await;
+            let delivery = run_for(&task, 0..20, &["a"]).await.remove(0);
+            warren_store::testing::set_trusted_time(&task.store, trusted_s).await;
+            let receiver = Destination::Receiver("ops".parse().unwrap());
+            assert_eq!(attempt(task, receiver, delivery).await.state, state);
+        }
     }
 }

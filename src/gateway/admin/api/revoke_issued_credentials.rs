@@ -67,13 +67,14 @@ pub(crate) async fn list_or_revoke_issued_credentials(
     user: UserId,
     revoke: bool,
 ) -> Result<DeleteUserResponse, Problem> {
-    let now_s = now_s();
+    // A credential that only looks expired works again once a wrong clock is corrected.
+    let trusted_s = api.store.read_trusted_time_s().await?;
     let mut response = DeleteUserResponse {
         id: user.to_string(),
         ..DeleteUserResponse::default()
     };
     for caller in api.store.callers().created_by(user).all().await? {
-        if !caller.is_expired(now_s) {
+        if !caller.is_expired(trusted_s) {
             if revoke {
                 api.store
                     .checked_for_scope(&caller.scope)?
@@ -90,7 +91,7 @@ pub(crate) async fn list_or_revoke_issued_credentials(
         .store
         .tokens()
         .created_by(user)
-        .in_state(TokenState::Active, now_s)
+        .in_state(TokenState::Active, trusted_s)
         .all()
         .await?;
     let ids: Vec<_> = tokens.iter().map(|token| token.group).collect();
@@ -101,7 +102,7 @@ pub(crate) async fn list_or_revoke_issued_credentials(
                 api.store
                     .checked_for_group(group)?
                     .tokens()
-                    .revoke(token.id, now_s)
+                    .revoke(token.id, now_s())
                     .await?;
                 api.audit
                     .record_old_value(format_args!("token {}", token.id));
@@ -122,7 +123,7 @@ pub(crate) async fn list_or_revoke_issued_credentials(
         response.webhooks.push(webhook.id.to_string());
     }
     for other in api.store.users().created_by(user).all().await? {
-        if other.token.expires_s.is_none_or(|at_s| at_s > now_s) {
+        if other.token.expires_s.is_none_or(|at_s| at_s > trusted_s) {
             response.users.push(other.label());
         }
     }

@@ -92,6 +92,11 @@ impl ScopedStore {
         self.checked_for_scope(&Scope::from(group))
     }
 
+    /// Returns the Unix time in seconds by [`Store::read_retention_time`].
+    pub(crate) async fn read_trusted_time_s(&self) -> Result<u64> {
+        Ok(self.store.read_retention_time().await?.trusted_s)
+    }
+
     pub(crate) fn customers(&self) -> Selection<'_, CustomerRecord> {
         self.store.select_customers(&self.scope)
     }

@@ -398,3 +398,22 @@ async fn console_sign_ins_are_rate_limited_per_user() {
     assert_eq!((statuses[29], statuses.last()), (200, Some(&429)));
     assert_eq!(sign_in(gateway.admin_token()).await, 200);
 }
+
+#[tokio::test]
+async fn caller_that_looks_expired_after_a_clock_jump_is_revoked_with_its_creator() {
+    let gateway = TestGateway::new().await;
+    let store = &gateway.context.store;
+    let admin = gateway.admin();
+    add_group(&admin, "site", "").await;
+    let token = create_user(&admin, admin_user_request("ann", "", "")).await;
+    let body = serde_json::json!({"name": "etl", "allow": ["site/*"]});
+    send_rest(&gateway, &token.unwrap(), "POST /v1/callers", body).await;
+    let list_callers = async || store.select_callers(&Scope::All).all().await.unwrap();
+    let mut caller = list_callers().await.remove(0);
+    caller.expires_s = Some(caller.created_s - 3_600);
+    store.callers().update(&caller).await.unwrap();
+    warren_store::testing::set_trusted_time(store, caller.created_s - 86_400).await;
+    let request = "DELETE /v1/users/ann?revoke_tokens=true";
+    send_rest(&gateway, gateway.admin_token(), request, Default::default()).await;
+    assert_eq!(list_callers().await, []);
+}

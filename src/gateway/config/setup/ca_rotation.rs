@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 use warren_identity::CertificateAuthority;
-use warren_store::{AgentRecord, Store, audit_writer, clock::now_s};
+use warren_store::{AgentRecord, Store, audit_writer};
 
 use super::{
     SetupError,
@@ -62,10 +62,11 @@ impl RotationStatus {
             Some(next) if next.signs => RotationStage::Signing,
             Some(_) => RotationStage::Distributing,
         };
-        let now_s = now_s();
+        // Under a wrong clock, the rotation would leave agents behind whose certificates are valid.
+        let trusted_s = store.read_retention_time().await?.trusted_s;
         let is_pending = |agent: &AgentRecord| {
             agent.is_admitted()
-                && agent.not_after_s > now_s
+                && agent.not_after_s > trusted_s
                 && agent.ca_generation < stored.generation
         };
         let mut pending_agents = store.agents().list().await?;

@@ -438,3 +438,25 @@ async fn server_certificate_covers_all_names_and_renews() {
     );
     assert_ne!(certificate.key.leaf(), before);
 }
+
+#[tokio::test]
+async fn ca_rotation_waits_for_an_agent_that_looks_expired_after_a_clock_jump() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = test_config(dir.path());
+    let gateway = GatewayState::open(&config, SystemTime::now())
+        .await
+        .unwrap();
+    let agent = warren_store::testing::test_agent_id(1);
+    warren_store::testing::enroll_agents(&gateway.store, &[agent]).await;
+    let expires_s = now_s() - 3_600;
+    let agents = gateway.store.agents();
+    agents
+        .record_issued_certificate(agent, "01", expires_s, 0)
+        .await
+        .unwrap();
+    let begun = rotate_ca(&config, RotationCommand::Begin).await.unwrap();
+    assert_eq!(begun.pending_agents, []);
+    warren_store::testing::set_trusted_time(&gateway.store, expires_s - 3_600).await;
+    let status = rotate_ca(&config, RotationCommand::Status).await.unwrap();
+    assert_eq!(status.pending_agents.len(), 1);
+}

@@ -245,8 +245,9 @@ impl AgentMonitor {
             times_ms.extend(snapshots.map(|snapshot| snapshot.self_report.time_ms));
         }
         times_ms.sort_unstable();
+        // The lower median, so that one of two agents cannot confirm a jump.
         times_ms
-            .get(times_ms.len() / 2)
+            .get(times_ms.len().saturating_sub(1) / 2)
             .map(|time_ms| time_ms / 1_000)
     }
 
