@@ -234,7 +234,7 @@ impl MonitoredSite {
             2,
             &tunnel::encode_frame(99, 0, b""),
         ));
-        let counted = "warren_tunnel_protocol_errors_total > 0";
+        let counted = r#"warren_tunnel_closed_total{reason="protocol_error"} > 0"#;
         self.prometheus
             .wait_for("the broken frame is counted", counted, WAIT_TIMEOUT);
     }

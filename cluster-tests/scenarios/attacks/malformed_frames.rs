@@ -1,7 +1,9 @@
 //! The gateway's handling of tunnel protocol violations by an authenticated agent.
 
+use std::time::Duration;
+
 use warren_testkit::{
-    Site, caller, http, target,
+    Site, caller, eventually, http, target,
     tls::AgentCredentials,
     tunnel::{
         CloseFrame, Hello, RawTunnel, encode_frame, encode_frame_with_length,
@@ -9,6 +11,7 @@ use warren_testkit::{
     },
 };
 
+const TIMEOUT: Duration = Duration::from_secs(15);
 const PROTOCOL_ERROR: u8 = 1;
 const VERSION_MISMATCH: u8 = 4;
 const BOOT: u64 = 0x5EED;
@@ -95,8 +98,8 @@ fn malformed_frame_closes_only_its_own_tunnel() {
     let count = || {
         http::sum_samples(
             &http::metrics(metrics),
-            "warren_tunnel_protocol_errors_total",
-            "",
+            "warren_tunnel_closed_total",
+            "protocol_error",
         )
     };
 
@@ -129,11 +132,6 @@ fn malformed_frame_closes_only_its_own_tunnel() {
             detail.contains(expected_detail),
             "`{expected_detail}` in: {detail}"
         );
-        assert_eq!(
-            count() - before,
-            f64::from(number),
-            "{expected_detail} is counted"
-        );
         caller::round_trip(&mut session, b"undisturbed").unwrap();
         healthy_tunnel
             .ping(number.into())
@@ -155,11 +153,10 @@ fn malformed_frame_closes_only_its_own_tunnel() {
         healthy_tunnel.send(&extension).unwrap();
         healthy_tunnel.ping(1_000).unwrap();
     }
-    assert_eq!(
-        count() - before,
-        faults.len() as f64,
-        "only faults are counted"
-    );
+    // The gateway counts a tunnel only once its connection has ended.
+    eventually("each fault is counted, and nothing else", TIMEOUT, || {
+        (count() - before == faults.len() as f64).then_some(())
+    });
     // The first fields of the hello are enough to report an unsupported version.
     let mut newer_version = RawTunnel::upgrade(gateway, &credentials).unwrap();
     newer_version

@@ -30,8 +30,6 @@ pub const TCP_RTT_SECONDS: &str = "warren_tunnel_tcp_rtt_seconds";
 pub const TCP_SEGMENTS_TOTAL: &str = "warren_tunnel_tcp_segments_total";
 /// TCP segments retransmitted.
 pub const TCP_RETRANSMITS_TOTAL: &str = "warren_tunnel_tcp_retransmits_total";
-/// Tunnels closed because the peer violated the protocol.
-pub const PROTOCOL_ERRORS_TOTAL: &str = "warren_tunnel_protocol_errors_total";
 /// Open bulk connections.
 pub const BULK_CONNECTIONS: &str = "warren_tunnel_bulk_connections";
 /// Failed attempts to open a bulk connection.
@@ -112,12 +110,6 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of TCP segments retransmitted on agents' tunnels. Linux only.",
     ),
     metric(
-        PROTOCOL_ERRORS_TOTAL,
-        MetricKind::Counter,
-        &[],
-        "Number of tunnels that were closed because the peer violated the protocol.",
-    ),
-    metric(
         BULK_CONNECTIONS,
         MetricKind::Gauge,
         &[],
@@ -175,10 +167,6 @@ pub(crate) fn add_bulk_connections(change: f64) {
 
 pub(crate) fn record_bulk_failure() {
     counter!(BULK_FAILURES_TOTAL).increment(1);
-}
-
-pub(crate) fn record_protocol_error() {
-    counter!(PROTOCOL_ERRORS_TOTAL).increment(1);
 }
 
 pub(crate) fn record_rtt(rtt: Duration) {

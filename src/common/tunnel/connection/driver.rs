@@ -215,7 +215,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.bytes.0 += count as u64;
         self.traffic[0].bytes.increment(count as u64);
         if let Some(error) = violation {
-            metrics::record_protocol_error();
             warn!(
                 role = role.into_str(),
                 error = error_chain(&error),
