@@ -33,7 +33,7 @@ impl RaftStatus {
             revision: integer("warren_group_config_revision"),
             voters: integer("warren_group_voters") as usize,
             elections_started: integer("warren_raft_elections_total"),
-            stopped: integer("warren_raft_stopped") == 1,
+            stopped: http::sum_samples(&text, "warren_condition", "raft_stopped") > 0.0,
         })
     }
 }

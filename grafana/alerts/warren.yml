@@ -199,7 +199,8 @@ groups:
 
       - alert: WarrenRaftStopped
         expr: |
-          (warren_raft_stopped * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) == 1
+          max by (job, instance) (warren_condition{condition="raft_stopped"})
+          * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)
         for: 30s
         labels: {severity: critical}
         annotations:

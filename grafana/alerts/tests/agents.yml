@@ -77,7 +77,7 @@ tests:
   - interval: 30s
     input_series:
       - {series: 'warren_agent_info{job="warren-agent", instance="a1", group="site", agent="agent-1", id="1"}', values: '1x120'}
-      - {series: 'warren_raft_stopped{job="warren-agent", instance="a1"}', values: '0x9 1x19 0x60'}
+      - {series: 'warren_condition{job="warren-agent", instance="a1", scope="agent", condition="raft_stopped", severity="warning"}', values: '_x10 1x19 stale'}
     promql_expr_test:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 4m30s

@@ -18,7 +18,6 @@ pub const GROUP_REVISION: &str = "warren_group_config_revision";
 pub const GROUP_VOTERS: &str = "warren_group_voters";
 pub const GROUP_MEMBERS: &str = "warren_group_members";
 pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
-pub const RAFT_STOPPED: &str = "warren_raft_stopped";
 pub const RAFT_REPAIRS_TOTAL: &str = "warren_raft_repairs_total";
 pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
 pub const GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL: &str =
@@ -93,12 +92,6 @@ pub const CATALOG: &[MetricInfo] = &[
         Gauge,
         &[],
         "Whether the group has quorum (1) or not (0), as seen by this member.",
-    ),
-    metric(
-        RAFT_STOPPED,
-        Gauge,
-        &[],
-        "Whether Raft has stopped on this member (1) or not (0). Raft stops while the disk is full, read-only or faulty.",
     ),
     metric(
         RAFT_REPAIRS_TOTAL,

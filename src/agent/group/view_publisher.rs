@@ -18,7 +18,7 @@ use crate::{
     metrics::{
         GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX,
         RAFT_COMMITTED_INDEX, RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL,
-        RAFT_STOPPED, RAFT_TERM,
+        RAFT_TERM,
     },
     raft::types::{RaftMembership, StoredMembership, agent_id, describe_log},
     store::StoredRaftState,
@@ -256,7 +256,6 @@ fn update_gauges(view: &GroupView) {
     metrics::gauge!(RAFT_COMMITTED_INDEX).set(view.committed as f64);
     metrics::gauge!(RAFT_APPLIED_INDEX).set(view.applied as f64);
     metrics::gauge!(GROUP_REVISION).set(view.state.revision as f64);
-    metrics::gauge!(RAFT_STOPPED).set(if view.error.is_empty() { 0.0 } else { 1.0 });
     metrics::gauge!(GROUP_QUORUM).set(if view.quorum { 1.0 } else { 0.0 });
     let voters = view
         .roles

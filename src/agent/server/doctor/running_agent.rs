@@ -136,7 +136,7 @@ pub(super) fn evaluate_responses(
             .into_iter()
             .filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)),
     );
-    checks.push(evaluate_peers(samples));
+    checks.push(evaluate_peers(samples, &conditions));
     let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
     checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));
     checks
@@ -209,7 +209,7 @@ fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option
     Some(check.with_subject(name))
 }
 
-fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
+fn evaluate_peers(samples: MetricsText<'_>, conditions: &ConditionSet) -> CheckResult {
     let count_of = |health| {
         let found = samples
             .samples_by_label(group::GROUP_MEMBERS, "health")
@@ -221,7 +221,7 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
     let down = count_of("down");
     let message = format!("{up} up, {suspect} suspect, {down} down");
     // The counts are replicated state, which is stale without Raft or a quorum.
-    if samples.first_value(group::RAFT_STOPPED) == Some(1.0) {
+    if conditions.contains(ConditionKind::RaftStopped) {
         let message = "Raft has stopped on this agent";
         return CheckKind::Peers.failed(message, ConditionKind::RaftStopped.advice());
     }

@@ -28,7 +28,6 @@ warren_agent_tunnels_of_another_name 0
 warren_group_members{health=\"up\"} 3
 warren_group_members{health=\"down\"} 0
 warren_group_has_quorum 1
-warren_raft_stopped 0
 warren_agent_resource_health{resource=\"db\"} 1
 warren_agent_resource_health{resource=\"gone\"} NaN
 ";
@@ -62,10 +61,6 @@ fn each_problem_affects_its_own_check() {
         (CheckKind::Peers, CheckStatus::Failed)
     );
     assert_eq!(
-        with_replaced("raft_stopped 0", "raft_stopped 1")[1],
-        (CheckKind::Peers, CheckStatus::Failed)
-    );
-    assert_eq!(
         with_replaced("\"db\"} 1", "\"db\"} 0.5")[2],
         (CheckKind::Target, CheckStatus::Warn)
     );
@@ -73,6 +68,13 @@ fn each_problem_affects_its_own_check() {
         with_replaced("\"db\"} 1", "\"db\"} 0")[2],
         (CheckKind::Target, CheckStatus::Failed)
     );
+}
+
+#[test]
+fn stopped_raft_fails_the_peer_check() {
+    let conditions = ConditionSet::from_iter([Condition::new(ConditionKind::RaftStopped, "")]);
+    let check = evaluate_peers(MetricsText(HEALTHY_METRICS), &conditions);
+    assert_eq!(check.status, CheckStatus::Failed);
 }
 
 #[test]
