@@ -13,6 +13,7 @@ pub(crate) mod customers;
 pub(crate) mod groups;
 mod metadata_flags;
 pub(crate) mod monitoring;
+mod polling;
 pub(crate) mod resources;
 pub(crate) mod secrets;
 pub(crate) mod sessions;

@@ -1,6 +1,6 @@
 //! `warren agents logs`: prints an agent's recent log lines.
 
-use std::time::Duration;
+use std::time::Instant;
 
 use clap::Args;
 use tokio::time::sleep;
@@ -10,11 +10,10 @@ use warren_api::v1;
 use super::AgentSelector;
 use crate::{
     client::{AdminClient, with_deadline},
-    output::{OutputFormat, print, print_stderr},
+    commands::polling::{Outage, POLL_INTERVAL},
+    output::{OutputFormat, print},
 };
 
-/// How often `logs --follow` requests new lines.
-const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of log lines in one response.
 const MAX_LOG_LINES: u32 = 1_000;
 
@@ -61,7 +60,7 @@ pub(super) async fn run(
         }
         request.after_line = log.last_line;
         request.limit = MAX_LOG_LINES;
-        log = wait_for_lines(api, &request).await;
+        log = wait_for_lines(api, &request).await?;
     }
 }
 
@@ -70,14 +69,17 @@ fn level_of(line: &str) -> Option<Level> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-async fn wait_for_lines(api: &AdminClient, request: &v1::GetAgentLogRequest) -> v1::AgentLog {
+async fn wait_for_lines(
+    api: &AdminClient,
+    request: &v1::GetAgentLogRequest,
+) -> anyhow::Result<v1::AgentLog> {
+    let mut outage = Outage::default();
     loop {
-        sleep(LOG_POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         match with_deadline(api.agents().get_log(request.clone())).await {
-            Ok(log) if log.lines.is_empty() => {}
-            Ok(log) => return log,
-            // The agent or the gateway may be restarting.
-            Err(error) => print_stderr(format_args!("{error:#}; retrying")),
+            Ok(log) if log.lines.is_empty() => outage = Outage::default(),
+            Ok(log) => return Ok(log),
+            Err(error) => outage.record_failure(error, Instant::now())?,
         }
     }
 }

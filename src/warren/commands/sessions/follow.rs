@@ -1,6 +1,6 @@
 //! `warren sessions list --follow`: polls for sessions and prints each change.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use tokio::time::sleep;
 use warren_api::{time, v1};
@@ -9,10 +9,10 @@ use warren_gateway::store::clock::now_ms;
 use super::paginate;
 use crate::{
     client::AuthChannel,
+    commands::polling::POLL_INTERVAL,
     output::{OutputFormat, TableRow, print},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Tolerated clock skew. Each gateway timestamps sessions with its own clock.
 const CLOCK_SKEW_ALLOWANCE_MS: u64 = 60_000;
 

@@ -1,6 +1,6 @@
 //! `warren events list --follow`: polls for the events after a cursor, and prints each one once.
 
-use std::{mem, time::Duration};
+use std::time::Instant;
 
 use tokio::time::sleep;
 use warren_api::v1;
@@ -8,10 +8,9 @@ use warren_core::id::{CustomerId, GroupId};
 
 use crate::{
     client::{AdminClient, with_deadline},
-    output::{OutputFormat, TableRow, print, print_stderr},
+    commands::polling::{Outage, POLL_INTERVAL},
+    output::{OutputFormat, TableRow, print},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints a line for each event that matches `request`. Returns only on a lasting error.
 pub(super) async fn run(
@@ -40,20 +39,15 @@ pub(super) async fn run(
     }
 }
 
-/// Repeats the request while the gateway is unreachable or fails, and reports that once.
 async fn list_until_answered(
     api: &AdminClient,
     request: &v1::ListLifecycleEventsRequest,
 ) -> anyhow::Result<v1::ListLifecycleEventsResponse> {
-    let mut is_reported = false;
+    let mut outage = Outage::default();
     loop {
-        let error = match with_deadline(api.lifecycle_events().list(request.clone())).await {
+        match with_deadline(api.lifecycle_events().list(request.clone())).await {
             Ok(page) => return Ok(page),
-            Err(error) if error.is_transient() => error,
-            Err(error) => return Err(error.into()),
-        };
-        if !mem::replace(&mut is_reported, true) {
-            print_stderr(format_args!("{error}; retrying"));
+            Err(error) => outage.record_failure(error, Instant::now())?,
         }
         sleep(POLL_INTERVAL).await;
     }
