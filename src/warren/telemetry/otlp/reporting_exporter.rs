@@ -6,10 +6,10 @@ use std::sync::{
 };
 
 use metrics::counter;
-use opentelemetry_otlp::WithTonicConfig;
+use opentelemetry_otlp::{WithExportConfig, WithTonicConfig};
 use opentelemetry_sdk::{
     Resource,
-    error::OTelSdkResult,
+    error::{OTelSdkError, OTelSdkResult},
     trace::{SpanData, SpanExporter},
 };
 use tokio::runtime::Handle;
@@ -38,6 +38,7 @@ impl ReportingExporter {
         let exporter = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
             .with_channel(connect::lazy_channel(&settings)?)
+            .with_timeout(settings.timeout)
             .build()?;
         // `rate()` misses the first increment of a new series.
         count_spans("exported", 0);
@@ -83,9 +84,15 @@ impl SpanExporter for ReportingExporter {
         let task = self
             .runtime
             .spawn(async move { exporter.export(batch).await });
-        if let Ok(result) = task.await {
-            self.report(spans, &result);
-        }
+        let result = match task.await {
+            Ok(result) => result,
+            // The process is exiting.
+            Err(error) if error.is_cancelled() => return Ok(()),
+            Err(_) => Err(OTelSdkError::InternalFailure(
+                "the exporter panicked".into(),
+            )),
+        };
+        self.report(spans, &result);
         Ok(())
     }
 

@@ -8,6 +8,8 @@ use anyhow::{Context, ensure};
 use super::collector_url::CollectorUrl;
 
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
+/// Replaces a timeout of 0, which the specification defines as no limit.
+const UNLIMITED_TIMEOUT_MS: u64 = i32::MAX as u64;
 
 /// How to reach the collector.
 #[derive(Debug, PartialEq, Eq)]
@@ -50,6 +52,7 @@ impl CollectorSettings {
         let timeout_ms = option("TIMEOUT")
             .map_or(Ok(DEFAULT_TIMEOUT_MS), |text| text.parse())
             .ok()
+            .map(|ms| if ms == 0 { UNLIMITED_TIMEOUT_MS } else { ms })
             .context("OTEL_EXPORTER_OTLP_TIMEOUT: expected a number of milliseconds")?;
         Ok(Some(Self {
             url: endpoint.parse().context("OTEL_EXPORTER_OTLP_ENDPOINT")?,
@@ -90,6 +93,12 @@ mod tests {
         let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://traces");
         let settings = read(&[ENDPOINT, traces]).unwrap().unwrap();
         assert_eq!(settings.url.to_string(), "https://traces:4317");
+    }
+
+    #[test]
+    fn timeout_of_zero_means_no_limit() {
+        let settings = read(&[ENDPOINT, ("OTEL_EXPORTER_OTLP_TIMEOUT", "0")]);
+        assert!(settings.unwrap().unwrap().timeout > Duration::from_secs(86_400));
     }
 
     #[test]
