@@ -243,11 +243,10 @@ fn stalled_collector_does_not_affect_sessions_and_export_resumes() {
     eventually("both processes log the recovery", TIMEOUT, || {
         both_logged(&site, recovery_message)
     });
-    let log = site.gateway.log();
-    let outages = log.matches(failure_message).count();
-    assert!(
-        outages <= log.matches(recovery_message).count() + 1,
-        "each outage is logged once"
+    assert_eq!(
+        site.gateway.log().matches(failure_message).count(),
+        1,
+        "the failure is logged once"
     );
     assert!(exported(&mut site, "exported") > before);
     assert!(exported(&mut site, "failed") > 0.0);
