@@ -46,7 +46,6 @@ fn seeds() -> Vec<Vec<u8>> {
     let ca = CertificateAuthority::generate(now).expect("create a CA");
     let key = PrivateKey::generate().expect("create a key");
     let der = key.csr_der().expect("create a request");
-    let pem = key.csr_pem().expect("create a request");
     let request = AgentCsr::parse(&der).expect("a valid request");
     let agent = ca.issue_agent(
         &request,
@@ -63,5 +62,5 @@ fn seeds() -> Vec<Vec<u8>> {
     );
     let [agent, gateway] = [agent, gateway.map(|(issued, _)| issued)]
         .map(|issued| issued.expect("issue a certificate").der.to_vec());
-    vec![der, pem.into_bytes(), agent, gateway]
+    vec![der, agent, gateway]
 }

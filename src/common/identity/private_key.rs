@@ -61,15 +61,8 @@ impl PrivateKey {
         Ok(owner_only_file::write_private(path, pem.as_bytes())?)
     }
 
-    /// Returns a PEM certificate signing request for this key. It has no names, because the gateway
+    /// Returns a DER certificate signing request for this key. It has no names, because the gateway
     /// chooses them.
-    pub fn csr_pem(&self) -> Result<String, KeyError> {
-        self.build_csr()?
-            .pem()
-            .map_err(|source| KeyError::Csr { source })
-    }
-
-    /// Like [`Self::csr_pem`], but in DER.
     pub fn csr_der(&self) -> Result<Vec<u8>, KeyError> {
         Ok(self.build_csr()?.der().to_vec())
     }

@@ -2,7 +2,7 @@
 
 use aws_lc_rs::digest;
 use rcgen::{CertificateSigningRequestParams, PKCS_ECDSA_P256_SHA256, PublicKey, PublicKeyData};
-use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
+use rustls_pki_types::CertificateSigningRequestDer;
 
 use super::{CaError, serial_sequence};
 
@@ -20,7 +20,7 @@ pub struct AgentCsr {
 }
 
 impl AgentCsr {
-    /// Parses and verifies an untrusted CSR in PEM or DER.
+    /// Parses and verifies an untrusted CSR in DER.
     ///
     /// # Errors
     ///
@@ -30,14 +30,7 @@ impl AgentCsr {
         if csr.len() > MAX_CSR_BYTES {
             return Err(CaError::RequestTooLarge);
         }
-        let malformed = |_| CaError::InvalidRequest {
-            source: rcgen::Error::CouldNotParseCertificationRequest,
-        };
-        let der = if csr.trim_ascii_start().starts_with(b"-----BEGIN") {
-            CertificateSigningRequestDer::from_pem_slice(csr).map_err(malformed)?
-        } else {
-            csr.into()
-        };
+        let der = CertificateSigningRequestDer::from(csr);
         let request = CertificateSigningRequestParams::from_der(&der)
             .map_err(|source| CaError::InvalidRequest { source })?;
         // rcgen infers the key type from the signature alone. An uncompressed P-256 point has 65

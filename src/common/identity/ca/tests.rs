@@ -17,14 +17,7 @@ fn operator_key(letter: char) -> OperatorKey {
 }
 
 fn request() -> AgentCsr {
-    AgentCsr::parse(
-        PrivateKey::generate()
-            .unwrap()
-            .csr_pem()
-            .unwrap()
-            .as_bytes(),
-    )
-    .unwrap()
+    AgentCsr::parse(&PrivateKey::generate().unwrap().csr_der().unwrap()).unwrap()
 }
 
 fn issue(
