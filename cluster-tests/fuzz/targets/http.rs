@@ -159,7 +159,7 @@ fn check_credentialed(mut head: request::Parts, flags: u8) {
         )
         .collect();
     // An authority that the policy cannot parse is refused later.
-    if VirtualHost::from_authority(&prepared.authority).is_some() {
+    if VirtualHost::split_authority(&prepared.authority).is_some() {
         assert_eq!(hosts, [prepared.authority.as_bytes()]);
     }
     assert!(!head.headers.contains_key(header::TRANSFER_ENCODING));

@@ -39,8 +39,6 @@ pub use serial::{is_unrecorded_serial, serial_sequence};
 
 /// Validity period of a root certificate.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * SECONDS_PER_DAY);
-/// Default validity period of an agent certificate.
-pub const AGENT_LIFETIME: Duration = Duration::from_secs(7 * SECONDS_PER_DAY);
 /// Default validity period of a gateway certificate.
 pub const GATEWAY_LIFETIME: Duration = Duration::from_secs(90 * SECONDS_PER_DAY);
 /// How far certificates are backdated, to tolerate peers with slow clocks.

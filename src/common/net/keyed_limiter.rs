@@ -134,11 +134,6 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
                 .notified_owned(),
         )
     }
-
-    /// The number of permits held by all keys together.
-    pub fn in_use(&self) -> usize {
-        self.0.lock().in_use
-    }
 }
 
 impl<K: Ord + Clone> Default for KeyedLimiter<K> {
@@ -198,7 +193,7 @@ mod tests {
         let limiter = KeyedLimiter::default();
         let mut held: Vec<_> =
             std::iter::from_fn(|| limiter.try_acquire_up_to(1, 8).ok()).collect();
-        assert_eq!((held.len(), limiter.in_use()), (8, 8));
+        assert_eq!((held.len(), limiter.0.lock().in_use), (8, 8));
         assert!(limiter.try_acquire_up_to(2, 8).is_ok());
         held.pop();
         assert!(limiter.try_acquire_up_to(1, 8).is_ok());

@@ -94,18 +94,13 @@ impl ValueKind {
 }
 
 impl VirtualHost {
-    /// The host of a `Host` header or TLS server name, with or without a port. `None` if it is
-    /// malformed.
+    /// Splits a `Host` header or TLS server name into its host and optional port. Returns `None` if
+    /// it is malformed.
     ///
     /// Spellings such as `erp.corp.` and `[erp.corp]:443` count as malformed. They are sent as
     /// written, and a server that does not normalize them routes the request to its default virtual
     /// host.
-    pub fn from_authority(authority: &str) -> Option<Self> {
-        Self::split_authority(authority).map(|(host, _)| host)
-    }
-
-    /// Like [`Self::from_authority`], and also returns the port if there is one.
-    pub(super) fn split_authority(authority: &str) -> Option<(Self, Option<u16>)> {
+    pub fn split_authority(authority: &str) -> Option<(Self, Option<u16>)> {
         let (host, port, written) = match authority.parse::<Target>() {
             Ok(target) => {
                 let written = authority.strip_suffix(format!(":{}", target.port()).as_str())?;
@@ -244,7 +239,7 @@ mod tests {
 
     #[test]
     fn virtual_host_ignores_case_and_port() {
-        let host = |text| VirtualHost::from_authority(text).map(|host| host.to_string());
+        let host = |text| VirtualHost::split_authority(text).map(|(host, _)| host.to_string());
         for text in ["erp.corp", "ERP.corp:8443"] {
             assert_eq!(host(text).as_deref(), Some("erp.corp"), "{text}");
         }

@@ -8,6 +8,8 @@ use x509_parser::prelude::{GeneralName, ParsedExtension};
 use super::*;
 use crate::peer_identity::PeerIdentity;
 
+const AGENT_LIFETIME: Duration = Duration::from_secs(7 * SECONDS_PER_DAY);
+
 fn fixed_now() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(1_800_000_000)
 }

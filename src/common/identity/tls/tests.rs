@@ -11,7 +11,7 @@ use warren_core::id::{AgentId, GatewayId};
 use super::*;
 use crate::{
     AgentCsr, CertificateAuthority, PeerIdentity, PrivateKey,
-    ca::{AGENT_LIFETIME, GATEWAY_LIFETIME, agent_server_name, gateway_server_name},
+    ca::{GATEWAY_LIFETIME, agent_server_name, gateway_server_name},
 };
 
 type ServerSide = server::TlsStream<DuplexStream>;
@@ -62,7 +62,7 @@ impl TestPki {
         let agent = AgentId::from_random(agent);
         (
             self.authority
-                .issue_agent(&request, group, agent, issued_at, AGENT_LIFETIME)
+                .issue_agent(&request, group, agent, issued_at, 7 * DAY)
                 .unwrap()
                 .pem,
             key,

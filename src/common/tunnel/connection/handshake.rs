@@ -31,7 +31,8 @@ pub struct NegotiatedTunnel<S> {
 
 impl NegotiatedTunnel<TlsStream> {
     /// Enables the features that need the TCP socket: its statistics, its congestion control and
-    /// [early close detection](Self::with_close_check).
+    /// early close detection. With the last, an open on a tunnel that the peer has closed fails
+    /// without being sent, and is safe to retry.
     pub fn with_socket_features(mut self) -> Self {
         let is_agent = self.tunnel.role() == TunnelRole::Agent;
         self.wire.track_socket(if is_agent {
@@ -42,16 +43,6 @@ impl NegotiatedTunnel<TlsStream> {
         self.wire.set_close_check(TlsStream::is_peer_closed);
         let path = congestion_control::configure(self.wire.socket(), self.tunnel.config().bbr);
         self.tunnel.set_sender_path(path);
-        self
-    }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> NegotiatedTunnel<S> {
-    /// Sets a function that checks whether the peer has closed the stream. It runs before each
-    /// `Open` frame is sent, so that an open on a closed tunnel fails without being sent and is
-    /// safe to retry.
-    pub fn with_close_check(mut self, is_peer_closed: fn(&S) -> bool) -> Self {
-        self.wire.set_close_check(is_peer_closed);
         self
     }
 }

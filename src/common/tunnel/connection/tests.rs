@@ -750,14 +750,14 @@ async fn open_is_not_sent_on_connection_closed_by_peer() {
         ended: ended.clone(),
         stream: left,
     };
-    let negotiated = bundles
+    let mut negotiated = bundles
         .handshake(stream, Bytes::new(), Hello::new(2, 1, 0))
         .await
         .unwrap();
-    let (gateway, driver) = bundles.join(
-        1,
-        negotiated.with_close_check(|stream| stream.ended.load(Relaxed)),
-    );
+    negotiated
+        .wire
+        .set_close_check(|stream| stream.ended.load(Relaxed));
+    let (gateway, driver) = bundles.join(1, negotiated);
     let driving = tokio::spawn(driver);
     gateway.ready().await.unwrap();
     ended.store(true, Relaxed);
