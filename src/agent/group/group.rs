@@ -488,7 +488,7 @@ impl Group {
     #[cfg(test)]
     pub(crate) fn elections_started(&self) -> u64 {
         self.member()
-            .map_or(0, |member| member.elections_started.load(Ordering::Relaxed))
+            .map_or(0, |member| member.log.elections_started())
     }
 
     async fn submit_change(

@@ -7,7 +7,7 @@
 //! propose ─▶ leader's Raft ─▶ log (fsync) ─▶ state machine (GroupState) ─▶ view ─▶ watch
 //!    │ followers forward   ▲
 //!    ▼                     │
-//! network ─▶ Peer service ─┘      background tasks: ping, pre_vote, autopilot, join
+//! network ─▶ Peer service ─┘      background tasks: ping, election_timer, autopilot, join
 //! ```
 //! The `supervisor` module restarts all of this after a failure or an epoch grant.
 //!

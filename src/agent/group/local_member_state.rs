@@ -5,15 +5,15 @@ use std::{
     fmt,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use openraft::ServerState;
+use openraft::{Instant as _, ServerState, async_runtime::WatchReceiver};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{RwLock, Semaphore, watch},
+    sync::{Semaphore, watch},
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
@@ -30,17 +30,15 @@ use crate::{
     error::ProposeError,
     options::{Options, RaftTiming, Tuning},
     peer::{bandwidth_exchange::PeerDemands, pool::PeerPool, table::PeerTable},
-    raft::types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id, describe_log},
-    store::{AppliedState, LogStore, disk_latency},
+    raft::types::{RaftMembership, RaftMetrics, RaftNode, Types, agent_id, describe_log},
+    store::{AppliedState, LogStore, StateMachine, disk_latency},
     trust::peer_trust::PeerTrust,
 };
 
 /// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
 pub(crate) const MAX_PROPOSALS: usize = 256;
-/// Maximum number of writes that the leader has passed to Raft at one time. openraft syncs queued
-/// writes one by one before it handles heartbeats, so a long queue would cost the leader its
-/// quorum.
-pub(crate) const MAX_CONCURRENT_WRITES: u32 = 4;
+
+pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
 /// The running member, or why there is none.
 pub(crate) type CurrentMember = Result<Arc<LocalMember>, Arc<str>>;
@@ -112,17 +110,9 @@ pub(crate) struct LocalMember {
     /// Held during a membership change, including the write of the member's record. Raft allows one
     /// change at a time.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    /// Each append to the log holds one of [`MAX_CONCURRENT_WRITES`] read locks. A leadership
-    /// transfer takes the write lock to pause them.
-    pub(crate) write_gate: RwLock<()>,
     pub(crate) proposal_permits: Semaphore,
     /// Snapshots are buffered in memory, so only one is received at a time.
     pub(crate) snapshot_permits: Semaphore,
-    /// Number of elections that this member has started.
-    pub(crate) elections_started: AtomicU64,
-    /// Set during a leadership transfer. The member then neither accepts proposals as leader nor
-    /// campaigns.
-    pub(crate) transferring: AtomicBool,
     /// Set once the committed entries are known to contradict those of the leader of this term.
     pub(crate) diverged_in_term: OnceLock<u64>,
     pub(crate) stop: CancellationToken,
@@ -175,8 +165,10 @@ impl ElectionTimer {
         };
     }
 
+    /// Restarts the timer, unless an announced pause ends later.
     pub(crate) fn reset(&self, now: Instant) {
-        self.0.lock().reset = now;
+        let mut instants = self.0.lock();
+        instants.reset = instants.reset.max(now);
     }
 
     pub(crate) fn last_heartbeat(&self) -> Option<Instant> {
@@ -227,7 +219,12 @@ impl LocalMember {
     }
 
     pub(crate) fn describe_log(&self) -> RaftReport {
-        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let membership = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
         let log = &self.log;
         describe_log(
             self.me(),
@@ -261,7 +258,7 @@ impl LocalMember {
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics {
-        self.raft.metrics().borrow().clone()
+        self.raft.metrics().borrow_watched().clone()
     }
 
     pub(crate) fn state(&self) -> Arc<GroupState> {
@@ -269,7 +266,7 @@ impl LocalMember {
     }
 
     pub(crate) fn membership(&self) -> RaftMembership {
-        RaftMembership::from_stored(&self.raft.metrics().borrow().membership_config)
+        RaftMembership::from_stored(&self.raft.metrics().borrow_watched().membership_config)
     }
 
     pub(crate) fn status(&self) -> RaftStatus {
@@ -281,7 +278,7 @@ impl LocalMember {
             return RaftStatus::Stopped(failure.to_string());
         }
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let contact_timeout = self
             .timing
             .contact_timeout()
@@ -289,10 +286,6 @@ impl LocalMember {
             + self.relay_delay(&metrics);
         let heartbeat = self.election_timer.last_heartbeat();
         match status_from_metrics(&metrics, heartbeat, Instant::now(), contact_timeout) {
-            // Raft's metrics are not updated while it waits for a write.
-            RaftStatus::Leader if self.log.current_write_duration() > contact_timeout => {
-                RaftStatus::LeaderWithoutQuorum
-            }
             // This member ignores a revoked leader.
             RaftStatus::Follower(leader) if self.trust.is_revoked(leader) => RaftStatus::Leaderless,
             status => status,
@@ -301,10 +294,10 @@ impl LocalMember {
 
     /// Returns how long after the leader's last heartbeat no other member can be elected (Raft
     /// thesis, section 4.2.3). The lease is longer on slow disks, because a leader sends no
-    /// heartbeats while it writes, and over the gateway's relay.
+    /// heartbeats while it saves a vote or compacts its log, and over the gateway's relay.
     pub(crate) fn leader_lease(&self) -> Duration {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         self.timing.lease().max(self.write_latency(&metrics) * 3) + self.relay_delay(&metrics)
     }
 
@@ -338,15 +331,19 @@ impl LocalMember {
         disk_latency::quorum_latency(self.log.write_latency(), others, voters.len() / 2 + 1)
     }
 
-    /// Runs `work`, which appends to the log as leader. A leadership transfer waits for running
-    /// writes and blocks new ones.
-    pub(crate) async fn with_write_gate<T>(&self, work: impl Future<Output = T>) -> T {
-        let _guard = self.write_gate.read().await;
-        work.await
-    }
-
-    pub(crate) fn is_transferring_leadership(&self) -> bool {
-        self.transferring.load(Relaxed)
+    /// Returns the current leader, if its lease has not expired. This member then refuses
+    /// pre-votes, and names that leader in responses to pings and join requests.
+    pub(crate) fn leaseholder(&self) -> Option<AgentId> {
+        let lease = self.leader_lease();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader.and_then(agent_id)?;
+        let since_contact = if leader == self.me() {
+            time_since_quorum_ack(&metrics)?
+        } else {
+            self.election_timer.last_heartbeat()?.elapsed()
+        };
+        (since_contact <= lease && !self.trust.is_revoked(leader)).then_some(leader)
     }
 
     /// Returns whether this member is the leader with quorum or follows a live leader, so that its
@@ -397,6 +394,14 @@ fn leaderless_error(membership: &RaftMembership, reachable: usize, sent: bool) -
     }
 }
 
+/// Returns how long ago this leader sent the latest request that a quorum has acknowledged.
+fn time_since_quorum_ack(metrics: &RaftMetrics) -> Option<Duration> {
+    if metrics.membership_config.voter_ids().eq([metrics.id]) {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|sent| sent.elapsed())
+}
+
 fn status_from_metrics(
     metrics: &RaftMetrics,
     last_heartbeat: Option<Instant>,
@@ -410,12 +415,8 @@ fn status_from_metrics(
         return RaftStatus::Uninitialized;
     }
     let fresh = last_heartbeat.is_some_and(|at| now.duration_since(at) <= contact_timeout);
-    match (metrics.state, metrics.millis_since_quorum_ack) {
-        (ServerState::Leader, Some(millis))
-            if u128::from(millis) <= contact_timeout.as_millis() =>
-        {
-            RaftStatus::Leader
-        }
+    match (metrics.state, time_since_quorum_ack(metrics)) {
+        (ServerState::Leader, Some(elapsed)) if elapsed <= contact_timeout => RaftStatus::Leader,
         (ServerState::Leader, Some(_)) => RaftStatus::LeaderWithoutQuorum,
         // Just elected, and still waiting for the first acknowledgment.
         (ServerState::Leader, None) => RaftStatus::Leaderless,
@@ -440,6 +441,8 @@ impl fmt::Debug for LocalMember {
 
 #[cfg(test)]
 mod tests {
+    use openraft::{metrics::SerdeInstant, type_config::TypeConfigExt};
+
     use super::*;
     use crate::{options::RaftProfile, raft::types::StoredMembership};
 
@@ -462,8 +465,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn status_depends_on_recent_leader_and_quorum_contact() {
+    #[tokio::test(start_paused = true)]
+    async fn status_depends_on_recent_leader_and_quorum_contact() {
         let timeout = RaftProfile::Lan.timing().contact_timeout();
         let now = Instant::now();
         let mut metrics = RaftMetrics::new_initial(1);
@@ -474,7 +477,7 @@ mod tests {
 
         let nodes =
             std::collections::BTreeMap::from([(1, RaftNode::default()), (2, RaftNode::default())]);
-        let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], nodes);
+        let membership = openraft::Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap();
         metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
         metrics.current_leader = Some(2);
         metrics.state = ServerState::Follower;
@@ -498,12 +501,12 @@ mod tests {
             status_from_metrics(&metrics, None, now, timeout),
             RaftStatus::Leaderless
         );
-        metrics.millis_since_quorum_ack = Some(100);
+        metrics.last_quorum_acked = Some(SerdeInstant::new(Types::now()));
         assert_eq!(
             status_from_metrics(&metrics, None, now, timeout),
             RaftStatus::Leader
         );
-        metrics.millis_since_quorum_ack = Some(701);
+        tokio::time::advance(timeout + Duration::from_millis(1)).await;
         assert_eq!(
             status_from_metrics(&metrics, None, now, timeout),
             RaftStatus::LeaderWithoutQuorum

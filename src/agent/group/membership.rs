@@ -205,7 +205,7 @@ pub(crate) async fn remove_raft_node(
         tracing::info!(agent = %leaver, "removing voter");
         let change = ChangeMembers::RemoveVoters([leaver.number()].into());
         if leaver == member.me() {
-            // The next leader removes the learner.
+            // This member leads on as a learner, until its autopilot removes it.
             return commit_self_demotion(member, change).await;
         }
         commit_membership_change(member, change, deadline).await?;
@@ -292,18 +292,17 @@ async fn commit_membership_change(
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     let deadline = deadline.min(Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT);
-    let changing = member.with_write_gate(member.raft.change_membership(change, true));
+    let changing = member.raft.change_membership(change, true);
     let changed = await_while_leader(member, deadline, changing).await?;
     changed.map(drop).map_err(map_write_error)
 }
 
-/// Commits a change that removes the leader's own vote (Raft thesis, section 4.2.2). Losing
-/// leadership along the way is expected.
+/// Commits a change that removes the leader's own vote (Raft thesis, section 4.2.2).
 async fn commit_self_demotion(
     member: &LocalMember,
     change: ChangeMembers<u64, RaftNode>,
 ) -> Result<(), LeaderError> {
-    let changing = member.with_write_gate(member.raft.change_membership(change, true));
+    let changing = member.raft.change_membership(change, true);
     let changed = timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await;
     changed
         .map_err(|_| LeaderError::Failed(ProposeError::Timeout))?

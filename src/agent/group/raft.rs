@@ -1,8 +1,7 @@
-//! The adapters for openraft, and the parts of Raft that it lacks.
+//! The adapters for openraft, and the decisions that it leaves to the application.
 
 pub(crate) mod divergence;
+pub(crate) mod election_timer;
 pub(crate) mod leader_transfer;
 pub(crate) mod network;
-pub(crate) mod pre_vote;
-mod runtime;
 pub(crate) mod types;

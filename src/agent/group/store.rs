@@ -31,7 +31,6 @@ use std::{
     sync::Arc,
 };
 
-use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
 use warren_core::{
     group::state::GroupState,
     id::{AgentId, GroupId},
@@ -49,7 +48,7 @@ pub(crate) use self::{
     state_machine::{AppliedState, StateMachine},
     writer::{LogWriter, STALL_TIMEOUT, STALLED_MESSAGE},
 };
-use crate::{error::OpenLogError, metrics::count_repair, raft::types::StorageError};
+use crate::{error::OpenLogError, metrics::count_repair};
 
 /// Name of the database file in the data directory.
 pub(crate) const DATABASE_FILE: &str = "group.redb";
@@ -213,15 +212,6 @@ fn load_store(
         writer,
         fallback,
     })
-}
-
-/// Converts a disk error to the fatal error type of openraft.
-fn to_storage_error(
-    subject: ErrorSubject<u64>,
-    verb: ErrorVerb,
-    error: &Arc<database::DiskError>,
-) -> StorageError {
-    StorageIOError::new(subject, verb, AnyError::new(error.as_ref())).into()
 }
 
 #[cfg(test)]

@@ -12,17 +12,14 @@
 //! harmless.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
-    },
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
 use futures_util::FutureExt;
-use openraft::{Config, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy, async_runtime::WatchReceiver};
 use tokio::{
-    sync::{Mutex, RwLock, Semaphore, watch},
+    sync::{Mutex, Semaphore, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -39,17 +36,16 @@ use warren_core::{
 use crate::{
     error::{BoxError, OpenLogError},
     local_member_state::{
-        CurrentMember, ElectionTimer, LocalMember, MAX_CONCURRENT_WRITES, MAX_PROPOSALS,
-        MemberContext,
+        CurrentMember, ElectionTimer, LocalMember, MAX_PROPOSALS, MemberContext, Raft,
     },
     membership::{autopilot, join, recover},
     metrics::count_repair,
     options::{Options, RaftTiming, Tuning},
     peer::{ping, pool::PeerPool, table::PeerTable},
     raft::{
+        election_timer,
         network::PeerNetwork,
-        pre_vote,
-        types::{Raft, RaftMembership, RaftNode},
+        types::{RaftMembership, RaftNode},
     },
     store::{
         LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE, metadata_persistence,
@@ -254,7 +250,7 @@ impl Supervisor {
         let mut metrics = member.raft.metrics();
         let mut applied = member.applied_state.clone();
         let reason = loop {
-            metrics.mark_unchanged();
+            drop(metrics.borrow_and_update());
             applied.mark_unchanged();
             if *self.context.suspended.borrow() {
                 break StopReason::Suspended;
@@ -434,8 +430,8 @@ impl Supervisor {
             log: log.clone(),
             trust: trust.clone(),
             me,
+            timing,
         };
-        log.renounce_leadership();
         let start_raft = async {
             let config = raft_config(&self.options, timing, self.tuning).validate()?;
             let raft = Raft::new(
@@ -470,17 +466,14 @@ impl Supervisor {
             peers: PeerTable::default(),
             trust,
             membership_lock: Mutex::new(()),
-            write_gate: RwLock::with_max_readers((), MAX_CONCURRENT_WRITES),
             proposal_permits: Semaphore::new(MAX_PROPOSALS),
             snapshot_permits: Semaphore::new(1),
-            elections_started: AtomicU64::new(0),
-            transferring: AtomicBool::new(false),
             diverged_in_term: std::sync::OnceLock::new(),
             stop: CancellationToken::new(),
         });
         let mut tasks = JoinSet::new();
         for task in [
-            pre_vote::run(member.clone()).boxed(),
+            election_timer::run(member.clone()).boxed(),
             ping::run(member.clone()).boxed(),
             ping::confirm_later_epoch(member.clone()).boxed(),
             autopilot::run(member.clone()).boxed(),
@@ -526,15 +519,15 @@ impl RunningMember {
             };
             return Some(reason(cause));
         }
-        let metrics = self.member.raft.metrics();
+        let mut metrics = self.member.raft.metrics();
         let fatal = metrics
-            .borrow()
+            .borrow_and_update()
             .running_state
             .as_ref()
             .err()
             .map(ToString::to_string);
         // A panic drops the sender without updating the metrics.
-        let has_panicked = metrics.has_changed().is_err()
+        let has_panicked = matches!(metrics.changed().now_or_never(), Some(Err(_)))
             || std::iter::from_fn(|| self.tasks.try_join_next()).any(|task| task.is_err());
         fatal
             .or_else(|| has_panicked.then(|| "a Raft task panicked".to_owned()))
@@ -567,8 +560,18 @@ async fn compact_log(member: &LocalMember) {
         .borrow()
         .applied
         .map_or(0, |id| id.index);
-    let in_snapshot = member.raft.metrics().borrow().snapshot.map(|id| id.index);
-    let purged = member.raft.metrics().borrow().purged.map(|id| id.index);
+    let in_snapshot = member
+        .raft
+        .metrics()
+        .borrow_watched()
+        .snapshot
+        .map(|id| id.index);
+    let purged = member
+        .raft
+        .metrics()
+        .borrow_watched()
+        .purged
+        .map(|id| id.index);
     let by_size = member.log.purge_point(applied, member.tuning.max_log_bytes);
     let by_count = in_snapshot.and_then(|index| index.checked_sub(member.tuning.retained_entries));
     // These calls only queue a command, and fail only after Raft has stopped, which the supervisor
@@ -593,8 +596,13 @@ fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Config 
         snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_interval.max(1)),
         // `compact_log` purges. openraft's own policy does not expect a purge that is ahead of it.
         max_in_snapshot_log_to_keep: u64::MAX,
-        // The `pre_vote` module starts elections.
+        // The `election_timer` module starts elections.
         enable_elect: false,
+        enable_pre_vote: Some(true),
+        // A former leader must not campaign at startup, because its log may be a backup or a copy.
+        enable_leader_restore: Some(false),
+        // A follower that was restored from a backup gets the entries again.
+        allow_log_reversion: Some(true),
         ..Config::default()
     }
 }

@@ -491,7 +491,7 @@ pub struct RaftReport {
     pub last_log_term: u64,
     #[prost(uint64, tag = "3")]
     pub last_log_index: u64,
-    /// Agent IDs of the voters in the log's last membership. During joint consensus, those of the new configuration.
+    /// Agent IDs of the voters in the log's last membership.
     #[prost(string, repeated, tag = "4")]
     pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The member cannot vote or append entries, for example because its disk is full.
@@ -1915,19 +1915,6 @@ pub struct LeaderHint {
     pub leader: ::core::option::Option<PeerAddress>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransferLeadershipRequest {
-    #[prost(message, optional, tag = "1")]
-    pub envelope: ::core::option::Option<Envelope>,
-    /// Agent ID of the successor, which must be a voter.
-    #[prost(string, tag = "2")]
-    pub to: ::prost::alloc::string::String,
-    /// The sender's term as leader.
-    #[prost(uint64, tag = "3")]
-    pub term: u64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransferLeadershipResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
@@ -1964,10 +1951,6 @@ pub struct PingResponse {
     /// Members that the recipient has heard from recently. Used to distinguish a failed member from a network partition.
     #[prost(string, repeated, tag = "4")]
     pub reachable_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// ID of the recipient's last log entry, as JSON. Empty if its log is empty. A member whose log is behind this entry
-    /// does not start an election.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub last_log: ::prost::bytes::Bytes,
     /// Whether the recipient is shutting down, in which case leadership is not transferred to it.
     #[prost(bool, tag = "6")]
     pub shutting_down: bool,
@@ -2119,6 +2102,24 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Append"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn pre_vote(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaftMessage>,
+        ) -> std::result::Result<tonic::Response<super::RaftReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Peer/PreVote");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "PreVote"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn vote(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftMessage>,
@@ -2135,6 +2136,27 @@ pub mod peer_client {
             let path = http::uri::PathAndQuery::from_static("/warren.v1.Peer/Vote");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Vote"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn transfer_leadership(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaftMessage>,
+        ) -> std::result::Result<tonic::Response<super::RaftReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Peer/TransferLeadership",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Peer", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn snapshot(
@@ -2196,32 +2218,6 @@ pub mod peer_client {
             let path = http::uri::PathAndQuery::from_static("/warren.v1.Peer/Join");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Join"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Announces that the leader is stopping and names its successor. The successor starts an election immediately, and
-        /// other recipients promise it their vote. Only the leader can call this method.
-        pub async fn transfer_leadership(
-            &mut self,
-            request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TransferLeadershipResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::BoundedCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Peer/TransferLeadership",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("warren.v1.Peer", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
         /// Checks that the recipient is alive and returns its Raft status. Only members can call this method.
@@ -2287,7 +2283,15 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RaftMessage>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
+        fn pre_vote(
+            &self,
+            request: tonic::Request<super::RaftMessage>,
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
         fn vote(
+            &self,
+            request: tonic::Request<super::RaftMessage>,
+        ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
+        fn transfer_leadership(
             &self,
             request: tonic::Request<super::RaftMessage>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::RaftReply>, tonic::Status>> + Send;
@@ -2310,15 +2314,6 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>> + Send;
-        /// Announces that the leader is stopping and names its successor. The successor starts an election immediately, and
-        /// other recipients promise it their vote. Only the leader can call this method.
-        fn transfer_leadership(
-            &self,
-            request: tonic::Request<super::TransferLeadershipRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::TransferLeadershipResponse>,
-            tonic::Status,
-        >> + Send;
         /// Checks that the recipient is alive and returns its Raft status. Only members can call this method.
         fn ping(
             &self,
@@ -2452,6 +2447,49 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
+                "/warren.v1.Peer/PreVote" => {
+                    #[allow(non_camel_case_types)]
+                    struct PreVoteSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RaftMessage>
+                    for PreVoteSvc<T> {
+                        type Response = super::RaftReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RaftMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::pre_vote(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PreVoteSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/warren.v1.Peer/Vote" => {
                     #[allow(non_camel_case_types)]
                     struct VoteSvc<T: Peer>(pub Arc<T>);
@@ -2480,6 +2518,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VoteSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Peer/TransferLeadership" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransferLeadershipSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RaftMessage>
+                    for TransferLeadershipSvc<T> {
+                        type Response = super::RaftReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RaftMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::transfer_leadership(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransferLeadershipSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2613,51 +2694,6 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
-                        let codec = crate::codec::BoundedCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/warren.v1.Peer/TransferLeadership" => {
-                    #[allow(non_camel_case_types)]
-                    struct TransferLeadershipSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::TransferLeadershipRequest>
-                    for TransferLeadershipSvc<T> {
-                        type Response = super::TransferLeadershipResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TransferLeadershipRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::transfer_leadership(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TransferLeadershipSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -187,7 +187,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut dead = ConditionTimer::default();
     let mut health_committed_at = Instant::now();
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
-        if !member.is_leader() || member.is_transferring_leadership() {
+        if !member.is_leader() {
             caught_up = ConditionTimer::default();
             dead = ConditionTimer::default();
             continue;

@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use openraft::error::{InitializeError, RaftError};
+use openraft::errors::{InitializeError, RaftError};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request};

@@ -182,8 +182,10 @@ pub(crate) async fn check_leader_log(
         // Only a log that is as recent as the leader's, and longer, can win an election.
         LeaderLog::Behind if is_in_leaders_term() && member.trust.is_local_voter(member.me()) => {
             tracing::warn!(leader = %peer, "leader has lost committed entries, starting an election");
+            // The leader is alive, so a pre-vote would fail.
+            let with_pre_vote = false;
             // An error means that Raft has stopped.
-            let _ = member.raft.trigger().elect().await;
+            let _ = member.raft.trigger().elect(with_pre_vote).await;
         }
         LeaderLog::Behind | LeaderLog::Diverged => {
             member.diverged_in_term.get_or_init(|| progress.term);

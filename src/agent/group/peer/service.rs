@@ -9,7 +9,11 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use openraft::{
     EntryPayload,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest},
+    async_runtime::WatchReceiver,
+    raft::{
+        AppendEntriesRequest, AppendError, FlushPoint, TransferLeaderRequest, VoteRequest,
+        VoteResponse,
+    },
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, interval, timeout};
@@ -39,10 +43,8 @@ use crate::{
         route_to_leader,
     },
     raft::{
-        leader_transfer,
         network::{InstallSnapshotHeader, PAUSE_LEASE, PAUSE_METADATA_KEY, SNAPSHOT_CHUNK_BYTES},
-        pre_vote::live_leader,
-        types::{LogId, RaftNode, RaftSnapshot, Types, Vote},
+        types::{AppendResponse, LogId, RaftNode, RaftSnapshot, Types, Vote},
     },
     store::{decode_state, sha256},
     trust::{
@@ -176,12 +178,12 @@ impl PeerService {
     /// Rejects a vote with an implausible term, or one that names a candidate other than the
     /// caller.
     fn check_vote_term_and_sender(&self, caller: AgentId, vote: &Vote) -> Result<(), Status> {
-        if vote.leader_id().voted_for() != Some(caller.number()) {
+        if vote.leader_id.node_id != caller.number() {
             let message = format!("agent {caller} sent a Raft request on behalf of another agent");
             return Err(reject_and_count("term", message));
         }
         let claimed = term_check::vote_term(vote);
-        let own = self.member.raft.metrics().borrow().current_term;
+        let own = self.member.raft.metrics().borrow_watched().current_term;
         if term_check::is_plausible_term(claimed, own) {
             return Ok(());
         }
@@ -191,13 +193,17 @@ impl PeerService {
         Err(reject_and_count("term", message))
     }
 
-    /// Rejects a leader's `entries` if they contradict committed ones, and has the supervisor empty
-    /// the log.
+    /// Rejects `entries` that no elected leader with `vote` can have. If they contradict committed
+    /// entries, also has the supervisor empty the log.
     fn check_same_history(
         &self,
         vote: &Vote,
-        entries: impl IntoIterator<Item = LogId>,
+        entries: impl Iterator<Item = LogId> + Clone,
     ) -> Result<(), Status> {
+        if !vote.committed || entries.clone().any(|id| id.leader_id > vote.leader_id) {
+            let message = "only an elected leader may send entries, and none from a later term";
+            return Err(reject_and_count("term", message.to_owned()));
+        }
         if self.member.log.has_diverged_from(vote, entries) {
             self.member
                 .diverged_in_term
@@ -226,6 +232,19 @@ impl PeerService {
             ));
         }
         Ok(())
+    }
+
+    /// Decodes a vote or pre-vote request, if its sender may be elected.
+    fn authorize_vote_request(
+        &self,
+        request: &Request<v1::RaftMessage>,
+    ) -> Result<VoteRequest<Types>, Status> {
+        let caller = self.authenticate(request, request.get_ref().envelope.as_ref())?;
+        self.require_voter(caller)?;
+        let rpc: VoteRequest<Types> = decode_json(&request.get_ref().payload)?;
+        self.check_vote_term_and_sender(caller, &rpc.vote)?;
+        self.check_candidate_log(caller, rpc.last_log_id)?;
+        Ok(rpc)
     }
 
     /// Rejects a member's join request while another process with its identity responds at the
@@ -362,8 +381,9 @@ impl PeerService {
         request: v1::JoinRequest,
     ) -> Result<Response<v1::JoinResponse>, Status> {
         let member = &self.member;
-        let leader =
-            live_leader(member).and_then(|id| Some((id, member.membership().nodes.remove(&id)?)));
+        let leader = member
+            .leaseholder()
+            .and_then(|id| Some((id, member.membership().nodes.remove(&id)?)));
         let Some((leader, node)) = leader else {
             return Ok(Response::new(self.leader_hint()));
         };
@@ -423,7 +443,7 @@ impl PeerService {
 
     fn leader_hint(&self) -> v1::JoinResponse {
         let membership = self.member.membership();
-        let leader = live_leader(&self.member).and_then(|leader| {
+        let leader = self.member.leaseholder().and_then(|leader| {
             let node = membership.nodes.get(&leader)?;
             Some(v1::PeerAddress {
                 id: leader.to_string(),
@@ -462,7 +482,7 @@ impl Peer for PeerService {
         }
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
         self.check_same_history(&rpc.vote, rpc.prev_log_id.into_iter().chain(entries))?;
-        let from_current_leader = rpc.vote >= self.member.raft.metrics().borrow().vote;
+        let from_current_leader = rpc.vote >= self.member.raft.metrics().borrow_watched().vote;
         let on_tick = || {
             if from_current_leader {
                 self.member.election_timer.record_heartbeat(Instant::now());
@@ -471,8 +491,12 @@ impl Peer for PeerService {
         let response = self
             .await_with_heartbeat_ticks(self.member.raft.append_entries(rpc), on_tick)
             .await?;
-        let response = response.map_err(raft_stopped_status)?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        let response = match response.map_err(raft_stopped_status)? {
+            Ok(_) => AppendResponse::Success,
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        };
+        if !matches!(response, AppendResponse::HigherVote(_)) {
             let pause = match request.metadata().contains_key(PAUSE_METADATA_KEY) {
                 true => PAUSE_LEASE,
                 false => Duration::ZERO,
@@ -484,15 +508,26 @@ impl Peer for PeerService {
         raft_reply(&response)
     }
 
+    async fn pre_vote(
+        &self,
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
+        let rpc = self.authorize_vote_request(&request)?;
+        // openraft's own lease ends too early on slow disks and through the relay.
+        if self.member.leaseholder().is_some() {
+            let vote = self.member.metrics().vote;
+            let is_granted = false;
+            return raft_reply(&VoteResponse::<Types>::new(vote, None, is_granted));
+        }
+        let response = with_raft_timeout(self.member.raft.pre_vote(rpc)).await?;
+        raft_reply(&response.map_err(raft_stopped_status)?)
+    }
+
     async fn vote(
         &self,
         request: Request<v1::RaftMessage>,
     ) -> Result<Response<v1::RaftReply>, Status> {
-        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
-        self.require_voter(caller)?;
-        let rpc: VoteRequest<u64> = decode_json(&request.get_ref().payload)?;
-        self.check_vote_term_and_sender(caller, &rpc.vote)?;
-        self.check_candidate_log(caller, rpc.last_log_id)?;
+        let rpc = self.authorize_vote_request(&request)?;
         let response = with_raft_timeout(self.member.raft.vote(rpc))
             .await?
             .map_err(raft_stopped_status)?;
@@ -516,7 +551,7 @@ impl Peer for PeerService {
         self.adopt_epoch(first.envelope.as_ref()).await?;
         let head: InstallSnapshotHeader = decode_json(&first.head)?;
         self.check_vote_term_and_sender(caller, &head.vote)?;
-        self.check_same_history(&head.vote, head.meta.last_log_id)?;
+        self.check_same_history(&head.vote, head.meta.last_log_id.into_iter())?;
         let Ok(_permit) = self.member.snapshot_permits.try_acquire() else {
             return Err(Status::resource_exhausted(
                 "another snapshot transfer is in progress",
@@ -534,7 +569,7 @@ impl Peer for PeerService {
         self.member.election_timer.record_heartbeat(Instant::now());
         let snapshot = RaftSnapshot {
             meta: head.meta,
-            snapshot: Box::new(data),
+            snapshot: data,
         };
         let response =
             with_raft_timeout(self.member.raft.install_full_snapshot(head.vote, snapshot)).await?;
@@ -637,16 +672,31 @@ impl Peer for PeerService {
 
     async fn transfer_leadership(
         &self,
-        request: Request<v1::TransferLeadershipRequest>,
-    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
+        request: Request<v1::RaftMessage>,
+    ) -> Result<Response<v1::RaftReply>, Status> {
         let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
-        self.require_member(caller)?;
-        let v1::TransferLeadershipRequest { to, term, .. } = request.into_inner();
-        let successor = to
-            .parse()
-            .map_err(|_| Status::invalid_argument(format!("invalid agent ID `{to}`")))?;
-        leader_transfer::handle_transfer_request(&self.member, caller, successor, term).await?;
-        Ok(Response::new(v1::TransferLeadershipResponse {}))
+        self.require_voter(caller)?;
+        let rpc: TransferLeaderRequest<Types> = decode_json(&request.get_ref().payload)?;
+        // openraft ignores the request unless this vote is that of the current leader.
+        self.check_vote_term_and_sender(caller, rpc.from_leader())?;
+        if *rpc.to_node_id() == self.member.me().number() {
+            if self.member.context.shutting_down.load(Relaxed) {
+                return Err(Status::failed_precondition(
+                    "this agent is also shutting down",
+                ));
+            }
+            // openraft waits only one election timeout for the leader's last entries, which is too
+            // short for a slow disk or the relay.
+            let whole_log = Some(FlushPoint::new(
+                *rpc.from_leader(),
+                rpc.last_log_id().copied(),
+            ));
+            let mut flushed = self.member.raft.watch_log_progress();
+            let flushed = with_raft_timeout(flushed.wait_until_ge(&whole_log)).await?;
+            flushed.map_err(raft_stopped_status)?;
+        }
+        let response = with_raft_timeout(self.member.raft.handle_transfer_leader(rpc)).await?;
+        raft_reply(&response.map_err(raft_stopped_status)?)
     }
 
     async fn report_bandwidth(
@@ -673,13 +723,7 @@ impl Peer for PeerService {
         if let Some(progress) = request.get_ref().leader {
             check_leader_log(&self.member, caller, progress).await;
         }
-        let term = self.member.raft.metrics().borrow().current_term;
-        let last_log = self
-            .member
-            .log
-            .last_log_id()
-            .map(|last| encode_json(&last))
-            .transpose()?;
+        let term = self.member.raft.metrics().borrow_watched().current_term;
         let applied = self
             .member
             .applied_state
@@ -688,7 +732,9 @@ impl Peer for PeerService {
             .map_or(0, |id| id.index);
         Ok(Response::new(v1::PingResponse {
             term,
-            leader: live_leader(&self.member)
+            leader: self
+                .member
+                .leaseholder()
                 .map(|leader| leader.to_string())
                 .unwrap_or_default(),
             applied,
@@ -700,7 +746,6 @@ impl Peer for PeerService {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            last_log: last_log.unwrap_or_default(),
             shutting_down: self.member.context.shutting_down.load(Relaxed),
             disconnected: !self.member.context.has_tunnel.load(Relaxed),
             feature_level: self.member.offered_level().number(),

@@ -34,8 +34,6 @@ struct PeerRecord {
     detector: FailureDetector,
     /// When the peer last responded to a ping or sent one, or a pause in its pings was renewed.
     last_contact: Option<Instant>,
-    /// When the peer last sent a ping.
-    last_incoming: Option<Instant>,
     report: PeerReport,
     /// The peer's port has refused a connection since the last contact.
     refused: bool,
@@ -142,7 +140,6 @@ impl PeerTable {
     pub(crate) fn record_incoming_ping(&self, peer: AgentId, now: Instant) {
         if let Some(record) = self.0.lock().get_mut(&peer) {
             record.last_contact = Some(now);
-            record.last_incoming = Some(now);
             record.refused = false;
         }
     }
@@ -191,16 +188,6 @@ impl PeerTable {
                     .is_some_and(|record| record.detector.is_responsive())
         };
         voters.iter().filter(is_responsive).count()
-    }
-
-    /// Returns whether any peer has pinged this process recently. Peers ping the original, never
-    /// its clone.
-    pub(crate) fn is_pinged(&self, now: Instant) -> bool {
-        let is_recent = |at: Instant| now.duration_since(at) <= REACHABLE_WINDOW;
-        self.0
-            .lock()
-            .values()
-            .any(|record| record.last_incoming.is_some_and(is_recent))
     }
 
     /// Returns whether another voter reports `leader` as its leader.
@@ -263,7 +250,6 @@ impl PeerRecord {
         Self {
             detector: FailureDetector::new(now),
             last_contact: None,
-            last_incoming: None,
             report: PeerReport::default(),
             refused: false,
             ping_in_flight: false,
@@ -299,12 +285,7 @@ mod tests {
         table.record_connection_refused(b);
         assert_eq!(table.exited_peers(at(900)), agents(&[]));
         assert_eq!(table.exited_peers(at(1_100)), agents(&[2]));
-        assert!(!table.is_pinged(at(1_100)), "a response is not a ping");
         table.record_incoming_ping(b, at(1_200));
-        assert_eq!(
-            [2_000, 5_000].map(|ms| table.is_pinged(at(ms))),
-            [true, false]
-        );
         assert_eq!(
             table.exited_peers(at(5_000)),
             agents(&[]),

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep, timeout_at};
 use warren_core::group::{
     state::{GroupCommand, Proposal, ProposalResult, RequestId},
@@ -16,6 +16,7 @@ use crate::{
     error::ProposeError,
     local_member_state::{LocalMember, RaftStatus},
     proposals::leader_message_types::LeaderError,
+    raft::types::Types,
 };
 
 /// How often a pending write checks that this member is still the leader.
@@ -27,24 +28,18 @@ pub(crate) async fn commit_proposal(
     mut proposal: Proposal,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let Ok(_guard) = timeout_at(deadline, member.write_gate.read()).await else {
-        return Err(LeaderError::Failed(ProposeError::Timeout));
-    };
-    // The earlier writes may have released the gate because the quorum is gone.
-    if member.status() == RaftStatus::LeaderWithoutQuorum {
-        return Err(LeaderError::Failed(member.no_quorum_error(false)));
-    }
-    // A transfer must not wait for the whole queue. The next leader gets these proposals.
-    if member.is_transferring_leadership() {
-        return Err(LeaderError::NotLeader { sent: false });
-    }
     proposal.at_ms = now_ms();
     let written = await_while_leader(member, deadline, member.raft.client_write(proposal)).await?;
-    // Only Raft's internal entries have no result, and a proposal is not one of them.
-    written
-        .map_err(map_write_error)?
-        .data
-        .ok_or(LeaderError::NotLeader { sent: true })
+    match written {
+        // Only Raft's internal entries have no result, and a proposal is not one of them.
+        Ok(written) => written.data.ok_or(LeaderError::NotLeader { sent: true }),
+        // Raft appended nothing. It also responds like this during a leadership transfer, and while
+        // its heartbeats are acknowledged late.
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+            Err(LeaderError::NotLeader { sent: false })
+        }
+        Err(error) => Err(map_write_error(error)),
+    }
 }
 
 /// Commits a command that the leader issues on its own behalf.
@@ -92,14 +87,17 @@ pub(crate) async fn await_while_leader<T>(
     }
 }
 
-pub(crate) fn map_write_error<N: openraft::Node>(
-    error: RaftError<u64, ClientWriteError<u64, N>>,
-) -> LeaderError {
+pub(crate) fn map_write_error(error: RaftError<Types, ClientWriteError<Types>>) -> LeaderError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
-            LeaderError::NotLeader { sent: true }
-        }
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
+        // An earlier step of the same request may be in the log.
+        RaftError::APIError(
+            ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
+        ) => LeaderError::NotLeader { sent: true },
+        // A new leader must commit an entry of its own first, so the caller retries.
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::UncommittedLeaderLog(_),
+        )) => LeaderError::NotLeader { sent: true },
+        RaftError::APIError(error) => {
             tracing::warn!(%error, "membership change rejected");
             LeaderError::Failed(ProposeError::Busy)
         }

@@ -130,10 +130,6 @@ pub(crate) async fn execute_as_leader(
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
     match member.status() {
-        // The sender will retry with the next leader.
-        RaftStatus::Leader if member.is_transferring_leadership() => {
-            return Err(LeaderError::NotLeader { sent: false });
-        }
         RaftStatus::Leader => {}
         RaftStatus::LeaderWithoutQuorum => {
             return Err(LeaderError::Failed(member.no_quorum_error(false)));

@@ -55,13 +55,12 @@ pub(crate) fn compare_with_leader(
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::raft::types::LeaderId;
 
     #[test]
     fn only_entries_of_another_history_contradict() {
-        let id = |(term, index)| LogId::new(CommittedLeaderId::new(term, 1), index);
+        let id = |(term, index)| LogId::new(LeaderId { term, node_id: 1 }, index);
         // The leader's entry, the local entry at its index, and the result. Entry (3, 10) is
         // committed.
         for (theirs, own, expected) in [

@@ -9,26 +9,27 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
-    RaftNetwork, RaftNetworkFactory,
-    error::{
-        PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout,
-        Unreachable,
-    },
-    network::{Backoff, RPCOption, RPCTypes},
+    RaftNetworkFactory, RaftNetworkV2,
+    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{Backoff, RPCOption},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Status, metadata::MetadataValue};
+use tonic::{Request, Response, Status, metadata::MetadataValue};
 use warren_api::v1;
 use warren_core::id::AgentId;
 
 use crate::{
     metrics::count_repair,
-    peer::pool::{MAX_MESSAGE_BYTES, PeerPool},
-    raft::types::{Fatal, RaftNode, RaftSnapshot, SnapshotMeta, Types, Vote, agent_id},
+    options::RaftTiming,
+    peer::pool::PeerPool,
+    raft::types::{
+        AppendResponse, LogId, RaftNode, RaftSnapshot, SnapshotMeta, Types, Vote, agent_id,
+    },
     store::{LogStore, sha256},
     trust::{
         peer_trust::PeerTrust,
@@ -49,12 +50,20 @@ const HEARTBEAT_PAUSE: Duration = Duration::from_secs(2);
 /// How much an announced pause extends the leader's lease. It allows for a late heartbeat.
 pub(crate) const PAUSE_LEASE: Duration = HEARTBEAT_PAUSE.saturating_add(Duration::from_millis(500));
 
-/// Timeout for a `RequestVote` RPC, which includes a disk sync. It can be generous, because votes
-/// are requested in parallel and a majority is enough.
+/// Timeout for a pre-vote, a vote or a leadership transfer, each of which may wait for a disk sync.
+/// It can be generous, because they are sent to all voters in parallel.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type RaftRpcError<E> = RPCError<u64, RaftNode, RaftError<u64, E>>;
-type NoApiError = openraft::error::Infallible;
+/// The RPCs that carry one [`v1::RaftMessage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RaftRpc {
+    Append,
+    /// An `Append` without entries that announces a pause.
+    AppendAndPause,
+    PreVote,
+    Vote,
+    TransferLeadership,
+}
 
 /// Creates a [`RaftConnection`] for each peer.
 #[derive(Debug, Clone)]
@@ -63,19 +72,22 @@ pub(crate) struct PeerNetwork {
     pub(crate) log: LogStore,
     pub(crate) trust: Arc<PeerTrust>,
     pub(crate) me: AgentId,
+    pub(crate) timing: RaftTiming,
 }
 
-/// Sends Raft RPCs to one peer.
+/// Sends Raft RPCs to one peer. A leader has one for entries and another for heartbeats.
 #[derive(Debug)]
 pub(crate) struct RaftConnection {
     pool: Arc<PeerPool>,
     log: LogStore,
     trust: Arc<PeerTrust>,
     me: AgentId,
+    timing: RaftTiming,
     id: u64,
     node: RaftNode,
-    /// Index of the last entry that the peer has acknowledged on this connection.
-    acknowledged: Option<u64>,
+    is_for_heartbeats: bool,
+    /// The last entry that the peer has acknowledged on this connection.
+    acknowledged: Option<LogId>,
     pause: Option<HeartbeatPause>,
 }
 
@@ -103,94 +115,95 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
             log,
             trust,
             me,
+            timing,
         } = self.clone();
         RaftConnection {
             pool,
             log,
             trust,
             me,
+            timing,
             id: target,
             node: node.clone(),
+            is_for_heartbeats: false,
             acknowledged: None,
             pause: None,
         }
     }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection {
+        RaftConnection {
+            is_for_heartbeats: true,
+            ..self.new_client(target, node).await
+        }
+    }
 }
 
-impl RaftNetwork<Types> for RaftConnection {
+impl RaftNetworkV2<Types> for RaftConnection {
+    type SnapshotData = Bytes;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RaftRpcError<NoApiError>> {
-        let payload = Bytes::from(encode(&rpc)?);
-        if self.is_paused(&payload) {
-            return Ok(AppendEntriesResponse::Success);
+        _: RPCOption,
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let payload = encode(&rpc)?;
+        let response = if self.is_for_heartbeats {
+            self.send_heartbeat(payload).await?
+        } else {
+            self.send_entries(payload, !rpc.entries.is_empty()).await?
+        };
+        match self.check_response_term(response)? {
+            AppendResponse::Success => {
+                self.acknowledged = rpc.last_log_id();
+                Ok(Ok(self.acknowledged))
+            }
+            AppendResponse::Conflict => {
+                // Every log matches at its start.
+                let impossible = || Unreachable::from_string("conflict before the first entry");
+                let log_id = rpc.prev_log_id.ok_or_else(impossible)?;
+                self.report_lost_entries(log_id);
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            AppendResponse::HigherVote(vote) if vote > rpc.vote => {
+                Ok(Err(AppendError::HigherVote(vote)))
+            }
+            AppendResponse::HigherVote(_) => {
+                Err(Unreachable::from_string("the peer's vote is not higher").into())
+            }
         }
-        self.pause = None;
-        if payload.len() > MAX_MESSAGE_BYTES * 9 / 10 && rpc.entries.len() > 1 {
-            return Err(PayloadTooLarge::new_entries_hint(rpc.entries.len() as u64 / 2).into());
-        }
-        // openraft allows one heartbeat interval, which is enough only for a fast disk.
-        let peer = agent_id(self.id);
-        let has_entries = !rpc.entries.is_empty();
-        let rpc_timeout = peer
-            .map_or(Duration::ZERO, |peer| self.pool.append_timeout(peer))
-            .max(option.hard_ttl());
-        let may_pause =
-            !has_entries && peer.is_some_and(|peer| self.pool.dialer().is_relayed(peer));
-        let started = Instant::now();
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let response = self
-            .send_rpc(
-                RPCTypes::AppendEntries,
-                payload.clone(),
-                rpc_timeout,
-                may_pause,
-            )
-            .await;
-        let elapsed = started.elapsed();
-        // The request carries the timeout, so the peer may report it slightly before it expires
-        // here.
-        let timed_out = elapsed >= rpc_timeout * 9 / 10;
-        if let Some(peer) = peer.filter(|_| has_entries && (response.is_ok() || timed_out)) {
-            self.pool.record_append(peer, elapsed, response.is_ok());
-        }
-        let previous = rpc.prev_log_id.map(|id| id.index);
-        match response {
-            Ok(AppendEntriesResponse::Success) => {
-                self.acknowledged = rpc
-                    .entries
-                    .last()
-                    .map(|entry| entry.log_id.index)
-                    .or(previous);
-                self.pause = may_pause.then(|| HeartbeatPause {
-                    heartbeat: payload,
-                    until: started + HEARTBEAT_PAUSE,
-                });
-            }
-            // openraft then searches for the last common entry, and replicates from there.
-            Ok(AppendEntriesResponse::Conflict) if previous <= self.acknowledged => {
-                count_repair("follower_rollback");
-                let acknowledged_index = self.acknowledged.take();
-                tracing::warn!(
-                    peer = peer.map(tracing::field::display),
-                    acknowledged_index,
-                    "peer has lost entries that it acknowledged, replicating them again"
-                );
-            }
-            _ => {}
-        }
-        response
+            .send_rpc(RaftRpc::PreVote, encode(&rpc)?, VOTE_TIMEOUT)
+            .await?;
+        Ok(self.check_response_term(response)?)
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        rpc: VoteRequest<Types>,
         _: RPCOption,
-    ) -> Result<VoteResponse<u64>, RaftRpcError<NoApiError>> {
-        let payload = encode(&rpc)?;
-        self.send_rpc(RPCTypes::Vote, payload.into(), VOTE_TIMEOUT, false)
-            .await
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let response = self
+            .send_rpc(RaftRpc::Vote, encode(&rpc)?, VOTE_TIMEOUT)
+            .await?;
+        Ok(self.check_response_term(response)?)
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        rpc: TransferLeaderRequest<Types>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        Ok(self
+            .send_rpc(RaftRpc::TransferLeadership, encode(&rpc)?, VOTE_TIMEOUT)
+            .await?)
     }
 
     async fn full_snapshot(
@@ -199,14 +212,13 @@ impl RaftNetwork<Types> for RaftConnection {
         snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal>> {
-        let unreachable = |status: Status| StreamingError::Unreachable(Unreachable::new(&status));
-        let peer = self.peer_if_allowed().map_err(unreachable)?;
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let peer = self.peer_if_allowed()?;
         let head = encode(&InstallSnapshotHeader {
             vote,
             meta: snapshot.meta,
         })?;
-        let chunks = snapshot_chunks(self.envelope(peer), head, *snapshot.snapshot);
+        let chunks = snapshot_chunks(self.envelope(peer), head, snapshot.snapshot);
         let mut client = self.pool.client(peer, &self.node.address);
         let send = timeout(
             option.hard_ttl(),
@@ -216,52 +228,107 @@ impl RaftNetwork<Types> for RaftConnection {
             closed = cancel => return Err(closed.into()),
             sent = send => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot transfer timed out"))),
         };
-        self.pool.record_rpc_result(peer, sent.is_ok());
-        let reply = sent
-            .inspect_err(|status| self.record_rejection(peer, status))
-            .map_err(unreachable)?
-            .into_inner();
-        let reply = serde_json::from_slice(&reply.payload).map_err(|e| Unreachable::new(&e))?;
-        self.check_response_term(peer, reply).map_err(unreachable)
+        let response = self.decode_reply(peer, sent)?;
+        Ok(self.check_response_term(response)?)
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY_INTERVAL))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY_INTERVAL)))
     }
 }
 
+// Every failure is `Unreachable`, which makes openraft back off instead of retrying immediately.
 impl RaftConnection {
-    fn is_paused(&self, payload: &[u8]) -> bool {
-        let covers =
-            |pause: &HeartbeatPause| pause.heartbeat == payload && Instant::now() < pause.until;
-        self.pause.as_ref().is_some_and(covers) && self.peer_if_allowed().is_ok()
+    async fn send_heartbeat(
+        &mut self,
+        payload: Bytes,
+    ) -> Result<AppendResponse, Unreachable<Types>> {
+        let peer = self.peer_if_allowed()?;
+        // Followers that cannot store entries still acknowledge heartbeats. Without heartbeats, a
+        // leader that commits nothing loses its quorum, and can be replaced.
+        if self.log.commit_stall() > self.timing.quorum_wait_timeout() {
+            return Err(Unreachable::from_string("no entries are being committed"));
+        }
+        let started = Instant::now();
+        let covers = |pause: &HeartbeatPause| pause.heartbeat == payload && started < pause.until;
+        if self.pause.as_ref().is_some_and(covers) && self.pool.is_relayed_and_responding(peer) {
+            return Ok(AppendResponse::Success);
+        }
+        self.pause = None;
+        let rpc_timeout = self.append_timeout(peer);
+        if !self.pool.dialer().is_relayed(peer) {
+            return self.send_rpc(RaftRpc::Append, payload, rpc_timeout).await;
+        }
+        let response = self
+            .send_rpc(RaftRpc::AppendAndPause, payload.clone(), rpc_timeout)
+            .await?;
+        if response == AppendResponse::Success {
+            // openraft accepts writes only after a prompt response, so even the slowest relay needs
+            // one that is answered locally.
+            let next_heartbeat = Instant::now() + self.timing.heartbeat;
+            self.pause = Some(HeartbeatPause {
+                heartbeat: payload,
+                until: (started + HEARTBEAT_PAUSE).max(next_heartbeat),
+            });
+        }
+        Ok(response)
     }
 
-    fn peer_if_allowed(&self) -> Result<AgentId, Status> {
+    /// Sends entries or a new commit index, and records how long the peer takes to write entries.
+    async fn send_entries(
+        &self,
+        payload: Bytes,
+        has_entries: bool,
+    ) -> Result<AppendResponse, Unreachable<Types>> {
+        let peer = self.peer_if_allowed()?;
+        let rpc_timeout = self.append_timeout(peer);
+        let started = Instant::now();
+        let response = self.send_rpc(RaftRpc::Append, payload, rpc_timeout).await;
+        let elapsed = started.elapsed();
+        // The request carries the timeout, so the peer may report it slightly before it expires
+        // here.
+        let timed_out = elapsed >= rpc_timeout * 9 / 10;
+        if has_entries && (response.is_ok() || timed_out) {
+            self.pool.record_append(peer, elapsed, response.is_ok());
+        }
+        response
+    }
+
+    /// One heartbeat interval is enough only for a fast disk and a direct path.
+    fn append_timeout(&self, peer: AgentId) -> Duration {
+        self.pool.append_timeout(peer).max(self.timing.heartbeat)
+    }
+
+    /// Counts a conflict at an entry that the peer has acknowledged. openraft then searches for the
+    /// last common entry, and replicates from there.
+    fn report_lost_entries(&mut self, missing: LogId) {
+        // A heartbeat always refers to the last entry that the peer has acknowledged.
+        if self.is_for_heartbeats || self.acknowledged.take() == Some(missing) {
+            count_repair("follower_rollback");
+            tracing::warn!(
+                peer = agent_id(self.id).map(tracing::field::display),
+                acknowledged_index = missing.index,
+                "peer has lost entries that it acknowledged, replicating them again"
+            );
+        }
+    }
+
+    fn peer_if_allowed(&self) -> Result<AgentId, Unreachable<Types>> {
         // Raft does not notice that it is blocked on the disk. A leader that cannot write must stop
         // sending heartbeats, so that the others elect one that can.
         if let Some(failure) = self.log.write_failure() {
-            return Err(Status::unavailable(failure.to_string()));
+            return Err(Unreachable::from_string(failure));
         }
-        let peer = agent_id(self.id)
-            .ok_or_else(|| Status::internal("the Raft membership contains an invalid agent ID"))?;
+        let invalid = || Unreachable::from_string("invalid agent ID in the Raft membership");
+        let peer = agent_id(self.id).ok_or_else(invalid)?;
         if self.trust.is_revoked(peer) {
-            return Err(Status::permission_denied(format!(
-                "agent {peer} was revoked"
-            )));
+            return Err(Unreachable::from_string("the agent was revoked"));
         }
         // An RPC to itself would deadlock.
         if peer == self.me {
-            return Err(Status::internal(
-                "this agent cannot send a Raft request to itself",
-            ));
+            return Err(Unreachable::from_string("the recipient is this agent"));
         }
         Ok(peer)
-    }
-
-    fn record_rejection(&self, peer: AgentId, status: &Status) {
-        self.trust
-            .record_epoch_from_rejection(peer, status, self.log.identity().epoch);
     }
 
     fn envelope(&self, peer: AgentId) -> Option<v1::Envelope> {
@@ -271,43 +338,30 @@ impl RaftConnection {
 
     /// Rejects a response with a higher term unless the term is plausible and comes from a voter,
     /// because Raft steps down when it sees one.
-    fn check_response_term<T: RaftResponse>(
-        &self,
-        peer: AgentId,
-        mut reply: T,
-    ) -> Result<T, Status> {
+    fn check_response_term<T: RaftResponse>(&self, mut reply: T) -> Result<T, Unreachable<Types>> {
         let own = self.log.term();
         if let Some(vote) = reply
             .vote_mut()
             .filter(|vote| term_check::vote_term(vote) > own)
         {
+            let peer = self.peer_if_allowed()?;
             let claimed = term_check::vote_term(vote);
             if !term_check::is_plausible_term(claimed, own) || !self.trust.is_local_voter(peer) {
                 tracing::warn!(%peer, peer_term = claimed, local_term = own, "peer reported an implausible Raft term");
-                return Err(Status::permission_denied(format!(
-                    "agent {peer} claims an implausible term ({claimed})"
-                )));
+                return Err(Unreachable::from_string("implausible term"));
             }
-            // A clone of this member won that term. openraft would adopt the vote and lead without
-            // an election.
-            if vote.leader_id().voted_for() == Some(self.me.number()) {
-                vote.committed = false;
-            }
+            *vote = term_check::vote_to_adopt(*vote, self.me, peer);
         }
         Ok(reply)
     }
 
-    async fn send_rpc<T: DeserializeOwned + RaftResponse>(
+    async fn send_rpc<T: DeserializeOwned>(
         &self,
-        action: RPCTypes,
+        rpc: RaftRpc,
         payload: Bytes,
         rpc_timeout: Duration,
-        announces_pause: bool,
-    ) -> Result<T, RaftRpcError<NoApiError>> {
-        // Reporting every failure as `Unreachable` makes openraft back off instead of retrying
-        // immediately.
-        let unreachable = |status: Status| RPCError::Unreachable(Unreachable::new(&status));
-        let peer = self.peer_if_allowed().map_err(unreachable)?;
+    ) -> Result<T, Unreachable<Types>> {
+        let peer = self.peer_if_allowed()?;
         let mut client = self.pool.client(peer, &self.node.address);
         let message = v1::RaftMessage {
             envelope: self.envelope(peer),
@@ -315,50 +369,52 @@ impl RaftConnection {
         };
         let mut request = Request::new(message);
         request.set_timeout(rpc_timeout);
-        if announces_pause {
+        if rpc == RaftRpc::AppendAndPause {
             let value = MetadataValue::from_static("1");
             request.metadata_mut().insert(PAUSE_METADATA_KEY, value);
         }
-        let result = timeout(rpc_timeout, async {
-            match action {
-                RPCTypes::Vote => client.vote(request).await,
-                RPCTypes::AppendEntries | RPCTypes::InstallSnapshot => client.append(request).await,
+        let call = async {
+            match rpc {
+                RaftRpc::Append | RaftRpc::AppendAndPause => client.append(request).await,
+                RaftRpc::PreVote => client.pre_vote(request).await,
+                RaftRpc::Vote => client.vote(request).await,
+                RaftRpc::TransferLeadership => client.transfer_leadership(request).await,
             }
-        });
-        let Ok(result) = result.await else {
-            self.pool.record_rpc_result(peer, false);
-            let id = self.me.number();
-            let target = self.id;
-            return Err(Timeout {
-                action,
-                id,
-                target,
-                timeout: rpc_timeout,
-            }
-            .into());
         };
+        let timed_out = |_| Err(Status::deadline_exceeded("Raft request timed out"));
+        let result = timeout(rpc_timeout, call).await.unwrap_or_else(timed_out);
+        self.decode_reply(peer, result)
+    }
+
+    /// Records the result of an RPC, and decodes its payload.
+    fn decode_reply<T: DeserializeOwned>(
+        &self,
+        peer: AgentId,
+        result: Result<Response<v1::RaftReply>, Status>,
+    ) -> Result<T, Unreachable<Types>> {
         self.pool.record_rpc_result(peer, result.is_ok());
-        let reply = result
-            .inspect_err(|status| self.record_rejection(peer, status))
-            .map_err(unreachable)?;
-        let reply =
-            serde_json::from_slice(&reply.get_ref().payload).map_err(|e| Unreachable::new(&e))?;
-        self.check_response_term(peer, reply).map_err(unreachable)
+        let reply = result.map_err(|status| {
+            let epoch = self.log.identity().epoch;
+            self.trust.record_epoch_from_rejection(peer, &status, epoch);
+            Unreachable::new(&status)
+        })?;
+        serde_json::from_slice(&reply.get_ref().payload).map_err(|e| Unreachable::new(&e))
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Unreachable> {
-    serde_json::to_vec(value).map_err(|e| Unreachable::new(&e))
+fn encode<T: Serialize>(value: &T) -> Result<Bytes, Unreachable<Types>> {
+    let encoded = serde_json::to_vec(value).map_err(|e| Unreachable::new(&e))?;
+    Ok(encoded.into())
 }
 
 fn snapshot_chunks(
     envelope: Option<v1::Envelope>,
-    head: Vec<u8>,
+    head: Bytes,
     data: Bytes,
 ) -> impl Iterator<Item = v1::SnapshotChunk> + Send + 'static {
     let first = v1::SnapshotChunk {
         envelope,
-        head: head.into(),
+        head,
         size: data.len() as u64,
         sha256: sha256(&data).into(),
         data: Bytes::new(),
@@ -388,7 +444,7 @@ mod tests {
             3 * SNAPSHOT_CHUNK_BYTES,
         ] {
             let data: Bytes = (0..length).map(|i| i as u8).collect::<Vec<_>>().into();
-            let all: Vec<_> = snapshot_chunks(None, b"{}".to_vec(), data.clone()).collect();
+            let all: Vec<_> = snapshot_chunks(None, "{}".into(), data.clone()).collect();
             assert_eq!((all[0].size, all[0].data.len()), (length as u64, 0));
             assert_eq!(all[0].sha256, sha256(&data));
             let joined: Vec<u8> = all

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 use warren_core::{
     group::{
@@ -16,29 +17,33 @@ use warren_core::{
     id::AgentId,
 };
 
-use crate::raft::runtime::RaftRuntime;
-
 openraft::declare_raft_types!(
-    /// Warren's types for log entries, results, nodes and snapshots.
+    /// Warren's types for log entries, results and nodes.
     pub(crate) Types:
         D = Proposal,
         R = ApplyResult,
         NodeId = u64,
         Node = RaftNode,
-        SnapshotData = Bytes,
-        AsyncRuntime = RaftRuntime,
 );
 
-pub(crate) type Raft = openraft::Raft<Types>;
-pub(crate) type LogEntry = openraft::Entry<Types>;
-pub(crate) type LogId = openraft::LogId<u64>;
-pub(crate) type Vote = openraft::Vote<u64>;
-pub(crate) type StoredMembership = openraft::StoredMembership<u64, RaftNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, RaftNode>;
-pub(crate) type RaftSnapshot = openraft::Snapshot<Types>;
-pub(crate) type RaftMetrics = openraft::RaftMetrics<u64, RaftNode>;
-pub(crate) type StorageError = openraft::StorageError<u64>;
-pub(crate) type Fatal = openraft::error::Fatal<u64>;
+pub(crate) type LogEntry = alias::EntryOf<Types>;
+pub(crate) type LeaderId = alias::LeaderIdOf<Types>;
+pub(crate) type LogId = alias::LogIdOf<Types>;
+pub(crate) type Vote = alias::VoteOf<Types>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<Types>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+pub(crate) type RaftSnapshot = alias::SnapshotOf<Types, Bytes>;
+pub(crate) type RaftMetrics = openraft::RaftMetrics<Types>;
+
+/// A follower's response to `AppendEntries`. It has no log IDs, because the leader knows what it
+/// sent, and must not trust a follower to name an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    Success,
+    /// The follower lacks the entry that precedes the new ones.
+    Conflict,
+    HigherVote(Vote),
+}
 
 /// A node in the Raft membership. It holds enough to reach the member before its record is applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

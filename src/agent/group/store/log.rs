@@ -1,24 +1,25 @@
 //! The Raft log. Reads are served from memory, and writes go through the [`LogWriter`].
 
-use std::{collections::BTreeMap, fmt::Debug, ops::RangeBounds, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
 
 use openraft::{
-    ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader,
-    storage::{LogFlushed, RaftLogStorage},
+    LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use warren_core::{group::state::FeatureLevel, id::AgentId};
 
 use super::{
     database::{DatabaseContents, DiskError, LogHeader, WriteOp, to_json},
-    to_storage_error,
     writer::LogWriter,
 };
 use crate::{
+    metrics::RAFT_ELECTIONS_TOTAL,
     raft::{
         divergence::contradicts_committed,
-        types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
+        types::{LogEntry, LogId, Types, Vote, agent_id},
     },
     trust::{
         persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity,
@@ -46,15 +47,24 @@ struct LogCache {
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
+    /// When the vote or the commit index last changed, or the oldest uncommitted entry arrived.
+    progress_at: Instant,
     header: LogHeader,
     trust: PersistedTrust,
     /// The database holds a fallback state.
     has_fallback: bool,
+    /// Number of elections that this member has started since the log was opened.
+    elections_started: u64,
 }
 
 impl LogCache {
     fn has_entries(&self) -> bool {
         self.purged.is_some() || !self.entries.is_empty()
+    }
+
+    fn has_uncommitted_entries(&self) -> bool {
+        let last = self.entries.last_key_value().map(|(index, _)| *index);
+        last > self.committed.map(|id| id.index)
     }
 }
 
@@ -74,9 +84,11 @@ impl LogStore {
             purged,
             vote,
             committed,
+            progress_at: Instant::now(),
             header,
             trust,
             has_fallback: fallback.is_some(),
+            elections_started: 0,
         };
         Self {
             cache: Arc::new(Mutex::new(cache)),
@@ -99,23 +111,6 @@ impl LogStore {
     /// See [`LogHeader::resync_term`].
     pub(crate) fn resync_term(&self) -> u64 {
         self.cache.lock().header.resync_term
-    }
-
-    /// Keeps Raft from resuming a leadership that an earlier process won. Call this before Raft
-    /// starts.
-    ///
-    /// That process may have written more entries than this log has, if the log is a copy or a
-    /// backup. Leading in the same term would give different entries the same log ID.
-    pub(crate) fn renounce_leadership(&self) {
-        let mut cache = self.cache.lock();
-        let me = cache.header.agent.number();
-        if let Some(vote) = cache
-            .vote
-            .as_mut()
-            .filter(|vote| vote.leader_id().voted_for() == Some(me))
-        {
-            vote.committed = false;
-        }
     }
 
     /// Returns whether a leader with `vote` has `entries` that contradict this member's committed
@@ -230,8 +225,26 @@ impl LogStore {
         self.cache
             .lock()
             .vote
-            .and_then(|vote| vote.leader_id().voted_for())
-            .and_then(agent_id)
+            .filter(|vote| vote_term(vote) > 0)
+            .and_then(|vote| agent_id(vote.leader_id.node_id))
+    }
+
+    /// Counts an election if `vote` is this member's first vote for itself in a term. Every election
+    /// begins with that, whether it follows a pre-vote or a leadership transfer.
+    fn count_election(&self, vote: &Vote) {
+        let mut cache = self.cache.lock();
+        let me = cache.header.agent;
+        let term = vote_term(vote);
+        if vote.leader_id.node_id == me.number() && !vote.committed && term > 0 {
+            cache.elections_started += 1;
+            metrics::counter!(RAFT_ELECTIONS_TOTAL).increment(1);
+            tracing::info!(agent = %me, term, "starting leader election");
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn elections_started(&self) -> u64 {
+        self.cache.lock().elections_started
     }
 
     /// Deletes the fallback state from the disk, if it is there.
@@ -256,6 +269,17 @@ impl LogStore {
     /// Returns the index of the last entry that is known to be committed.
     pub(crate) fn commit_index(&self) -> u64 {
         self.cache.lock().committed.map_or(0, |id| id.index)
+    }
+
+    /// Returns how long entries have been waiting without any being committed, or zero if none are
+    /// waiting.
+    pub(crate) fn commit_stall(&self) -> Duration {
+        let cache = self.cache.lock();
+        if cache.has_uncommitted_entries() {
+            cache.progress_at.elapsed()
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// If the entries up to `applied` take more than `max_bytes`, returns the last one to purge. A
@@ -295,7 +319,7 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<LogEntry>, StorageError> {
+    ) -> io::Result<Vec<LogEntry>> {
         Ok(self
             .cache
             .lock()
@@ -305,11 +329,11 @@ impl RaftLogReader<Types> for LogStore {
             .collect())
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<LogEntry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.cache.lock().vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let mut bytes = 0;
         let mut entries = Vec::new();
         for (_, (entry, length)) in self.cache.lock().entries.range(start..end) {
@@ -326,7 +350,7 @@ impl RaftLogReader<Types> for LogStore {
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let last_log_id = self.last_log_id();
         Ok(LogState {
             last_purged_log_id: self.cache.lock().purged,
@@ -338,89 +362,87 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let storage_error = |error| to_storage_error(ErrorSubject::Vote, ErrorVerb::Write, &error);
-        let bytes = to_json("vote", vote).map_err(|e| storage_error(Arc::new(e)))?;
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.count_election(vote);
+        let bytes = to_json("vote", vote).map_err(io::Error::other)?;
         self.writer
             .write_and_sync(WriteOp::Vote(bytes))
             .await
-            .map_err(storage_error)?;
-        self.cache.lock().vote = Some(*vote);
+            .map_err(io::Error::other)?;
+        let mut cache = self.cache.lock();
+        cache.vote = Some(*vote);
+        cache.progress_at = Instant::now();
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.cache.lock().vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.cache.lock().committed = committed;
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        {
+            let mut cache = self.cache.lock();
+            cache.committed = committed;
+            cache.progress_at = Instant::now();
+        }
         let Some(log_id) = committed else {
             return Ok(());
         };
-        let storage_error = |error| to_storage_error(ErrorSubject::Store, ErrorVerb::Write, &error);
-        let bytes = to_json("committed", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
+        let bytes = to_json("committed", &log_id).map_err(io::Error::other)?;
         self.writer
             .write_in_background(WriteOp::Committed(bytes))
             .await
-            .map_err(storage_error)
+            .map_err(io::Error::other)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.cache.lock().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let storage_error = |error| to_storage_error(ErrorSubject::Logs, ErrorVerb::Write, &error);
         let mut bytes = Vec::new();
         let mut read = Vec::new();
         for entry in entries {
-            let encoded = to_json("entry", &entry).map_err(|e| storage_error(Arc::new(e)))?;
+            let encoded = to_json("entry", &entry).map_err(io::Error::other)?;
             read.push((entry.log_id.index, (entry, encoded.len())));
             bytes.push(encoded);
         }
         let written = read.iter().map(|(index, _)| *index).zip(bytes).collect();
-        self.cache.lock().entries.extend(read);
+        {
+            let mut cache = self.cache.lock();
+            if !cache.has_uncommitted_entries() {
+                cache.progress_at = Instant::now();
+            }
+            cache.entries.extend(read);
+        }
         self.writer
             .append(WriteOp::Append(written), callback)
             .await
-            .map_err(storage_error)
+            .map_err(io::Error::other)
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.cache.lock().entries.split_off(&log_id.index);
-        let storage_error = |error: Arc<DiskError>| {
-            to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error)
-        };
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let first_deleted = last.map_or(0, |last| last.index + 1);
+        self.cache.lock().entries.split_off(&first_deleted);
         self.writer
-            .write_and_sync(WriteOp::Truncate(log_id.index))
+            .write_and_sync(WriteOp::Truncate(first_deleted))
             .await
-            .map_err(storage_error)
+            .map_err(io::Error::other)
     }
 
     /// Deletes the entries up to and including `log_id`. First waits until the snapshot that
     /// replaces them is on disk, because openraft may call this earlier.
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let storage_error =
-            |error| to_storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error);
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         self.writer
             .wait_for_snapshot(log_id.index)
             .await
-            .map_err(storage_error)?;
+            .map_err(io::Error::other)?;
         {
             let mut cache = self.cache.lock();
             cache.purged = Some(log_id);
             cache.entries = cache.entries.split_off(&(log_id.index + 1));
         }
-        let bytes = to_json("purged", &log_id).map_err(|e| storage_error(Arc::new(e)))?;
+        let bytes = to_json("purged", &log_id).map_err(io::Error::other)?;
         let purge = WriteOp::Purge {
             index: log_id.index,
             log_id: bytes,
@@ -428,6 +450,6 @@ impl RaftLogStorage<Types> for LogStore {
         self.writer
             .write_and_sync(purge)
             .await
-            .map_err(storage_error)
+            .map_err(io::Error::other)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
-use openraft::{CommittedLeaderId, Membership};
+use openraft::Membership;
 use warren_core::{
     group::state::GroupState,
     id::{AgentId, GroupId},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     error::OpenLogError,
-    raft::types::{LogEntry, LogId, RaftNode, StoredMembership, Vote},
+    raft::types::{LeaderId, LogEntry, LogId, RaftNode, StoredMembership, Vote},
     trust::{persisted_gateway_trust::PersistedTrust, rpc_epoch_fence::LogIdentity},
 };
 
@@ -127,9 +127,12 @@ impl OfflineLog {
         let me = self.header.agent.number();
         let term = self.stored.term().saturating_add(1);
         let index = self.stored.last.map_or(1, |last| last.index + 1);
-        let last = LogId::new(CommittedLeaderId::new(term, me), index);
+        let last = LogId::new(LeaderId { term, node_id: me }, index);
         let membership =
-            StoredMembership::new(Some(last), Membership::new(vec![[me].into()], nodes));
+            Membership::new(vec![[me].into()], nodes).map_err(|error| OpenLogError::Start {
+                source: error.into(),
+            })?;
+        let membership = StoredMembership::new(Some(last), membership);
         let header = LogHeader {
             epoch,
             resync_term: 0,
@@ -181,7 +184,7 @@ impl OfflineLog {
             resync_term: term,
             ..self.header
         };
-        let vote = self.stored.vote.unwrap_or_default();
+        let vote = self.stored.vote.unwrap_or(Vote::new(0, 0));
         self.replace_log(&header, trust, || {
             let fallback = WriteOp::Fallback(Some(to_json("state", fallback)?));
             Ok(vec![WriteOp::Vote(to_json("vote", &vote)?), fallback])

@@ -66,14 +66,9 @@ impl VerifiedSnapshot {
         applied: Option<LogId>,
         membership: &StoredMembership,
     ) -> Result<Self, DiskError> {
-        let snapshot_id = applied.map_or_else(
-            || "empty".to_owned(),
-            |id| format!("{}-{}", id.leader_id, id.index),
-        );
         let meta = SnapshotMeta {
             last_log_id: applied,
             last_membership: membership.clone(),
-            snapshot_id,
         };
         Ok(Self {
             meta,
@@ -94,7 +89,7 @@ impl VerifiedSnapshot {
     pub(super) fn to_raft_snapshot(&self) -> RaftSnapshot {
         RaftSnapshot {
             meta: self.meta.clone(),
-            snapshot: Box::new(self.data.clone()),
+            snapshot: self.data.clone(),
         }
     }
 }

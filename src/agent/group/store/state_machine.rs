@@ -1,12 +1,13 @@
 //! The Raft state machine. It lives in memory, and is rebuilt at startup from the last snapshot and
 //! the log (Raft thesis, section 5.1).
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt};
 use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder,
-    storage::RaftStateMachine,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -15,12 +16,10 @@ use warren_core::{group::state::GroupState, id::AgentId};
 use super::{
     database::{DiskError, WriteOp},
     snapshot::{VerifiedSnapshot, decode_state},
-    to_storage_error,
     writer::LogWriter,
 };
 use crate::raft::types::{
-    ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership,
-    Types, is_admitted,
+    ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StoredMembership, Types, is_admitted,
 };
 
 /// The group's state as of the last applied log entry. Applying an entry copies the state only if a
@@ -105,23 +104,28 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = Bytes;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let current = self.current.borrow();
         Ok((current.applied, current.membership.as_ref().clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = LogEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut results = Vec::new();
-        self.current.send_modify(|current| {
-            results.extend(entries.into_iter().map(|entry| current.apply(entry)))
-        });
-        Ok(results)
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let mut result = None;
+            self.current
+                .send_modify(|current| result = current.apply(entry));
+            // Respond last, so that the proposer finds its change in the state.
+            if let Some(responder) = responder {
+                responder.send(result);
+            }
+        }
+        Ok(())
     }
 
     /// Captures the current state. Entries can be applied while the builder works.
@@ -132,22 +136,7 @@ impl RaftStateMachine<Types> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Bytes>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        data: Box<Bytes>,
-    ) -> Result<(), StorageError> {
-        let storage_error = |error| {
-            to_storage_error(
-                ErrorSubject::Snapshot(Some(meta.signature())),
-                ErrorVerb::Write,
-                &error,
-            )
-        };
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Bytes) -> io::Result<()> {
         let state = match decode_state(&data).map_err(Arc::new) {
             Ok(state) => Arc::new(state),
             Err(error) => {
@@ -155,22 +144,24 @@ impl RaftStateMachine<Types> for StateMachine {
                 self.writer
                     .fail_later_writes(error.clone())
                     .await
-                    .map_err(storage_error)?;
-                return Err(storage_error(error));
+                    .map_err(io::Error::other)?;
+                return Err(io::Error::other(error));
             }
         };
         let installed = VerifiedSnapshot {
             meta: meta.clone(),
             state,
-            data: *data,
+            data,
         };
         let applied = AppliedState::from_snapshot(&installed);
-        self.save_snapshot(installed).await.map_err(storage_error)?;
+        self.save_snapshot(installed)
+            .await
+            .map_err(io::Error::other)?;
         self.current.send_replace(applied);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
         let stored = self.snapshot.lock();
         Ok(stored.as_ref().map(VerifiedSnapshot::to_raft_snapshot))
     }
@@ -184,21 +175,21 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<RaftSnapshot, StorageError> {
-        let storage_error =
-            |error| to_storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error);
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let AppliedState {
             state,
             applied,
             membership,
         } = &self.current;
-        let snapshot = VerifiedSnapshot::from_state(state, *applied, membership)
-            .map_err(|e| storage_error(Arc::new(e)))?;
+        let snapshot =
+            VerifiedSnapshot::from_state(state, *applied, membership).map_err(io::Error::other)?;
         let raft_snapshot = snapshot.to_raft_snapshot();
         self.machine
             .save_snapshot(snapshot)
             .await
-            .map_err(storage_error)?;
+            .map_err(io::Error::other)?;
         Ok(raft_snapshot)
     }
 }

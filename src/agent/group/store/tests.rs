@@ -6,10 +6,11 @@ pub(super) mod crash;
 mod newer_version;
 mod snapshot_install;
 
+use futures_util::{Stream, stream};
 use openraft::{
-    CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder, Vote,
-    storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
-    testing::{StoreBuilder, Suite},
+    EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError, Vote,
+    storage::{EntryResponder, RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
+    testing::log::{StoreBuilder, Suite},
 };
 use tempfile::TempDir;
 use warren_core::group::state::{GroupCommand, Proposal, RequestId};
@@ -25,7 +26,7 @@ const ME: AgentId = AgentId::from_random(2);
 struct TempStoreBuilder;
 
 impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for TempStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(DATABASE_FILE);
         let mut disk = RaftDatabase::open(dir.path(), &path).unwrap();
@@ -40,13 +41,20 @@ impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for TempStoreBuilder {
     }
 }
 
-#[test]
-fn openraft_storage_suite_passes() {
-    Suite::test_all(TempStoreBuilder).unwrap();
+#[tokio::test]
+async fn openraft_storage_suite_passes() {
+    Box::pin(Suite::test_all(TempStoreBuilder)).await.unwrap();
+}
+
+/// Returns entries in the form in which a follower applies them.
+fn without_responders(
+    entries: impl IntoIterator<Item = LogEntry>,
+) -> impl Stream<Item = io::Result<EntryResponder<Types>>> + Unpin {
+    stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))
 }
 
 fn log_id_at(index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(1, ME.number()), index)
+    openraft::testing::log_id::<Types>(1, ME.number(), index)
 }
 
 fn entry(index: u64) -> LogEntry {
@@ -93,8 +101,12 @@ async fn acknowledged_writes_survive_reopen() {
         .blocking_append((0..=20).map(entry))
         .await
         .unwrap();
-    store.log.truncate(log_id_at(18)).await.unwrap();
-    store.state_machine.apply((0..=4).map(entry)).await.unwrap();
+    store.log.truncate_after(Some(log_id_at(17))).await.unwrap();
+    store
+        .state_machine
+        .apply(without_responders((0..=4).map(entry)))
+        .await
+        .unwrap();
     store
         .state_machine
         .get_snapshot_builder()
@@ -126,10 +138,18 @@ async fn acknowledged_writes_survive_reopen() {
 async fn snapshot_restores_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
-    store.state_machine.apply((0..=5).map(entry)).await.unwrap();
+    store
+        .state_machine
+        .apply(without_responders((0..=5).map(entry)))
+        .await
+        .unwrap();
     let mut builder = store.state_machine.get_snapshot_builder().await;
     // Entries applied after the builder was created are not in the snapshot.
-    store.state_machine.apply([entry(6)]).await.unwrap();
+    store
+        .state_machine
+        .apply(without_responders([entry(6)]))
+        .await
+        .unwrap();
     let taken = builder.build_snapshot().await.unwrap();
     assert_eq!(taken.meta.last_log_id, Some(log_id_at(5)));
     store.writer.close().await;
@@ -165,9 +185,17 @@ async fn snapshot_restores_state() {
 async fn older_snapshot_does_not_replace_newer() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
-    store.state_machine.apply([entry(0)]).await.unwrap();
+    store
+        .state_machine
+        .apply(without_responders([entry(0)]))
+        .await
+        .unwrap();
     let mut old = store.state_machine.get_snapshot_builder().await;
-    store.state_machine.apply([entry(1)]).await.unwrap();
+    store
+        .state_machine
+        .apply(without_responders([entry(1)]))
+        .await
+        .unwrap();
     store
         .state_machine
         .get_snapshot_builder()

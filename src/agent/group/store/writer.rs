@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use warren_core::message_formatting::error_chain;
@@ -80,7 +80,7 @@ enum JobKind {
 type WriteResult = Result<(), Arc<DiskError>>;
 
 enum Completion {
-    Flushed(LogFlushed<Types>),
+    Flushed(IOFlushed<Types>),
     Reply(oneshot::Sender<WriteResult>),
     Detached,
 }
@@ -170,7 +170,7 @@ impl LogWriter {
     }
 
     /// Queues an append, and calls `flushed` once it is durable.
-    pub(super) async fn append(&self, op: WriteOp, flushed: LogFlushed<Types>) -> WriteResult {
+    pub(super) async fn append(&self, op: WriteOp, flushed: IOFlushed<Types>) -> WriteResult {
         self.enqueue(JobKind::Write(op), Completion::Flushed(flushed))
             .await
     }
@@ -322,7 +322,7 @@ impl WriterThread {
         for done in waiting {
             match done {
                 Completion::Flushed(flushed) => {
-                    flushed.log_io_completed(outcome.clone().map_err(io::Error::other))
+                    flushed.io_completed(outcome.clone().map_err(io::Error::other))
                 }
                 // The caller may have stopped waiting.
                 Completion::Reply(reply) => drop(reply.send(outcome.clone())),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use openraft::ChangeMembers;
+use tokio::time::{Instant, sleep, timeout};
 use warren_core::{
     group::{
         state::{HealthState, RequestId},
@@ -13,7 +13,7 @@ use warren_core::{
 };
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};
-use crate::{ProposeError, local_member_state::MAX_CONCURRENT_WRITES};
+use crate::ProposeError;
 
 /// Proposes a change that member `number` must reject without waiting for the request's deadline.
 async fn expect_early_rejection(cluster: &TestCluster, number: u64, request: u128) -> ProposeError {
@@ -129,6 +129,79 @@ async fn partitioned_follower_does_not_depose_leader() {
     assert!(
         undisturbed || cluster.group(isolated).elections_started() == elections,
         "it deposed the leader: {view:?}"
+    );
+    cluster.shutdown().await;
+}
+
+/// The follower still acknowledges heartbeats.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_commits_nothing_loses_quorum() {
+    let cluster = TestCluster::with_voters(2).await;
+    let leader = cluster.leader().await;
+    let follower = cluster.group(3 - leader);
+    follower.set_gateway_keys(&[[7; 32]]);
+    let refused = expect_early_rejection(&cluster, leader, 1).await;
+    assert_eq!(refused.reason(), "no_quorum", "{refused}");
+    cluster
+        .wait_for_view(leader, "aware", |view| !view.quorum)
+        .await;
+    follower.set_gateway_keys(&[*cluster.key.public_key()]);
+    assert!(cluster.put_resource(leader, 2, "db").await.unwrap().is_ok());
+    cluster.shutdown().await;
+}
+
+/// A relayed follower hears no heartbeat for longer than openraft's own lease lasts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_refuses_pre_votes_while_heartbeats_pause() {
+    let cluster = TestCluster::with_voters(3).await;
+    let leader = cluster.leader().await;
+    let relayed = leader % 3 + 1;
+    let candidate = relayed % 3 + 1;
+    let member = cluster.group(relayed).member().unwrap();
+    member
+        .election_timer
+        .record_heartbeat(Instant::now() + TEST_TIMEOUT);
+    cluster.isolate(leader);
+    cluster
+        .wait_for_view(candidate, "leaderless", |view| !view.quorum)
+        .await;
+    let elections = cluster.group(candidate).elections_started();
+    // Long enough for several pre-votes.
+    sleep(Duration::from_secs(1)).await;
+    let view = cluster.group(candidate).watch_view().borrow().clone();
+    assert!(!view.quorum, "{view:?}");
+    assert_eq!(cluster.group(candidate).elections_started(), elections);
+    cluster.shutdown().await;
+}
+
+/// Only the former leader's log can win, although it no longer lists that member as a voter.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_crashed_while_demoting_itself_campaigns() {
+    let mut cluster = TestCluster::with_voters(2).await;
+    let leader = timeout(TEST_TIMEOUT, async {
+        loop {
+            let leader = cluster.leader().await;
+            let member = cluster.group(leader).member().unwrap();
+            cluster.isolate(leader);
+            let change = ChangeMembers::RemoveVoters([agent(leader).number()].into());
+            let changing = member.raft.change_membership(change, true);
+            // Raft rejects the change at once if the test has stalled for a whole lease.
+            if timeout(Duration::from_millis(300), changing).await.is_err() {
+                return leader;
+            }
+            cluster.reconnect(leader);
+        }
+    })
+    .await
+    .unwrap();
+    let address = cluster.stop(leader).await;
+    cluster.start_at(leader, address).await;
+    assert!(
+        cluster
+            .put_resource(3 - leader, 1, "db")
+            .await
+            .unwrap()
+            .is_ok()
     );
     cluster.shutdown().await;
 }
@@ -266,7 +339,9 @@ async fn member_restarts_after_raft_task_panics() {
     let member = cluster.group(1).member().unwrap();
     member
         .raft
-        .external_request(|_| panic!("injected by the test"));
+        .external_request(|_| panic!("injected by the test"))
+        .await
+        .unwrap();
     cluster
         .wait_for_view(1, "stopped", |view| {
             view.conditions.contains(ConditionKind::RaftStopped)
@@ -358,24 +433,5 @@ async fn member_catches_up_after_each_restart() {
             })
             .await;
     }
-    cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn burst_of_changes_reaches_raft_a_few_at_a_time() {
-    let cluster = TestCluster::with_voters(2).await;
-    let leader = cluster.leader().await;
-    // Nothing commits from here on, so every write that reaches Raft stays queued.
-    cluster.isolate(cluster.follower().await);
-    let burst = (0..60).map(|request| expect_early_rejection(&cluster, leader, request));
-    let errors = join_all(burst).await;
-    let appended = errors
-        .iter()
-        .filter(|error| error.may_still_be_applied())
-        .count();
-    assert!(
-        appended <= MAX_CONCURRENT_WRITES as usize,
-        "{appended} writes were queued"
-    );
     cluster.shutdown().await;
 }

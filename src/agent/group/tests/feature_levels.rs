@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use openraft::{CommittedLeaderId, EntryPayload, raft::AppendEntriesRequest};
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
 use tonic::Code;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::{
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     JoinError, PeerDialer,
-    raft::types::{LogEntry, LogId, Types, Vote},
+    raft::types::{LogEntry, Types, Vote},
 };
 
 /// Returns an `AppendEntries` payload with a command that this version does not know.
@@ -34,7 +34,7 @@ fn append_with_unknown_command(leader: AgentId) -> String {
         at_ms: 1,
         command,
     };
-    let log_id = LogId::new(CommittedLeaderId::new(9, leader.number()), 99);
+    let log_id = openraft::testing::log_id::<Types>(9, leader.number(), 99);
     let request = AppendEntriesRequest::<Types> {
         vote: Vote::new_committed(9, leader.number()),
         prev_log_id: None,

@@ -99,6 +99,23 @@ async fn transfer_without_successor_keeps_group_working() {
     cluster.shutdown().await;
 }
 
+/// A leader that has begun a transfer sends no heartbeats, so it must win another election.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_is_elected_again_if_its_successor_cannot_be() {
+    let cluster = TestCluster::with_voters(2).await;
+    let leader = cluster.leader().await;
+    let term = cluster.group(leader).watch_view().borrow().term;
+    cluster.block_link(3 - leader, leader);
+    cluster.group(leader).transfer_leadership().await;
+    cluster
+        .wait_for_view(leader, "leading again", |view| {
+            view.term > term && view.is_leader() && view.quorum
+        })
+        .await;
+    assert!(cluster.put_resource(leader, 1, "db").await.unwrap().is_ok());
+    cluster.shutdown().await;
+}
+
 /// A drain can take minutes, and the leader may die during it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopping_member_leads_if_no_other_can() {
@@ -167,7 +184,7 @@ async fn transfer_on_follower_changes_nothing() {
     cluster.shutdown().await;
 }
 
-/// An entry that reached only the old leader's log would keep its successor from being elected.
+/// The old leader's last entries are still on their way when it names its successor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_changes_do_not_block_transfer() {
     for _ in 0..4 {

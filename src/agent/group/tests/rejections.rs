@@ -6,7 +6,7 @@ use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::id::{AgentId, GroupId};
 
 use super::harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent};
-use crate::{JoinError, PeerDialer};
+use crate::{JoinError, PeerDialer, raft::types::Types};
 
 pub(super) fn envelope(group: GroupId, from: AgentId, to: AgentId) -> Option<v1::Envelope> {
     let group = group.to_string();
@@ -62,10 +62,7 @@ async fn raft_rpcs_from_non_members_are_rejected() {
     let non_member = agent(9);
     let term = cluster.group(1).watch_view().borrow().term;
     let mut client = client_as(&cluster, non_member);
-    let request: VoteRequest<u64> = VoteRequest {
-        vote: Vote::new(term + 50, non_member.number()),
-        last_log_id: None,
-    };
+    let request = VoteRequest::<Types>::new(Vote::new(term + 50, non_member.number()), None);
     let payload: bytes::Bytes = serde_json::to_vec(&request).unwrap().into();
     let message = v1::RaftMessage {
         envelope: envelope(cluster.id, non_member, agent(1)),
@@ -73,10 +70,13 @@ async fn raft_rpcs_from_non_members_are_rejected() {
     };
     let refused = client.vote(message.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
-    assert_eq!(
-        client.append(message).await.unwrap_err().code(),
-        Code::PermissionDenied
-    );
+    for refused in [
+        client.pre_vote(message.clone()).await,
+        client.transfer_leadership(message.clone()).await,
+        client.append(message).await,
+    ] {
+        assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+    }
     let proposal = v1::PeerProposal {
         envelope: envelope(cluster.id, non_member, agent(1)),
         proposal: bytes::Bytes::from_static(b"\"leave\""),

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, fs, time::Duration};
 
 use openraft::{
-    CommittedLeaderId, EntryPayload, Vote,
+    EntryPayload,
     raft::{AppendEntriesRequest, VoteRequest},
 };
 use tokio::time::{sleep, timeout};
@@ -29,7 +29,7 @@ use super::{
 use crate::{
     PeerDialer, TrustUpdate,
     proposals::leader_message_types::LeaderRequest,
-    raft::types::{LogEntry, LogId, Types},
+    raft::types::{LogEntry, Types, Vote},
     store::{DATABASE_FILE, config_file::CONFIG_FILE},
 };
 
@@ -42,14 +42,10 @@ fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
 async fn request_forged_vote(cluster: &TestCluster, caller: u64, to: u64) -> Result<(), Status> {
     let term = cluster.group(to).watch_view().borrow().term + 50;
     let candidate = agent(caller).number();
-    let last_log_id = Some(LogId::new(
-        CommittedLeaderId::new(term, candidate),
-        1_000_000,
+    let last_log_id = Some(openraft::testing::log_id::<Types>(
+        term, candidate, 1_000_000,
     ));
-    let request: VoteRequest<u64> = VoteRequest {
-        vote: Vote::new(term, candidate),
-        last_log_id,
-    };
+    let request = VoteRequest::<Types>::new(Vote::new(term, candidate), last_log_id);
     let payload = serde_json::to_vec(&request).unwrap().into();
     let message = v1::RaftMessage {
         envelope: envelope(cluster.id, agent(caller), agent(to)),
@@ -292,12 +288,8 @@ async fn neither_follower_nor_leader_can_forge_a_config() {
         assert_eq!(proposed, Err(ProposalRejection::BadGatewaySignature));
 
         let view = cluster.group(follower).watch_view().borrow().clone();
-        let log_id = |index| {
-            LogId::new(
-                CommittedLeaderId::new(view.term, agent(leader).number()),
-                index,
-            )
-        };
+        let log_id =
+            |index| openraft::testing::log_id::<Types>(view.term, agent(leader).number(), index);
         let payload = EntryPayload::Normal(Proposal {
             request: RequestId(1),
             at_ms: 0,
@@ -362,10 +354,7 @@ async fn implausible_term_does_not_block_elections() {
     let leader = cluster.leader().await;
     let liar = if leader == 1 { 2 } else { 1 };
     let candidate = agent(liar).number();
-    let request: VoteRequest<u64> = VoteRequest {
-        vote: Vote::new(u64::MAX, candidate),
-        last_log_id: None,
-    };
+    let request = VoteRequest::<Types>::new(Vote::new(u64::MAX, candidate), None);
     let payload: bytes::Bytes = serde_json::to_vec(&request).unwrap().into();
     for to in [1, 2, 3].into_iter().filter(|to| *to != liar) {
         let message = v1::RaftMessage {
@@ -382,6 +371,34 @@ async fn implausible_term_does_not_block_elections() {
         cluster.put_resource(3, 1, "db").await.unwrap().is_ok(),
         "another leads"
     );
+    cluster.shutdown().await;
+}
+
+/// The requests are of a past term, so Raft would only ignore them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn append_needs_an_elected_leader_of_its_entries_term() {
+    let cluster = TestCluster::with_voters(2).await;
+    let sender = agent(2).number();
+    let later_entry = openraft::testing::log_id::<Types>(1, sender, 9);
+    for (vote, prev_log_id) in [
+        (Vote::new(0, sender), None),
+        (Vote::new_committed(0, sender), Some(later_entry)),
+    ] {
+        let append = AppendEntriesRequest::<Types> {
+            vote,
+            prev_log_id,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let message = v1::RaftMessage {
+            envelope: envelope(cluster.id, agent(2), agent(1)),
+            payload: serde_json::to_vec(&append).unwrap().into(),
+        };
+        assert_denied(
+            client(&cluster, 2, 1).append(message).await,
+            "only an elected leader",
+        );
+    }
     cluster.shutdown().await;
 }
 

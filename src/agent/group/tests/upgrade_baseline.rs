@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{
-    CommittedLeaderId, EntryPayload, Membership,
+    EntryPayload, Membership,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -34,7 +34,7 @@ use crate::{
     proposals::leader_message_types::LeaderRequest,
     raft::{
         network::InstallSnapshotHeader,
-        types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
+        types::{AppendResponse, LogEntry, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
     },
 };
 
@@ -77,7 +77,7 @@ fn raft_messages_are_unchanged() {
 fn samples() -> Vec<Sample> {
     let id = MEMBER.number();
     let proposals = proposals();
-    let log_id = |index| LogId::new(CommittedLeaderId::new(1, id), index);
+    let log_id = |index| openraft::testing::log_id::<Types>(1, id, index);
     let vote = Vote::new_committed(1, id);
     let last_log_id = Some(log_id(1));
     let node = RaftNode {
@@ -85,7 +85,8 @@ fn samples() -> Vec<Sample> {
         name: "agent-1".into(),
         log_id: 3,
     };
-    let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
+    let membership =
+        Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)])).unwrap();
 
     let payloads = [
         EntryPayload::Blank,
@@ -104,10 +105,9 @@ fn samples() -> Vec<Sample> {
         leader_commit: last_log_id,
     };
     let append_responses = [
-        AppendEntriesResponse::Success,
-        AppendEntriesResponse::PartialSuccess(last_log_id),
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote),
+        AppendResponse::Success,
+        AppendResponse::Conflict,
+        AppendResponse::HigherVote(vote),
     ];
 
     let mut state = GroupState::default();
@@ -132,15 +132,21 @@ fn samples() -> Vec<Sample> {
     let meta = SnapshotMeta {
         last_log_id,
         last_membership,
-        snapshot_id: "1".into(),
     };
     vec![
         sample("append_request", &append),
         sample("append_responses", &append_responses),
-        sample("vote_request", &VoteRequest { vote, last_log_id }),
+        sample(
+            "vote_request",
+            &VoteRequest::<Types>::new(vote, last_log_id),
+        ),
+        sample(
+            "transfer_request",
+            &TransferLeaderRequest::<Types>::new(vote, id, last_log_id),
+        ),
         sample(
             "vote_response",
-            &VoteResponse {
+            &VoteResponse::<Types> {
                 vote,
                 vote_granted: true,
                 last_log_id,
@@ -148,7 +154,7 @@ fn samples() -> Vec<Sample> {
         ),
         sample("snapshot_header", &InstallSnapshotHeader { vote, meta }),
         sample("snapshot_state", &state),
-        sample("snapshot_response", &SnapshotResponse { vote }),
+        sample("snapshot_response", &SnapshotResponse::<Types> { vote }),
         sample("leader_requests", &leader_requests),
         sample("leader_responses", &leader_responses),
     ]

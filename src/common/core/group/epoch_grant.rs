@@ -64,8 +64,7 @@ pub struct RaftReport {
     pub log_id: u64,
     pub last_log_term: u64,
     pub last_log_index: u64,
-    /// The voters in the log's last membership. During joint consensus, those of the new
-    /// configuration.
+    /// The voters in the log's last membership.
     pub voters: BTreeSet<AgentId>,
     /// The member cannot vote or append entries, for example because its disk is full.
     pub failed: bool,

@@ -12,7 +12,7 @@ use warren_core::{
     },
 };
 
-use super::{GROUP, ME, log_id_at};
+use super::{GROUP, ME, log_id_at, without_responders};
 use crate::{
     options::Tuning,
     raft::types::LogEntry,
@@ -66,7 +66,11 @@ async fn file_stays_small_after_100k_changes() {
             .map(|index| config_change_entry(&mut config, index))
             .collect();
         store.log.blocking_append(entries.clone()).await.unwrap();
-        store.state_machine.apply(entries).await.unwrap();
+        store
+            .state_machine
+            .apply(without_responders(entries))
+            .await
+            .unwrap();
         let last = first + BATCH - 1;
         if (last + 1).is_multiple_of(snapshot_interval) {
             store

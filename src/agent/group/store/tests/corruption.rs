@@ -5,7 +5,7 @@ use openraft::{
     storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
 };
 
-use super::{GROUP, ME, entry, log_id_at};
+use super::{GROUP, ME, entry, log_id_at, without_responders};
 use crate::store::{DATABASE_FILE, OpenLogError, open};
 
 /// Returns a cleanly closed database file with a vote, entries, a snapshot and a commit index.
@@ -24,7 +24,7 @@ async fn sample_database() -> (tempfile::TempDir, Vec<u8>) {
         .unwrap();
     store
         .state_machine
-        .apply((0..=30).map(entry))
+        .apply(without_responders((0..=30).map(entry)))
         .await
         .unwrap();
     store

@@ -4,16 +4,14 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use openraft::{
-    Vote,
-    storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
-};
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redb::StorageBackend;
 use warren_core::group::state::GroupState;
 
 use super::{GROUP, ME, entry, log_id_at};
+use crate::raft::types::Vote;
 use crate::store::{
     database::{DatabaseContents, LogHeader, RaftDatabase, WriteOp},
     log::LogStore,
@@ -149,7 +147,7 @@ struct Acknowledged {
     last: Option<u64>,
     /// Start of a truncation that may or may not have reached the disk.
     truncating_from: Option<u64>,
-    vote: Option<Vote<u64>>,
+    vote: Option<Vote>,
     purged: Option<u64>,
     snapshot: Option<u64>,
 }
@@ -185,7 +183,11 @@ async fn write_until_disk_fails(disk: RaftDatabase, rounds: u64) -> Acknowledged
         // A leader of a later term removes the last entry.
         done.truncating_from = Some(first + 4);
         done.last = Some(first + 3);
-        if log.truncate(log_id_at(first + 4)).await.is_err() {
+        if log
+            .truncate_after(Some(log_id_at(first + 3)))
+            .await
+            .is_err()
+        {
             return done;
         }
         done.truncating_from = None;
@@ -195,7 +197,7 @@ async fn write_until_disk_fails(disk: RaftDatabase, rounds: u64) -> Acknowledged
         };
         let state = serde_json::to_vec(&GroupState::default()).unwrap();
         // Raft does both at once when a leader sends a snapshot.
-        let installing = machine.install_snapshot(&meta, Box::new(state.into()));
+        let installing = machine.install_snapshot(&meta, state.into());
         let (purged, installed) = tokio::join!(log.purge(log_id_at(first + 1)), installing);
         done.snapshot = installed.is_ok().then_some(first + 1).or(done.snapshot);
         done.purged = purged.is_ok().then_some(first + 1).or(done.purged);
@@ -328,7 +330,7 @@ async fn close_does_not_wait_for_disk_space() {
         for index in 0..3_000 {
             log.blocking_append([entry(index)]).await?;
         }
-        Ok::<_, openraft::StorageError<u64>>(())
+        Ok::<_, io::Error>(())
     });
     wait_for(|| writer.write_failure().is_some()).await;
     writer.close().await;

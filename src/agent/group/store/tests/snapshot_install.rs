@@ -4,12 +4,13 @@ use std::pin::pin;
 
 use futures_util::poll;
 use openraft::{
-    SnapshotMeta, Vote,
+    Vote,
     storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine},
 };
 use warren_core::group::state::GroupState;
 
 use super::{GROUP, ME, entry, log_id_at};
+use crate::raft::types::SnapshotMeta;
 use crate::store::{
     DATABASE_FILE, LogLocation, OpenLogError, RaftStore,
     database::{RaftDatabase, WriteOp, to_json},
@@ -25,7 +26,7 @@ async fn store_with_short_log(dir: &tempfile::TempDir) -> RaftStore {
     store
 }
 
-fn snapshot() -> (SnapshotMeta<u64, crate::raft::types::RaftNode>, Vec<u8>) {
+fn snapshot() -> (SnapshotMeta, Vec<u8>) {
     let meta = SnapshotMeta {
         last_log_id: Some(log_id_at(SNAPSHOT_INDEX)),
         ..Default::default()
@@ -55,9 +56,7 @@ async fn purge_waits_for_snapshot_on_disk() {
     let (meta, data) = snapshot();
     let (purged, installed) = tokio::join!(
         store.log.purge(log_id_at(SNAPSHOT_INDEX)),
-        store
-            .state_machine
-            .install_snapshot(&meta, Box::new(data.into()))
+        store.state_machine.install_snapshot(&meta, data.into())
     );
     assert!(purged.is_ok() && installed.is_ok());
     store.writer.close().await;
@@ -75,7 +74,7 @@ async fn invalid_snapshot_fails_pending_purge() {
     let (meta, _) = snapshot();
     let installing = store
         .state_machine
-        .install_snapshot(&meta, Box::new(b"?".to_vec().into()));
+        .install_snapshot(&meta, b"?".to_vec().into());
     let (purged, installed) = tokio::join!(store.log.purge(log_id_at(SNAPSHOT_INDEX)), installing);
     assert!(purged.is_err() && installed.is_err());
     let failure = store.log.write_failure().unwrap();
@@ -113,7 +112,7 @@ async fn recovery_after_snapshot_leaves_no_log_gap() {
     let (meta, data) = snapshot();
     store
         .state_machine
-        .install_snapshot(&meta, Box::new(data.into()))
+        .install_snapshot(&meta, data.into())
         .await
         .unwrap();
     store.writer.close().await;

@@ -29,6 +29,13 @@ pub struct Proposal {
     pub command: GroupCommand,
 }
 
+/// Names the entry in the Raft library's log lines. The command may hold a whole config.
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "request {}", self.request)
+    }
+}
+
 /// An operation on a group's state. Adding a variant to this enum requires a new [`FeatureLevel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
