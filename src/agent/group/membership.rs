@@ -1,5 +1,6 @@
 //! Membership changes on the leader: adding, updating, promoting, demoting and removing members
-//! (Raft thesis, chapter 4). Voter changes use joint consensus (section 4.3).
+//! (Raft thesis, chapter 4). Each change adds or removes at most one voter, so it is one log entry
+//! and needs no joint consensus (section 4.1).
 //!
 //! Each member is both a node in the Raft membership and a record in the state machine, which users
 //! see. A joining member gets its node first, then its record. A departing member loses its record
@@ -249,24 +250,6 @@ pub(crate) async fn demote_voter(
     commit_membership_change(
         member,
         ChangeMembers::RemoveVoters([voter.number()].into()),
-        deadline,
-    )
-    .await
-}
-
-/// Completes a joint consensus that a previous leader started. Voters that are not in the new
-/// configuration become learners.
-pub(crate) async fn leave_joint_consensus(
-    member: &LocalMember,
-    deadline: Instant,
-) -> Result<(), LeaderError> {
-    let membership = member.metrics().membership_config;
-    let [_, .., goal] = membership.membership().get_joint_config().as_slice() else {
-        return Ok(());
-    };
-    commit_membership_change(
-        member,
-        ChangeMembers::ReplaceAllVoters(goal.clone()),
         deadline,
     )
     .await

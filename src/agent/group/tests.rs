@@ -3,7 +3,6 @@
 mod failures;
 mod feature_levels;
 mod harness;
-mod joint_consensus;
 mod leader_transfer;
 mod machine_replacement;
 mod membership;

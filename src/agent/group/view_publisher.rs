@@ -211,9 +211,9 @@ fn set_failure(view: &mut GroupView, failure: Option<&str>) {
     view.conditions.set(ConditionKind::RaftStopped, failure);
 }
 
-/// Returns each member's role. A member that is being promoted or demoted counts as a learner.
+/// Returns each member's role.
 fn member_roles(membership: &Arc<StoredMembership>) -> BTreeMap<AgentId, MembershipRole> {
-    let voters = RaftMembership::stable_voters(membership);
+    let RaftMembership { nodes, voters } = RaftMembership::from_stored(membership);
     let role = |agent| {
         if voters.contains(agent) {
             MembershipRole::Voter
@@ -221,11 +221,7 @@ fn member_roles(membership: &Arc<StoredMembership>) -> BTreeMap<AgentId, Members
             MembershipRole::Learner
         }
     };
-    RaftMembership::from_stored(membership)
-        .nodes
-        .keys()
-        .map(|agent| (*agent, role(agent)))
-        .collect()
+    nodes.keys().map(|agent| (*agent, role(agent))).collect()
 }
 
 fn views_differ(one: &GroupView, two: &GroupView) -> bool {

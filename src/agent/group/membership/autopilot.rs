@@ -34,8 +34,6 @@ const HEALTH_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 enum MaintenanceTask {
-    /// Finish a joint consensus that a previous leader started.
-    LeaveJointConsensus,
     /// Create the missing record of an agent that is in the Raft membership.
     #[strum(serialize = "record_member")]
     WriteRecord(AgentId),
@@ -66,9 +64,6 @@ fn next_maintenance_task(
     dead: &[AgentId],
     live: usize,
 ) -> Option<MaintenanceTask> {
-    if membership.joint {
-        return Some(MaintenanceTask::LeaveJointConsensus);
-    }
     let is_removed = |agent: &AgentId| state.departed.contains(agent);
     let unrecorded = membership
         .nodes
@@ -294,9 +289,6 @@ async fn run_next_task(
     tracing::debug!(task = task.into_str(), "running group maintenance");
     let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
     match task {
-        MaintenanceTask::LeaveJointConsensus => {
-            membership::leave_joint_consensus(member, deadline).await
-        }
         MaintenanceTask::WriteRecord(agent) => {
             let node = membership.nodes.get(&agent).cloned().unwrap_or_default();
             // The leader does not know the agent's version. The agent reports it with its next join
@@ -360,7 +352,6 @@ mod tests {
                 .map(|n| (id(*n), RaftNode::default()))
                 .collect(),
             voters: voters.iter().map(|n| id(*n)).collect(),
-            joint: false,
         }
     }
 
@@ -439,14 +430,6 @@ mod tests {
 
     #[test]
     fn unfinished_changes_come_before_promotion() {
-        let joint = RaftMembership {
-            joint: true,
-            ..membership_of(&[1, 2], &[1])
-        };
-        assert_eq!(
-            task_for(&joint, &state(&[1]), &[id(2)], &[]),
-            Some(MaintenanceTask::LeaveJointConsensus)
-        );
         assert_eq!(
             task_for(&membership_of(&[1, 2], &[1]), &state(&[1]), &[id(2)], &[]),
             Some(MaintenanceTask::WriteRecord(id(2)))

@@ -89,21 +89,12 @@ pub(crate) fn describe_log(
     membership: &StoredMembership,
 ) -> RaftReport {
     let admitted = is_admitted(me, log_id, resync_term, last, membership);
-    let newest = membership
-        .membership()
-        .get_joint_config()
-        .last()
-        .filter(|_| admitted);
+    let voters = membership.voter_ids().filter(|_| admitted);
     RaftReport {
         log_id,
         last_log_term: last.map_or(0, |last| last.leader_id.term),
         last_log_index: last.map_or(0, |last| last.index),
-        voters: newest
-            .into_iter()
-            .flatten()
-            .copied()
-            .filter_map(agent_id)
-            .collect(),
+        voters: voters.filter_map(agent_id).collect(),
         ..RaftReport::default()
     }
 }
@@ -113,34 +104,18 @@ pub(crate) fn describe_log(
 pub(crate) struct RaftMembership {
     /// Every voter and learner.
     pub(crate) nodes: BTreeMap<AgentId, RaftNode>,
-    /// The voters. During joint consensus, those of both the old and the new configuration.
     pub(crate) voters: BTreeSet<AgentId>,
-    /// The group is in joint consensus (Raft thesis, section 4.3).
-    pub(crate) joint: bool,
 }
 
 impl RaftMembership {
     pub(crate) fn from_stored(membership: &Arc<StoredMembership>) -> Self {
-        let membership = membership.membership();
         Self {
             nodes: membership
                 .nodes()
                 .filter_map(|(id, node)| Some((agent_id(*id)?, node.clone())))
                 .collect(),
             voters: membership.voter_ids().filter_map(agent_id).collect(),
-            joint: membership.get_joint_config().len() > 1,
         }
-    }
-
-    /// Returns the voters, leaving out any that joint consensus is adding or removing.
-    pub(crate) fn stable_voters(membership: &StoredMembership) -> BTreeSet<AgentId> {
-        let configs = membership.membership().get_joint_config();
-        let in_all_configs = |id: &u64| configs.iter().all(|config| config.contains(id));
-        membership
-            .voter_ids()
-            .filter(in_all_configs)
-            .filter_map(agent_id)
-            .collect()
     }
 
     pub(crate) fn majority(&self) -> usize {
