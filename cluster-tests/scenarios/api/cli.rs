@@ -132,7 +132,7 @@ fn stale_config_edit_is_rejected_and_history_supports_rollback() {
 
     fs::write(
         site.path("bad.yaml"),
-        "resources:\n  X: {target: 1}\n  y: {policy: best}\n",
+        "resources:\n  X: {target: 1}\n  y: {}\n  z: {policy: best}\n",
     )
     .unwrap();
     let bad = site.path("bad.yaml");
@@ -145,7 +145,7 @@ fn stale_config_edit_is_rejected_and_history_supports_rollback() {
         bad.to_str().unwrap(),
     ]);
     assert_eq!(wrong.code, 2, "{wrong:?}");
-    for key in ["resources.X", "resources.y.target", "resources.y.policy"] {
+    for key in ["resources.X", "resources.y.target", "resources.z.policy"] {
         assert!(wrong.stderr.contains(key), "{key}: {wrong:?}");
     }
 }

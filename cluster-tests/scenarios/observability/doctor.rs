@@ -342,25 +342,14 @@ fn doctor_reports_revoked_agent_and_refusing_target() {
 }
 
 #[test]
-fn doctor_reports_all_config_errors_together() {
+fn doctor_reports_config_errors() {
     let mut command = warren();
-    let answer = command.args([
-        "doctor",
-        "--gateway",
-        "http://x",
-        "--peer-listen",
-        "nope",
-        "-o",
-        "json",
-    ]);
+    let answer = command.args(["doctor", "--gateway", "http://x", "-o", "json"]);
     let answer = CliOutput::from(answer.output().unwrap());
     assert_eq!(answer.code, 2, "{answer:?}");
     let report = parse_report(&answer);
     let message = find_check(&report, "config")["message"].as_str().unwrap();
-    assert!(
-        message.contains("http://x") && message.contains("peer_listen"),
-        "{report}"
-    );
+    assert!(message.contains("http://x"), "{report}");
 
     let (reader, closed_pipe) = std::io::pipe().unwrap();
     drop(reader);

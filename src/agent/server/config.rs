@@ -1,41 +1,42 @@
 //! The agent's configuration: one file, overridden by flags and environment variables.
 //!
-//! The agent validates all settings at startup and reports all errors together.
-//! [`ReloadableConfig`] holds the settings that can change at run time, which
-//! [`AgentConfig::reload`] reads again. Each key is declared once, in one of these two or in a
-//! section that they name. See [`warren_core::settings::config_schema`].
+//! The agent validates all settings at startup. [`ReloadableConfig`] holds the settings that can
+//! change at run time, which [`AgentConfig::reload`] reads again. Each key is declared once, in one
+//! of these two or in a section that they name. See [`warren_core::settings::config_schema`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     str::FromStr,
     sync::Arc,
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use smart_default::SmartDefault;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
     bandwidth::BandwidthLimit,
-    config::{AgentAttributes, AgentLabel, QuickStartDeclaration},
-    config_section,
+    config::{AgentAttributes, AgentLabel, MAX_LABELS, QuickStartDeclaration},
     id::Name,
     net::destination::{DestinationPattern, EgressRules, Target},
     settings::{
-        config_reader::ConfigError,
-        config_schema::{self, ConfigSection, ConfigValue, KeyOverrides},
-        log_format::LogFormat,
-        threads::ThreadCount,
+        config_reader::{ConfigError, KeyOverrides, keys_of},
+        config_schema::{self, AnyDuration, DAY, DurationRange, HOUR, IntegerRange, SECOND},
+        log_format::LogConfig,
+        threads::{ThreadCount, ThreadCountSchema},
     },
     text_value,
 };
 use warren_exec::CommandSet;
 use warren_files::FolderConfig;
 use warren_group::RaftProfile;
-use warren_identity::{CaFingerprint, tls::check_ca_file};
+use warren_identity::CaFingerprint;
 use warren_net::{
     kubernetes::{ConfigMapName, KubernetesApi},
     text_file,
@@ -49,13 +50,11 @@ mod protected_paths;
 mod proxy;
 mod read;
 mod secrets;
-mod status_page_access;
 #[cfg(test)]
 mod tests;
 
 pub use kubernetes_section::{KubernetesConfig, PodName, PodNameError};
 pub use proxy::{ProxySettings, ProxyUrl};
-pub use status_page_access::StatusPageAccess;
 
 /// Default data directory, which holds the agent's identity and its Raft log.
 #[cfg(unix)]
@@ -70,202 +69,252 @@ pub const RELAY_ONLY_ADDRESS: &str = "relay.invalid:1";
 /// Maximum number of parallel tunnels.
 pub const MAX_TUNNELS: usize = 8;
 
-config_section! {
-    /// An agent's validated configuration.
-    #[derive(Debug, Clone)]
-    pub struct AgentConfig {
-        /// Directory for the agent's identity and Raft log. Created with mode 0700.
-        #[key(default = DEFAULT_DATA_DIR)]
-        pub data_dir: PathBuf,
-        /// List of gateway URLs, with `https://`, or `wss://` for the
-        /// [WebSocket transport](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
-        /// The agent distributes its tunnels across these gateways.
-        #[key(required = "at least one gateway URL, such as https://gateway.example.com")]
-        pub gateways: Vec<GatewayUrl>,
-        /// If `true`, the agent ignores the
-        /// [URLs that gateways advertise](../guides/gateway-urls.md).
-        #[key(default = false)]
-        pub pin_gateways: bool,
-        /// CA certificate file for verifying the gateway. Default: The CA that the registration
-        /// token identifies, or else the system trust store.
-        #[key(check = check_ca_file)]
-        pub ca: Option<PathBuf>,
-        /// If `ca` and `ca_config_map` are not set: the fingerprint of the gateway's CA
-        /// certificate, as `sha256:HEX`. Needed only for enrollment.
-        pub ca_fingerprint: Option<CaFingerprint>,
-        /// If `ca` is not set: `NAMESPACE/NAME` of the ConfigMap in which a gateway in the
-        /// [same cluster](../guides/service-accounts.md#start-the-agent) publishes its CA
-        /// certificate. Needed only for enrollment.
-        pub ca_config_map: Option<ConfigMapName>,
-        /// CA certificate files for an `https://` proxy, or for the load balancer at a `wss://`
-        /// URL. They never authenticate the gateway.
-        #[key(check = check_ca_file)]
-        pub extra_ca: Vec<PathBuf>,
-        pub proxy: ProxySettings,
-        /// Registration token or [ServiceAccount token](../guides/service-accounts.md), or `@FILE`.
-        /// Needed only for enrollment.
-        pub token: Option<RegistrationToken>,
-        /// Name of the agent, with up to 63 ASCII characters. Capitals become lowercase, and
-        /// characters other than letters, digits, `_` and `.` become `-`. Default: Host name.
-        #[key(default = read::default_agent_name(), check = read::check_agent_name)]
-        pub name: String,
-        /// Up to 16 labels by which resources
-        /// [select this agent](../guides/resources.md#choose-the-agents), as a mapping or as a list
-        /// of `KEY=VALUE`. Keys and values follow the rules for resource names.
-        pub labels: BTreeSet<AgentLabel>,
-        /// Address on which to accept connections from other agents, or `off` to use only the
-        /// gateway's relay. If the port is 0, the agent picks a free port and reuses it after a
-        /// restart.
-        #[key(default = format!("[::]:{DEFAULT_PEER_PORT}"))]
-        pub peer_listen: PeerListen,
-        /// Whether traffic to and from other agents may fall back to the
-        /// [gateway's relay](../guides/relay.md).
-        #[key(default = true)]
-        pub peer_relay: bool,
-        /// `HOST:PORT` that other agents use to reach this agent. If `peer_listen` is a wildcard
-        /// address, the default is the local address that the agent uses to reach the gateway, or
-        /// the one on its default route if that is a loopback or link-local address. Default:
-        /// Derived from `peer_listen`.
-        pub peer_advertise: Option<Target>,
-        /// Address for `/metrics`, `/livez`, `/readyz` and the status page.
-        pub metrics: Option<SocketAddr>,
-        /// Number of parallel tunnels. With more than two gateway URLs, configured or learned, the
-        /// default is one for each.
-        #[key(default = 2, range = 1..=MAX_TUNNELS)]
-        pub tunnels: usize,
-        /// Number of worker threads (1 to 1024). Default: Half of the CPUs.
-        pub threads: Option<ThreadCount>,
-        /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`
-        /// disables resumption.
-        #[key(default = "30s")]
-        pub resume_timeout: Duration,
-        /// Select [BBR congestion control](../concepts/architecture.md#how-tunnels-use-the-link)
-        /// for tunnels where the kernel allows it. `false` keeps the system default.
-        #[key(default = true)]
-        pub bbr: bool,
-        /// Preset for Raft timeouts: `lan`, `wan` or `slow-disk`. Use the same value on every agent
-        /// in the group.
-        #[key(default = "lan")]
-        pub raft_profile: RaftProfile,
-        /// Maximum concurrent sessions. Additional sessions are rejected as `busy`.
-        #[key(name = "limits.sessions", default = 16_384, range = 1..=1_000_000)]
-        pub max_sessions: usize,
-        /// `text` or `json`.
-        #[key(name = "log.format", default = "text")]
-        pub log_format: LogFormat,
-        #[key(name = "app")]
-        app_section: Option<AppSection>,
-        pub kubernetes: Option<KubernetesConfig>,
-    }
-    computed {
-        pub reloadable: ReloadableConfig,
-        /// The quick-start resource, which the agent adds to the group's config after joining.
-        pub app: Option<QuickStartResource>,
-        /// The API server of the cluster that the agent runs in, if any.
-        pub kubernetes_api: Option<KubernetesApi>,
-        /// The address on which the metrics server actually listens. The agent refuses to connect
-        /// to it as a target.
-        pub metrics_bound: Option<SocketAddr>,
-        /// Why this installation cannot take managed updates. The binary sets it.
-        pub update_obstacle: Option<&'static str>,
-        /// The number of tunnels up to which the agent adds one for each URL that it learns.
-        pub(crate) max_tunnels: usize,
-        source: ConfigSource,
-    }
-    validate: read::validate_agent
+/// An agent's validated configuration.
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct AgentConfig {
+    /// Directory for the agent's identity and Raft log. Created with mode 0700.
+    #[default(DEFAULT_DATA_DIR.into())]
+    #[schemars(extend("format" = "path"))]
+    pub data_dir: PathBuf,
+    /// List of gateway URLs, with `https://`, or `wss://` for the
+    /// [WebSocket transport](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
+    /// The agent distributes its tunnels across these gateways. Default: Required.
+    pub gateways: Vec<GatewayUrl>,
+    /// If `true`, the agent ignores the
+    /// [URLs that gateways advertise](../guides/gateway-urls.md).
+    pub pin_gateways: bool,
+    /// CA certificate file for verifying the gateway. Default: The CA that the registration
+    /// token identifies, or else the system trust store.
+    #[schemars(extend("format" = "path"))]
+    pub ca: Option<PathBuf>,
+    /// If `ca` and `ca_config_map` are not set: the fingerprint of the gateway's CA
+    /// certificate, as `sha256:HEX`. Needed only for enrollment.
+    pub ca_fingerprint: Option<CaFingerprint>,
+    /// If `ca` is not set: `NAMESPACE/NAME` of the ConfigMap in which a gateway in the
+    /// [same cluster](../guides/service-accounts.md#start-the-agent) publishes its CA
+    /// certificate. Needed only for enrollment.
+    pub ca_config_map: Option<ConfigMapName>,
+    /// CA certificate files for an `https://` proxy, or for the load balancer at a `wss://`
+    /// URL. They never authenticate the gateway.
+    #[schemars(extend("format" = "path"))]
+    pub extra_ca: Vec<PathBuf>,
+    #[schemars(extend("type" = ["object", "string"]))]
+    pub proxy: ProxySettings,
+    /// Registration token or [ServiceAccount token](../guides/service-accounts.md), or `@FILE`.
+    /// Needed only for enrollment.
+    #[schemars(extend("format" = "token"))]
+    pub token: Option<RegistrationToken>,
+    /// Name of the agent, with up to 63 ASCII characters. Capitals become lowercase, and
+    /// characters other than letters, digits, `_` and `.` become `-`. Default: Host name.
+    pub name: String,
+    /// Up to 16 labels by which resources
+    /// [select this agent](../guides/resources.md#choose-the-agents), as a mapping or as a list
+    /// of `KEY=VALUE`. Keys and values follow the rules for resource names.
+    #[schemars(extend("type" = ["object", "array"], "maxProperties" = MAX_LABELS))]
+    #[schemars(extend("additionalProperties" = {"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}$"}))]
+    pub labels: BTreeSet<AgentLabel>,
+    /// Address on which to accept connections from other agents, or `off` to use only the
+    /// gateway's relay. If the port is 0, the agent picks a free port and reuses it after a
+    /// restart.
+    #[default(PeerListen(Some((Ipv6Addr::UNSPECIFIED, DEFAULT_PEER_PORT).into())))]
+    pub peer_listen: PeerListen,
+    /// Whether traffic to and from other agents may fall back to the
+    /// [gateway's relay](../guides/relay.md).
+    #[default(true)]
+    pub peer_relay: bool,
+    /// `HOST:PORT` that other agents use to reach this agent. If `peer_listen` is a wildcard
+    /// address, the default is the local address that the agent uses to reach the gateway, or
+    /// the one on its default route if that is a loopback or link-local address. Default:
+    /// Derived from `peer_listen`.
+    pub peer_advertise: Option<Target>,
+    /// Address for `/metrics`, `/livez`, `/readyz` and the status page.
+    pub metrics: Option<SocketAddr>,
+    /// Number of parallel tunnels. With more than two gateway URLs, configured or learned, the
+    /// default is one for each.
+    #[default(2)]
+    #[serde(with = "IntegerRange::<1, { MAX_TUNNELS as u64 }>")]
+    pub tunnels: usize,
+    /// Number of worker threads. Default: Half of the CPUs.
+    #[schemars(with = "ThreadCountSchema")]
+    pub threads: Option<ThreadCount>,
+    /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`
+    /// disables resumption.
+    #[default(Duration::from_secs(30))]
+    #[serde(with = "AnyDuration")]
+    pub resume_timeout: Duration,
+    /// Select [BBR congestion control](../concepts/architecture.md#how-tunnels-use-the-link)
+    /// for tunnels where the kernel allows it. `false` keeps the system default.
+    #[default(true)]
+    pub bbr: bool,
+    /// Preset for Raft timeouts: `lan`, `wan` or `slow-disk`. Use the same value on every agent
+    /// in the group.
+    #[schemars(extend("enum" = ["lan", "wan", "slow-disk"]))]
+    pub raft_profile: RaftProfile,
+    pub limits: AgentLimits,
+    pub log: LogConfig,
+    #[serde(rename = "app")]
+    app_section: Option<AppSection>,
+    pub kubernetes: Option<KubernetesConfig>,
+    #[serde(skip)]
+    pub reloadable: ReloadableConfig,
+    /// The quick-start resource, which the agent adds to the group's config after joining.
+    #[serde(skip)]
+    pub app: Option<QuickStartResource>,
+    /// The API server of the cluster that the agent runs in, if any.
+    #[serde(skip)]
+    pub kubernetes_api: Option<KubernetesApi>,
+    /// The address on which the metrics server actually listens. The agent refuses to connect
+    /// to it as a target.
+    #[serde(skip)]
+    pub metrics_bound: Option<SocketAddr>,
+    /// Why this installation cannot take managed updates. The binary sets it.
+    #[serde(skip)]
+    pub update_obstacle: Option<&'static str>,
+    /// The number of tunnels up to which the agent adds one for each URL that it learns.
+    #[serde(skip)]
+    pub(crate) max_tunnels: usize,
+    #[serde(skip)]
+    source: ConfigSource,
 }
 
-config_section! {
-    /// The settings that a reload can change without a restart.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct ReloadableConfig {
-        /// How long open sessions can continue after `SIGTERM`.
-        #[key(default = "30s")]
-        pub drain_timeout: Duration,
-        /// Timeout for connecting to a target, excluding DNS resolution.
-        #[key(default = "5s", range = "1ms"..="1d")]
-        pub dial_timeout: Duration,
-        /// How long an idle connection stays open after the target stops responding.
-        #[key(default = "15m", range = "30s"..="2h")]
-        pub dead_peer_timeout: Duration,
-        /// [Local IP address](../guides/resources.md#use-one-source-address) of connections to
-        /// targets, or a list with one address per family. Default: Chosen by the system.
-        #[key(name = "source_address")]
-        pub source_addresses: Vec<IpAddr>,
-        /// Default interval between health checks of a resource.
-        #[key(name = "health_check.interval", default = "10s", range = "1ms"..="1d")]
-        pub probe_interval: Duration,
-        /// Timeout for one health check.
-        #[key(name = "health_check.timeout", default = "3s", range = "1ms"..="1d")]
-        pub probe_timeout: Duration,
-        /// If set, the agent connects only to these destinations. Must not be empty: to allow
-        /// nothing, deny `'*'`. See [egress policy](../guides/resources.md).
-        #[key(name = "egress.allow")]
-        pub(crate) egress_allow: Vec<DestinationPattern>,
-        /// Destinations that the agent never connects to. Takes precedence over `egress.allow`.
-        #[key(name = "egress.deny")]
-        pub(crate) egress_deny: Vec<DestinationPattern>,
-        /// Addresses that this agent may use when it connects to other agents. If set,
-        /// `egress.allow` and `egress.deny` do not apply to connections between agents.
-        #[key(name = "egress.peers")]
-        pub allowed_peers: Vec<DestinationPattern>,
-        /// File containing the [site key](../guides/secrets.md). Use the same key on every agent in
-        /// the group. `--site-key` and `WARREN_SITE_KEY` also accept the key itself.
-        #[key(name = "site_key")]
-        pub(crate) site_key_file: Option<PathBuf>,
-        #[key(name = "secrets")]
-        pub(crate) secret_sections: BTreeMap<Name, secrets::SecretSection>,
-        pub(crate) vault: Option<VaultConfig>,
-        #[key(name = "commands")]
-        pub(crate) command_sections: BTreeMap<Name, BTreeMap<Name, commands::CommandSection>>,
-        #[key(name = "folders")]
-        pub(crate) folder_sections: BTreeMap<Name, folders::FolderSection>,
-        /// [Bandwidth limit](../guides/bandwidth.md) of this agent, such as `50Mbit` or
-        /// `outbound=20Mbit,inbound=100Mbit`. The group's config cannot raise it.
-        #[key(name = "limits.bandwidth", default = "none")]
-        pub bandwidth: BandwidthLimit,
-        /// Allow [compression](../guides/compression.md) for the resources that enable it.
-        #[key(default = true)]
-        pub allow_compression: bool,
-        /// Log filter, such as `warn` or `info,warren_agent=debug`.
-        #[key(name = "log.filter", default = "info")]
-        pub log_filter: String,
-        /// Public keys of the vendor's releases. If set, the agent accepts
-        /// [managed updates](../guides/updates.md) that one of them has signed.
-        pub release_keys: Vec<crate::ReleaseKey>,
-        /// Allow operators to read the agent's log through the gateway.
-        #[key(default = true)]
-        pub remote_logs: bool,
-        /// Who can view the [status page](../guides/monitoring.md): `off`, `local` (this host only)
-        /// or `public`.
-        #[key(default = "off")]
-        pub status_page: StatusPageAccess,
-    }
-    computed {
-        /// The site's egress policy, which applies whatever the group's config says. By default,
-        /// everything is allowed except cloud metadata endpoints, which only the allow list can
-        /// open.
-        pub egress: EgressRules,
-        pub secrets: Arc<SecretsConfig>,
-        /// The command sets that callers may run, by name.
-        pub commands: BTreeMap<Name, CommandSet>,
-        /// The folders that callers may access, by name.
-        pub folders: BTreeMap<Name, FolderConfig>,
-    }
-    validate: read::validate_reloadable
+/// The settings that a reload can change without a restart.
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReloadableConfig {
+    /// How long open sessions can continue after `SIGTERM`.
+    #[default(Duration::from_secs(30))]
+    #[serde(with = "AnyDuration")]
+    pub drain_timeout: Duration,
+    /// Timeout for connecting to a target, excluding DNS resolution.
+    #[default(Duration::from_secs(5))]
+    #[serde(with = "DurationRange::<1, DAY>")]
+    pub dial_timeout: Duration,
+    /// How long an idle connection stays open after the target stops responding.
+    #[default(Duration::from_mins(15))]
+    #[serde(with = "DurationRange::<{ 30 * SECOND }, { 2 * HOUR }>")]
+    pub dead_peer_timeout: Duration,
+    /// [Local IP address](../guides/resources.md#use-one-source-address) of connections to
+    /// targets, or a list with one address per family. Default: Chosen by the system.
+    #[serde(rename = "source_address")]
+    pub source_addresses: Vec<IpAddr>,
+    pub health_check: HealthCheckConfig,
+    #[serde(rename = "egress")]
+    pub(crate) egress_section: EgressSection,
+    /// File containing the [site key](../guides/secrets.md). Use the same key on every agent in
+    /// the group. `--site-key` and `WARREN_SITE_KEY` also accept the key itself.
+    #[serde(rename = "site_key")]
+    #[schemars(extend("format" = "path"))]
+    pub(crate) site_key_file: Option<PathBuf>,
+    #[serde(rename = "secrets")]
+    pub(crate) secret_sections: BTreeMap<Name, secrets::SecretSection>,
+    pub(crate) vault: Option<VaultConfig>,
+    #[serde(rename = "commands")]
+    pub(crate) command_sections: BTreeMap<Name, BTreeMap<Name, commands::CommandSection>>,
+    #[serde(rename = "folders")]
+    pub(crate) folder_sections: BTreeMap<Name, folders::FolderSection>,
+    /// Allow [compression](../guides/compression.md) for the resources that enable it.
+    #[default(true)]
+    pub allow_compression: bool,
+    /// Public keys of the vendor's releases. If set, the agent accepts
+    /// [managed updates](../guides/updates.md) that one of them has signed.
+    pub release_keys: Vec<crate::ReleaseKey>,
+    /// Allow operators to read the agent's log through the gateway.
+    #[default(true)]
+    pub remote_logs: bool,
+    /// Who can view the [status page](../guides/monitoring.md): `off`, `local` (this host only)
+    /// or `public`.
+    pub status_page: StatusPageAccess,
+    /// The site's egress policy, which applies whatever the group's config says. By default,
+    /// everything is allowed except cloud metadata endpoints, which only the allow list can
+    /// open.
+    #[serde(skip)]
+    pub egress: EgressRules,
+    /// The addresses that this agent may use for other agents, if they differ from `egress`.
+    #[serde(skip)]
+    pub allowed_peers: Vec<DestinationPattern>,
+    /// The value of `limits.bandwidth`.
+    #[serde(skip)]
+    pub bandwidth: BandwidthLimit,
+    /// The value of `log.filter`.
+    #[serde(skip)]
+    pub log_filter: String,
+    #[serde(skip)]
+    pub secrets: Arc<SecretsConfig>,
+    /// The command sets that callers may run, by name.
+    #[serde(skip)]
+    pub commands: BTreeMap<Name, CommandSet>,
+    /// The folders that callers may access, by name.
+    #[serde(skip)]
+    pub folders: BTreeMap<Name, FolderConfig>,
 }
 
-config_section! {
-    #[derive(Debug, Clone, PartialEq)]
-    struct AppSection {
-        /// Host name or IP address of an application to expose as a resource. The resource is named
-        /// after the agent.
-        #[key(required = "the host name of the application (or set APP_HOST)")]
-        host: String,
-        /// Port of the application on `app.host`.
-        #[key(required = "the port of the application (or set APP_PORT)", range = 1..=u16::MAX)]
-        port: u16,
-    }
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct AgentLimits {
+    /// Maximum concurrent sessions. Additional sessions are rejected as `busy`.
+    #[default(16_384)]
+    #[serde(with = "IntegerRange::<1, 1_000_000>")]
+    pub sessions: usize,
+    /// [Bandwidth limit](../guides/bandwidth.md) of this agent, such as `50Mbit` or
+    /// `outbound=20Mbit,inbound=100Mbit`. The group's config cannot raise it.
+    bandwidth: BandwidthLimit,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct HealthCheckConfig {
+    /// Default interval between health checks of a resource.
+    #[default(Duration::from_secs(10))]
+    #[serde(with = "DurationRange::<1, DAY>")]
+    pub interval: Duration,
+    /// Timeout for one health check.
+    #[default(Duration::from_secs(3))]
+    #[serde(with = "DurationRange::<1, DAY>")]
+    pub timeout: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct EgressSection {
+    /// If set, the agent connects only to these destinations. Must not be empty: to allow
+    /// nothing, deny `'*'`. See [egress policy](../guides/resources.md).
+    #[schemars(length(min = 1))]
+    allow: Vec<DestinationPattern>,
+    /// Destinations that the agent never connects to. Takes precedence over `egress.allow`.
+    deny: Vec<DestinationPattern>,
+    /// Addresses that this agent may use when it connects to other agents. If set,
+    /// `egress.allow` and `egress.deny` do not apply to connections between agents.
+    #[schemars(length(min = 1))]
+    peers: Vec<DestinationPattern>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "the application's `host` and `port` (or set APP_HOST and APP_PORT)"
+)]
+struct AppSection {
+    /// Host name or IP address of an application to expose as a resource. The resource is named
+    /// after the agent.
+    host: String,
+    /// Port of the application on `app.host`.
+    #[serde(with = "IntegerRange::<1, { u16::MAX as u64 }>")]
+    port: u16,
+}
+
+/// Who may view the agent's status page.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum StatusPageAccess {
+    /// The page is disabled. This is the default, because if a resource targeted the page's
+    /// address, its remote callers would appear to be local clients.
+    #[default]
+    Off,
+    /// Only clients on the agent's host may view the page.
+    Local,
+    /// Any client that can reach the metrics address may view the page.
+    Public,
 }
 
 /// The listen address for peers, or `None` (`off`) to leave only the relay.
@@ -297,12 +346,6 @@ impl ReloadableConfig {
     }
 }
 
-impl Default for ReloadableConfig {
-    fn default() -> Self {
-        Self::defaults()
-    }
-}
-
 /// The quick-start resource: a single resource that the agent adds to its group, with the target
 /// given by `APP_HOST` and `APP_PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -312,7 +355,7 @@ pub struct QuickStartResource {
 }
 
 /// Flags and environment variables that override the config file. They are kept as unparsed text
-/// and validated together with the file, so that all errors are reported at once.
+/// and validated together with the file.
 #[derive(Debug, Clone, Default)]
 pub struct ConfigOverrides {
     pub keys: KeyOverrides,
@@ -385,7 +428,7 @@ impl AgentConfig {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or any setting is invalid. The error lists every problem.
+    /// Fails if the file cannot be read or any setting is invalid.
     pub fn load(file: Option<&Path>, overrides: ConfigOverrides) -> Result<Self, ConfigError> {
         read::load(
             ConfigSource {
@@ -413,9 +456,40 @@ impl AgentConfig {
     /// Returns the effective configuration as YAML that [`Self::load`] can read. The token and the
     /// proxy password are omitted, but paths of files that hold them are included.
     pub fn dump(&self) -> String {
-        let mut config = self.to_value();
-        self.reloadable.dump_into(&mut config);
-        config_schema::to_yaml(&config)
+        config_schema::to_yaml(&self.dump_keys())
+    }
+
+    /// Like [`Self::dump`], as a tree.
+    pub fn dump_keys(&self) -> Value {
+        #[derive(Serialize)]
+        struct AllKeys<'a> {
+            #[serde(flatten)]
+            fixed: &'a AgentConfig,
+            #[serde(flatten)]
+            reloadable: &'a ReloadableConfig,
+        }
+        config_schema::dump_keys(&AllKeys {
+            fixed: self,
+            reloadable: &self.reloadable,
+        })
+    }
+
+    /// Returns the keys whose values differ in `other`, and which a reload does not apply.
+    fn changed_keys(&self, other: &Self) -> Vec<&'static str> {
+        let old = json!(self);
+        let new = json!(other);
+        let find_change = |&key: &&'static str| match key {
+            // The other keys of these sections are reloadable.
+            "limits" => {
+                (self.limits.sessions != other.limits.sessions).then_some("limits.sessions")
+            }
+            "log" => (self.log.format != other.log.format).then_some("log.format"),
+            // Their serialized forms omit secrets.
+            "proxy" => (self.proxy != other.proxy).then_some(key),
+            "token" => (self.token != other.token).then_some(key),
+            _ => (old[key] != new[key]).then_some(key),
+        };
+        keys_of::<Self>().iter().filter_map(find_change).collect()
     }
 
     /// Returns what the agent declares about itself to its group.
@@ -439,8 +513,7 @@ struct ConfigSource {
 }
 
 /// The address of a gateway: `https://host` or `https://host:port`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayUrl {
     target: Target,
     is_websocket: bool,
@@ -475,20 +548,6 @@ impl GatewayUrl {
             is_websocket: true,
             ..self
         }
-    }
-}
-
-impl TryFrom<String> for GatewayUrl {
-    type Error = GatewayUrlError;
-
-    fn try_from(text: String) -> Result<Self, GatewayUrlError> {
-        text.parse()
-    }
-}
-
-impl Serialize for GatewayUrl {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
     }
 }
 
@@ -568,10 +627,7 @@ impl RegistrationToken {
 }
 
 // An inline token is a secret, so it is not dumped.
-text_value!(
-    RegistrationToken => |token| token.file().map(|path| format!("@{}", path.display())),
-    path: |text| text.strip_prefix('@')
-);
+text_value!(RegistrationToken => |token| token.file().map(|path| format!("@{}", path.display())));
 
 impl From<String> for RegistrationToken {
     fn from(text: String) -> Self {

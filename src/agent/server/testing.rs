@@ -28,6 +28,7 @@ use warren_tunnel::{Bundles, TunnelRole};
 
 use crate::{
     audit_log::AuditLog,
+    config::HealthCheckConfig,
     config::{AgentConfig, ConfigOverrides, ReloadableConfig},
     identity::{AgentIdentity, AgentIds, DataDir, IssuedCertificate},
     peers::{PeerListener, TlsPeerDialer},
@@ -292,8 +293,10 @@ pub(crate) fn permissive_config() -> ReloadableConfig {
     ReloadableConfig {
         drain_timeout: TEST_TIMEOUT,
         dial_timeout: TEST_TIMEOUT,
-        probe_interval: TEST_TIMEOUT,
-        probe_timeout: TEST_TIMEOUT,
+        health_check: HealthCheckConfig {
+            interval: TEST_TIMEOUT,
+            timeout: TEST_TIMEOUT,
+        },
         ..ReloadableConfig::default()
     }
 }

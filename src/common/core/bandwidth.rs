@@ -138,7 +138,7 @@ impl fmt::Display for BandwidthLimit {
     }
 }
 
-crate::message_formatting::serde_as_text!(BandwidthLimit);
+crate::text_value!(BandwidthLimit);
 
 /// Parses `90Mbit`, `90Mbit/s` or `90Mbps` into kbit/s, and `none` into 0. A capital `B` means
 /// bytes, and is rejected rather than taken for an eighth of what was meant.

@@ -186,14 +186,14 @@ mod tests {
 
     #[test]
     fn all_errors_are_reported_with_their_paths() {
-        let text = "resources:\n  DB: {target: 'x:1'}\n  web: {policy: best}\n  ok: {target: 'a:1', tarket: 2}\nextra: 1\n";
+        let text = "resources:\n  DB: {target: 'x:1'}\n  web: {}\n  app: {policy: best}\n  ok: {target: 'a:1', tarket: 2}\nextra: 1\n";
         let error = GroupDocument::parse("site.yaml", text)
             .unwrap_err()
             .to_string();
         for part in [
             "resources.DB: invalid name `DB`",
             "resources.web.target: required",
-            "resources.web.policy: invalid value `best`",
+            "resources.app.policy: invalid value `best`",
             "resources.ok.tarket: unknown key, did you mean `target`?",
             "extra: unknown key",
         ] {

@@ -73,7 +73,7 @@ macro_rules! id {
             }
         }
 
-        crate::message_formatting::serde_as_text!($name);
+        crate::text_value!($name);
     };
 }
 
@@ -237,7 +237,7 @@ impl fmt::Debug for Name {
     }
 }
 
-crate::message_formatting::serde_as_text!(Name);
+crate::text_value!(Name);
 
 #[cfg(test)]
 mod tests {

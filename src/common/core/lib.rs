@@ -20,3 +20,7 @@ pub mod status;
 pub mod trace;
 pub mod trusted_clock;
 pub mod uplink;
+
+/// For [`text_value!`], so that its users need not depend on schemars.
+#[doc(hidden)]
+pub use schemars;

@@ -781,7 +781,7 @@ async fn config_is_set_read_and_rolled_back() {
         document: document.into(),
         expected_revision: expected,
     };
-    let two_mistakes = "resources:\n  db: {target: x, policy: y}\n";
+    let two_mistakes = "resources:\n  db: {target: x}\n  web: {target: 'a:1', policy: y}\n";
     let invalid = admin
         .config()
         .set(set(two_mistakes, None))

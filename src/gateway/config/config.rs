@@ -3,29 +3,34 @@
 //! Each key is declared here once. See [`warren_core::settings::config_schema`].
 
 use std::{
+    collections::BTreeMap,
     fmt,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::json;
+use smart_default::SmartDefault;
 use thiserror::Error;
 use warren_core::{
     config::IpNetwork,
-    config_section,
     group::timing::Timing,
-    limits::quota::Quotas,
+    limits::quota::{MAX_LIMIT, Quota, Quotas},
     net::{
         destination::{PublicEgress, Target},
         resource_hostname::Domain,
         trusted_proxies::TrustedProxies,
     },
     settings::{
-        config_reader::{ConfigError, SectionReader, ValueReader, format_duration},
-        config_schema::{self, ConfigSection, ConfigValue, KeyOverrides, Value},
-        log_format::LogFormat,
-        threads::ThreadCount,
+        config_reader::{ConfigError, KeyOverrides, SectionReader, format_duration},
+        config_schema::{
+            self, AnyDuration, DAY, DurationRange, HOUR, IntegerRange, MINUTE, SECOND,
+        },
+        log_format::LogConfig,
+        threads::{ThreadCount, ThreadCountSchema},
     },
 };
 use warren_identity::{OperatorKey, tls::check_ca_file};
@@ -48,176 +53,198 @@ pub use install::{AgentUrl, InstallConfig};
 pub use oidc::{OidcConfig, RoleRule};
 pub use values::{AccessLogTarget, Alias, PortRange, PublicUrl};
 
-config_section! {
-    /// The validated gateway configuration.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct GatewayConfig {
-        /// Directory for keys and the SQLite store. Created with mode 0700.
-        #[key(default = "/var/lib/warren/gateway")]
-        pub data_dir: PathBuf,
-        /// HTTPS address for tunnels, enrollment, the API and the console. In every listen address,
-        /// `[::]` means all IPv4 and IPv6 addresses, even on a host without IPv6, and `0.0.0.0`
-        /// means IPv4 only.
-        #[key(default = "[::]:443")]
-        pub listen: SocketAddr,
-        /// URL that agents and users connect to. The gateway includes the host name from this URL
-        /// in its certificate. If you set it, the gateway
-        /// [advertises it to agents](../guides/gateway-urls.md). Default: Derived from `listen`.
-        pub public_url: Option<PublicUrl>,
-        /// Host name or IP address at which callers reach resource ports and dedicated ports. See
-        /// [the advertised host](../guides/install-gateway.md#choose-where-resources-listen).
-        /// Default: The host of `public_url`.
-        pub advertised_host: Option<Alias>,
-        /// Additional host names and IP addresses to include in the certificate.
-        pub aliases: Vec<Alias>,
-        /// If `true`, clients in a resource's `allowed_networks` can connect by host name without a
-        /// token. See [Trust source networks](#trust-source-networks).
-        #[key(default = false)]
-        pub trust_source_networks: bool,
-        /// Addresses and CIDR ranges of
-        /// [load balancers](../guides/load-balancers.md#pass-on-client-addresses) whose PROXY
-        /// protocol and `X-Forwarded-For` headers the gateway accepts.
-        pub trusted_proxies: TrustedProxies,
-        /// If `true`, clients with a `wss://` URL can connect through a [load balancer that
-        /// terminates TLS](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
-        #[key(default = false)]
-        pub websocket_transport: bool,
-        /// Parent domain for [resource host names](../guides/install-gateway.md).
-        pub domain: Option<Domain>,
-        /// TLS certificate (PEM) for clients that do not trust the gateway's own CA. The gateway
-        /// reloads the file when it changes.
-        pub caller_cert: Option<PathBuf>,
-        /// Private key for `caller_cert`. Default: Same file as `caller_cert`.
-        pub caller_key: Option<PathBuf>,
-        pub acme: AcmeConfig,
-        /// URL that [peer gateways](../guides/gateways.md) use to reach this specific gateway.
-        /// Default: Same as `public_url`.
-        pub internal_url: Option<PublicUrl>,
-        /// Address for `/metrics`, `/livez` and `/readyz`.
-        pub metrics: Option<SocketAddr>,
-        /// If `false`, metrics [describe all groups
-        /// together](../guides/monitoring.md#limit-the-number-of-series), so the number of series
-        /// does not grow with the number of groups.
-        #[key(default = true)]
-        pub metrics_group_labels: bool,
-        /// JSON file that the gateway writes once it is ready.
-        pub ready_file: Option<PathBuf>,
-        /// `sqlite:PATH` or `postgres://USER@HOST:PORT/DATABASE`. Default: `gateway.db` in
-        /// `data_dir`.
-        #[key(default = "sqlite:gateway.db")]
-        pub store: StoreLocation,
-        /// File containing the PostgreSQL password. The file is reread when the server rejects a
-        /// login.
-        pub store_password_file: Option<PathBuf>,
-        /// File containing the operator key, which encrypts the private keys in the store. The
-        /// gateway creates this file on first start. Default: `operator.key` in `data_dir`.
-        #[key(name = "operator_key_file", default = "operator.key")]
-        pub operator_key: OperatorKeySource,
-        /// File containing the token of the user `admin`: `wrn_` followed by 32 to 200 random
-        /// letters, digits, `-` or `_`. It is read at every start, and replaces any other token of
-        /// that user. A token that was replaced or revoked earlier is ignored. By default, the
-        /// first start generates `admin.token` in the data directory.
-        pub admin_token_file: Option<PathBuf>,
-        pub ingress: IngressConfig,
-        /// Lifetime of agent certificates. Agents renew each certificate halfway through its
-        /// lifetime.
-        #[key(default = "7d", range = format_duration(Timing::current().min_certificate_lifetime)..="90d".into())]
-        pub certificate_lifetime: Duration,
-        /// How long after its certificate has expired an agent may
-        /// [renew it](../guides/groups.md#bring-back-an-agent-after-a-long-outage) without
-        /// approval. `0s` always requires approval or a token.
-        #[key(default = "90d", range = "0s"..="3650d")]
-        pub certificate_grace_period: Duration,
-        /// How long an [ephemeral agent](../guides/containers.md#run-without-a-volume) may be
-        /// offline, while another agent of its group is online, before it is removed.
-        #[key(default = "5m", range = "10s"..="30d")]
-        pub ephemeral_timeout: Duration,
-        /// Default lifetime of registration tokens.
-        #[key(default = "1h", range = "1m"..="365d")]
-        pub token_lifetime: Duration,
-        /// Maximum lifetime of [caller tokens](../guides/callers.md#limit-token-lifetimes).
-        #[key(range = "1m"..="3650d")]
-        pub max_caller_lifetime: Option<Duration>,
-        /// How long audit log entries are kept.
-        #[key(default = "400d", range = "1d"..="3650d")]
-        pub audit_retention: Duration,
-        /// A file to which the gateway also appends its
-        /// [audit entries](../guides/monitoring.md#review-the-audit-log), as JSON lines.
-        pub audit_log: Option<PathBuf>,
-        /// The limit of a [quota](../guides/quotas.md), such as `quotas.callers`, for every
-        /// customer that does not have its own. Default: Depends on the quota.
-        pub quotas: Quotas,
-        /// How long the gateway uses its [local copy of a PostgreSQL
-        /// store](../concepts/high-availability.md#the-local-copy-of-the-store) during an outage.
-        /// `0s` disables the copy.
-        #[key(default = "1d", range = "0s"..="90d")]
-        pub store_cache_max_age: Duration,
-        /// How long open sessions can continue after `SIGTERM`.
-        #[key(default = "30s")]
-        pub drain_timeout: Duration,
-        /// How long the gateway keeps accepting connections after `/readyz` has started to fail. It
-        /// applies only [behind a load balancer](../guides/load-balancers.md#restart-gateways), and
-        /// takes at most half of `drain_timeout`.
-        #[key(default = "10s", range = "0s"..="5m")]
-        pub shutdown_delay: Duration,
-        /// Number of worker threads (1 to 1024). Default: Half of the CPUs.
-        pub threads: Option<ThreadCount>,
-        /// How long a new session waits for an agent if none is connected.
-        #[key(default = "5s", range = "0s"..="1m")]
-        pub agent_wait_timeout: Duration,
-        /// Select [BBR congestion control](../concepts/architecture.md#how-tunnels-use-the-link)
-        /// for tunnels where the kernel allows it. `false` keeps the system default.
-        #[key(default = true)]
-        pub bbr: bool,
-        pub tunnel: TunnelTimeouts,
-        pub limits: GatewayLimits,
-        #[key(name = "notify")]
-        pub notify_sections: Vec<notify::ReceiverSection>,
-        pub webhooks: WebhooksConfig,
-        /// Where to write the [access log](../guides/monitoring.md): a file path, `log` (the
-        /// gateway's own log) or `off`.
-        #[key(default = "off")]
-        pub access_log: AccessLogTarget,
-        pub log: LogConfig,
-        pub oidc: Option<OidcConfig>,
-        pub install: InstallConfig,
-        pub apply: ApplyConfig,
-        pub kubernetes: GatewayKubernetesConfig,
-    }
-    computed {
-        pub caller_certificate: Option<CertificateFiles>,
-        pub notify: Vec<notify::ReceiverConfig>,
-    }
-    validate: Self::validate
+const DEFAULT_DATA_DIR: &str = "/var/lib/warren/gateway";
+const MAX_CERTIFICATE_LIFETIME: Duration = Duration::from_hours(90 * 24);
+
+/// The validated gateway configuration.
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct GatewayConfig {
+    /// Directory for keys and the SQLite store. Created with mode 0700.
+    #[default(DEFAULT_DATA_DIR.into())]
+    #[schemars(extend("format" = "path"))]
+    pub data_dir: PathBuf,
+    /// HTTPS address for tunnels, enrollment, the API and the console. In every listen address,
+    /// `[::]` means all IPv4 and IPv6 addresses, even on a host without IPv6, and `0.0.0.0`
+    /// means IPv4 only.
+    #[default((Ipv6Addr::UNSPECIFIED, 443).into())]
+    pub listen: SocketAddr,
+    /// URL that agents and users connect to. The gateway includes the host name from this URL
+    /// in its certificate. If you set it, the gateway
+    /// [advertises it to agents](../guides/gateway-urls.md). Default: Derived from `listen`.
+    pub public_url: Option<PublicUrl>,
+    /// Host name or IP address at which callers reach resource ports and dedicated ports. See
+    /// [the advertised host](../guides/install-gateway.md#choose-where-resources-listen).
+    /// Default: The host of `public_url`.
+    pub advertised_host: Option<Alias>,
+    /// Additional host names and IP addresses to include in the certificate.
+    pub aliases: Vec<Alias>,
+    /// If `true`, clients in a resource's `allowed_networks` can connect by host name without a
+    /// token. See [Trust source networks](#trust-source-networks).
+    pub trust_source_networks: bool,
+    /// Addresses and CIDR ranges of
+    /// [load balancers](../guides/load-balancers.md#pass-on-client-addresses) whose PROXY
+    /// protocol and `X-Forwarded-For` headers the gateway accepts.
+    pub trusted_proxies: TrustedProxies,
+    /// If `true`, clients with a `wss://` URL can connect through a [load balancer that
+    /// terminates TLS](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
+    pub websocket_transport: bool,
+    /// Parent domain for [resource host names](../guides/install-gateway.md).
+    pub domain: Option<Domain>,
+    /// TLS certificate (PEM) for clients that do not trust the gateway's own CA. The gateway
+    /// reloads the file when it changes.
+    #[schemars(extend("format" = "path"))]
+    pub caller_cert: Option<PathBuf>,
+    /// Private key for `caller_cert`. Default: Same file as `caller_cert`.
+    #[schemars(extend("format" = "path"))]
+    pub caller_key: Option<PathBuf>,
+    pub acme: AcmeConfig,
+    /// URL that [peer gateways](../guides/gateways.md) use to reach this specific gateway.
+    /// Default: Same as `public_url`.
+    pub internal_url: Option<PublicUrl>,
+    /// Address for `/metrics`, `/livez` and `/readyz`.
+    pub metrics: Option<SocketAddr>,
+    /// If `false`, metrics [describe all groups
+    /// together](../guides/monitoring.md#limit-the-number-of-series), so the number of series
+    /// does not grow with the number of groups.
+    #[default(true)]
+    pub metrics_group_labels: bool,
+    /// JSON file that the gateway writes once it is ready.
+    #[schemars(extend("format" = "path"))]
+    pub ready_file: Option<PathBuf>,
+    /// `sqlite:PATH` or `postgres://USER@HOST:PORT/DATABASE`. Default: `gateway.db` in
+    /// `data_dir`.
+    #[default(default_store(DEFAULT_DATA_DIR.as_ref()))]
+    #[schemars(extend("format" = "store"))]
+    pub store: StoreLocation,
+    /// File containing the PostgreSQL password. The file is reread when the server rejects a
+    /// login.
+    #[schemars(extend("format" = "path"))]
+    pub store_password_file: Option<PathBuf>,
+    /// File containing the operator key, which encrypts the private keys in the store. The
+    /// gateway creates this file on first start. Default: `operator.key` in `data_dir`.
+    #[default(default_operator_key(DEFAULT_DATA_DIR.as_ref()))]
+    #[serde(rename = "operator_key_file")]
+    #[schemars(with = "PathBuf", extend("format" = "path"))]
+    pub operator_key: OperatorKeySource,
+    /// File containing the token of the user `admin`: `wrn_` followed by 32 to 200 random
+    /// letters, digits, `-` or `_`. It is read at every start, and replaces any other token of
+    /// that user. A token that was replaced or revoked earlier is ignored. By default, the
+    /// first start generates `admin.token` in the data directory.
+    #[schemars(extend("format" = "path"))]
+    pub admin_token_file: Option<PathBuf>,
+    pub ingress: IngressConfig,
+    /// Lifetime of agent certificates. Agents renew each certificate halfway through its
+    /// lifetime.
+    #[default(Duration::from_hours(7 * 24))]
+    #[serde(with = "AnyDuration")]
+    #[schemars(extend("x-range" = ["1m", "90d"]))]
+    pub certificate_lifetime: Duration,
+    /// How long after its certificate has expired an agent may
+    /// [renew it](../guides/groups.md#bring-back-an-agent-after-a-long-outage) without
+    /// approval. `0s` always requires approval or a token.
+    #[default(Duration::from_hours(90 * 24))]
+    #[serde(with = "DurationRange::<0, { 3650 * DAY }>")]
+    pub certificate_grace_period: Duration,
+    /// How long an [ephemeral agent](../guides/containers.md#run-without-a-volume) may be
+    /// offline, while another agent of its group is online, before it is removed.
+    #[default(Duration::from_mins(5))]
+    #[serde(with = "DurationRange::<{ 10 * SECOND }, { 30 * DAY }>")]
+    pub ephemeral_timeout: Duration,
+    /// Default lifetime of registration tokens.
+    #[default(Duration::from_hours(1))]
+    #[serde(with = "DurationRange::<MINUTE, { 365 * DAY }>")]
+    pub token_lifetime: Duration,
+    /// Maximum lifetime of [caller tokens](../guides/callers.md#limit-token-lifetimes).
+    #[serde(with = "DurationRange::<MINUTE, { 3650 * DAY }>")]
+    pub max_caller_lifetime: Option<Duration>,
+    /// How long audit log entries are kept.
+    #[default(Duration::from_hours(400 * 24))]
+    #[serde(with = "DurationRange::<DAY, { 3650 * DAY }>")]
+    pub audit_retention: Duration,
+    /// A file to which the gateway also appends its
+    /// [audit entries](../guides/monitoring.md#review-the-audit-log), as JSON lines.
+    #[schemars(extend("format" = "path"))]
+    pub audit_log: Option<PathBuf>,
+    /// The limit of a [quota](../guides/quotas.md), such as `quotas.callers`, for every
+    /// customer that does not have its own. Default: Depends on the quota.
+    #[serde(rename = "quotas")]
+    #[schemars(with = "BTreeMap<String, IntegerRange<1, MAX_LIMIT>>")]
+    pub quota_limits: BTreeMap<Quota, Option<u64>>,
+    /// How long the gateway uses its [local copy of a PostgreSQL
+    /// store](../concepts/high-availability.md#the-local-copy-of-the-store) during an outage.
+    /// `0s` disables the copy.
+    #[default(Duration::from_hours(24))]
+    #[serde(with = "DurationRange::<0, { 90 * DAY }>")]
+    pub store_cache_max_age: Duration,
+    /// How long open sessions can continue after `SIGTERM`.
+    #[default(Duration::from_secs(30))]
+    #[serde(with = "AnyDuration")]
+    pub drain_timeout: Duration,
+    /// How long the gateway keeps accepting connections after `/readyz` has started to fail. It
+    /// applies only [behind a load balancer](../guides/load-balancers.md#restart-gateways), and
+    /// takes at most half of `drain_timeout`.
+    #[default(Duration::from_secs(10))]
+    #[serde(with = "DurationRange::<0, { 5 * MINUTE }>")]
+    pub shutdown_delay: Duration,
+    /// Number of worker threads. Default: Half of the CPUs.
+    #[schemars(with = "ThreadCountSchema")]
+    pub threads: Option<ThreadCount>,
+    /// How long a new session waits for an agent if none is connected.
+    #[default(Duration::from_secs(5))]
+    #[serde(with = "DurationRange::<0, MINUTE>")]
+    pub agent_wait_timeout: Duration,
+    /// Select [BBR congestion control](../concepts/architecture.md#how-tunnels-use-the-link)
+    /// for tunnels where the kernel allows it. `false` keeps the system default.
+    #[default(true)]
+    pub bbr: bool,
+    pub tunnel: TunnelTimeouts,
+    pub limits: GatewayLimits,
+    #[serde(rename = "notify")]
+    pub notify_sections: Vec<notify::ReceiverSection>,
+    pub webhooks: WebhooksConfig,
+    /// Where to write the [access log](../guides/monitoring.md): a file path, `log` (the
+    /// gateway's own log) or `off`.
+    #[default(AccessLogTarget::Off)]
+    #[schemars(extend("format" = "access-log"))]
+    pub access_log: AccessLogTarget,
+    pub log: LogConfig,
+    pub oidc: Option<OidcConfig>,
+    pub install: InstallConfig,
+    pub apply: ApplyConfig,
+    pub kubernetes: GatewayKubernetesConfig,
+    #[serde(skip)]
+    pub quotas: Quotas,
+    #[serde(skip)]
+    pub caller_certificate: Option<CertificateFiles>,
+    #[serde(skip)]
+    pub notify: Vec<notify::ReceiverConfig>,
 }
 
-config_section! {
-    /// How the gateway connects to the webhooks that are managed with the API.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct WebhooksConfig {
-        /// Non-public networks that
-        /// [lifecycle webhooks](../guides/webhooks.md#restrict-where-webhooks-connect) may connect
-        /// to, also without TLS. This applies to every customer's webhooks.
-        allowed_networks: Vec<IpNetwork>,
-        /// Networks that lifecycle webhooks may never connect to, such as your own public
-        /// addresses.
-        denied_networks: Vec<IpNetwork>,
-        /// CA certificate file for verifying lifecycle webhooks. Default: System trust store.
-        #[key(check = check_ca_file)]
-        pub ca: Option<PathBuf>,
-        /// Send lifecycle webhooks through `HTTPS_PROXY`. The proxy must then block internal
-        /// addresses itself.
-        #[key(default = false)]
-        pub use_proxy: bool,
-    }
-    computed {
-        pub egress: PublicEgress,
-    }
-    validate: Self::build_egress
+/// How the gateway connects to the webhooks that are managed with the API.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct WebhooksConfig {
+    /// Non-public networks that
+    /// [lifecycle webhooks](../guides/webhooks.md#restrict-where-webhooks-connect) may connect
+    /// to, also without TLS. This applies to every customer's webhooks.
+    allowed_networks: Vec<IpNetwork>,
+    /// Networks that lifecycle webhooks may never connect to, such as your own public
+    /// addresses.
+    denied_networks: Vec<IpNetwork>,
+    /// CA certificate file for verifying lifecycle webhooks. Default: System trust store.
+    #[schemars(extend("format" = "path"))]
+    pub ca: Option<PathBuf>,
+    /// Send lifecycle webhooks through `HTTPS_PROXY`. The proxy must then block internal
+    /// addresses itself.
+    pub use_proxy: bool,
+    #[serde(skip)]
+    pub egress: PublicEgress,
 }
 
 impl WebhooksConfig {
-    fn build_egress(&mut self, _: &SectionReader<'_>) {
+    fn validate(&mut self, section: &SectionReader<'_>) {
+        section.check("ca", check_ca_file);
         self.egress
             .allowed_networks
             .clone_from(&self.allowed_networks);
@@ -227,40 +254,33 @@ impl WebhooksConfig {
     }
 }
 
-impl Default for WebhooksConfig {
-    fn default() -> Self {
-        Self::defaults()
-    }
+/// The declarative setup that the gateway applies by itself.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ApplyConfig {
+    /// [Setup file](../guides/apply.md#let-the-gateway-apply-the-file) that the gateway applies
+    /// at startup and whenever it changes.
+    #[schemars(extend("format" = "path"))]
+    pub file: Option<PathBuf>,
+    /// Delete everything that `apply.file` does not declare.
+    pub prune: bool,
 }
 
-config_section! {
-    /// The declarative setup that the gateway applies by itself.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct ApplyConfig {
-        /// [Setup file](../guides/apply.md#let-the-gateway-apply-the-file) that the gateway applies
-        /// at startup and whenever it changes.
-        pub file: Option<PathBuf>,
-        /// Delete everything that `apply.file` does not declare.
-        #[key(default = false)]
-        pub prune: bool,
-    }
-}
-
-config_section! {
-    /// The Kubernetes cluster that the gateway runs in.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct GatewayKubernetesConfig {
-        /// `HOST:PORT` of the Kubernetes API server, for
-        /// [ServiceAccount enrollment](../guides/service-accounts.md). Default: From the pod's
-        /// environment.
-        pub api_server: Option<Target>,
-        /// Directory containing the service account's `token` and `ca.crt`.
-        #[key(default = DEFAULT_SERVICE_ACCOUNT_DIR)]
-        pub service_account_dir: PathBuf,
-        /// `NAMESPACE/NAME` of an existing ConfigMap, in which the gateway publishes its CA
-        /// certificate as `ca.pem`.
-        pub ca_config_map: Option<ConfigMapName>,
-    }
+/// The Kubernetes cluster that the gateway runs in.
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct GatewayKubernetesConfig {
+    /// `HOST:PORT` of the Kubernetes API server, for
+    /// [ServiceAccount enrollment](../guides/service-accounts.md). Default: From the pod's
+    /// environment.
+    pub api_server: Option<Target>,
+    /// Directory containing the service account's `token` and `ca.crt`.
+    #[default(DEFAULT_SERVICE_ACCOUNT_DIR.into())]
+    #[schemars(extend("format" = "path"))]
+    pub service_account_dir: PathBuf,
+    /// `NAMESPACE/NAME` of an existing ConfigMap, in which the gateway publishes its CA
+    /// certificate as `ca.pem`.
+    pub ca_config_map: Option<ConfigMapName>,
 }
 
 impl GatewayKubernetesConfig {
@@ -273,40 +293,42 @@ impl GatewayKubernetesConfig {
     }
 }
 
-config_section! {
-    /// The addresses and ports on which resources listen.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct IngressConfig {
-        /// Default IP address on which resources listen.
-        #[key(default = "127.0.0.1")]
-        pub host: IpAddr,
-        /// Range from which the gateway assigns a port if a resource does not specify one. Avoid
-        /// the system's ephemeral port range.
-        #[key(default = "20000-29999")]
-        pub ports: PortRange,
-        /// Additional IP addresses on which resources can listen. Admins with global scope can use
-        /// any address.
-        pub allowed_addresses: Vec<IpAddr>,
-        /// Ports or port ranges outside `ingress.ports` that resources can listen on, such as
-        /// `[5432, 8000-8099]`. Admins with global scope can use any port.
-        pub allowed_ports: Vec<PortRange>,
-        /// How long an idle connection stays open after the caller stops responding.
-        #[key(default = "15m", range = "30s"..="2h")]
-        pub dead_peer_timeout: Duration,
-        /// Range of the dedicated ports of callers. It must not overlap `ingress.ports`, and
-        /// resources cannot listen in it.
-        // The default ends below Linux's ephemeral ports.
-        #[key(default = "30000-32767")]
-        pub dedicated_ports: PortRange,
-        /// How long a released dedicated port is withheld from other resources.
-        #[key(default = "10m", range = "10s"..="1d")]
-        pub dedicated_port_quarantine: Duration,
-        /// How long dedicated ports and their sessions continue while neither the PostgreSQL store nor a
-        /// peer gateway can confirm that their callers still exist.
-        #[key(default = "10m", range = "10s"..="1d")]
-        pub dedicated_port_outage_timeout: Duration,
-    }
-    validate: Self::validate
+/// The addresses and ports on which resources listen.
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct IngressConfig {
+    /// Default IP address on which resources listen.
+    #[default(Ipv4Addr::LOCALHOST.into())]
+    pub host: IpAddr,
+    /// Range from which the gateway assigns a port if a resource does not specify one. Avoid
+    /// the system's ephemeral port range.
+    #[default(PortRange { low: 20_000, high: 29_999 })]
+    pub ports: PortRange,
+    /// Additional IP addresses on which resources can listen. Admins with global scope can use
+    /// any address.
+    pub allowed_addresses: Vec<IpAddr>,
+    /// Ports or port ranges outside `ingress.ports` that resources can listen on, such as
+    /// `[5432, 8000-8099]`. Admins with global scope can use any port.
+    #[schemars(extend("items" = {"type": ["integer", "string"]}))]
+    pub allowed_ports: Vec<PortRange>,
+    /// How long an idle connection stays open after the caller stops responding.
+    #[default(Duration::from_mins(15))]
+    #[serde(with = "DurationRange::<{ 30 * SECOND }, { 2 * HOUR }>")]
+    pub dead_peer_timeout: Duration,
+    /// Range of the dedicated ports of callers. It must not overlap `ingress.ports`, and
+    /// resources cannot listen in it.
+    // The default ends below Linux's ephemeral ports.
+    #[default(PortRange { low: 30_000, high: 32_767 })]
+    pub dedicated_ports: PortRange,
+    /// How long a released dedicated port is withheld from other resources.
+    #[default(Duration::from_mins(10))]
+    #[serde(with = "DurationRange::<{ 10 * SECOND }, DAY>")]
+    pub dedicated_port_quarantine: Duration,
+    /// How long dedicated ports and their sessions continue while neither the PostgreSQL store nor a
+    /// peer gateway can confirm that their callers still exist.
+    #[default(Duration::from_mins(10))]
+    #[serde(with = "DurationRange::<{ 10 * SECOND }, DAY>")]
+    pub dedicated_port_outage_timeout: Duration,
 }
 
 impl IngressConfig {
@@ -352,83 +374,71 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-config_section! {
-    /// Timers of tunnels.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct TunnelTimeouts {
-        /// How often the gateway verifies that a tunnel can carry session data. A tunnel without
-        /// sessions is verified a third as often.
-        #[key(default = "10s", range = "100ms"..="10m")]
-        pub echo_interval: Duration,
-        /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`
-        /// disables resumption.
-        #[key(default = "30s", range = "0s"..="10m")]
-        pub resume_timeout: Duration,
-    }
+/// Timers of tunnels.
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct TunnelTimeouts {
+    /// How often the gateway verifies that a tunnel can carry session data. A tunnel without
+    /// sessions is verified a third as often.
+    #[default(Duration::from_secs(10))]
+    #[serde(with = "DurationRange::<100, { 10 * MINUTE }>")]
+    pub echo_interval: Duration,
+    /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`
+    /// disables resumption.
+    #[default(Duration::from_secs(30))]
+    #[serde(with = "DurationRange::<0, { 10 * MINUTE }>")]
+    pub resume_timeout: Duration,
 }
 
-config_section! {
-    /// Concurrency and rate limits of one gateway.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct GatewayLimits {
-        /// Maximum concurrent connections that have not authenticated yet, on all ports together.
-        /// At the limit, the gateway closes the oldest connection of the source network that has
-        /// the most. On Linux, the value is capped at a quarter of the open file limit.
-        #[key(default = 8_192, range = 1..=1_000_000)]
-        pub unauthenticated_connections: usize,
-        /// Maximum concurrent authenticated connections on the `listen` address, not counting
-        /// tunnels and sessions.
-        #[key(default = 20_000, range = 1..=1_000_000)]
-        pub connections: usize,
-        /// Maximum concurrent tunnels. One group can use at most half of this limit.
-        #[key(default = 10_000, range = 1..=1_000_000)]
-        pub tunnels: usize,
-        /// Maximum concurrent sessions.
-        #[key(default = 100_000, range = 1..=1_000_000)]
-        pub sessions: usize,
-        /// Maximum number of enrollment requests per second for one registration token or agent
-        /// certificate from one address. Requests with other credentials, valid or not, do not
-        /// count. The burst limit is twice this number.
-        #[key(default = 20, range = 1..=100_000)]
-        pub enrollments_per_second: u32,
-    }
-}
-
-config_section! {
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct LogConfig {
-        /// Log filter, such as `warn` or `info,warren_agent=debug`.
-        #[key(default = "info")]
-        pub filter: String,
-        /// `text` or `json`.
-        #[key(default = "text")]
-        pub format: LogFormat,
-    }
+/// Concurrency and rate limits of one gateway.
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct GatewayLimits {
+    /// Maximum concurrent connections that have not authenticated yet, on all ports together.
+    /// At the limit, the gateway closes the oldest connection of the source network that has
+    /// the most. On Linux, the value is capped at a quarter of the open file limit.
+    #[default(8_192)]
+    #[serde(with = "IntegerRange::<1, 1_000_000>")]
+    pub unauthenticated_connections: usize,
+    /// Maximum concurrent authenticated connections on the `listen` address, not counting
+    /// tunnels and sessions.
+    #[default(20_000)]
+    #[serde(with = "IntegerRange::<1, 1_000_000>")]
+    pub connections: usize,
+    /// Maximum concurrent tunnels. One group can use at most half of this limit.
+    #[default(10_000)]
+    #[serde(with = "IntegerRange::<1, 1_000_000>")]
+    pub tunnels: usize,
+    /// Maximum concurrent sessions.
+    #[default(100_000)]
+    #[serde(with = "IntegerRange::<1, 1_000_000>")]
+    pub sessions: usize,
+    /// Maximum number of enrollment requests per second for one registration token or agent
+    /// certificate from one address. Requests with other credentials, valid or not, do not
+    /// count. The burst limit is twice this number.
+    #[default(20)]
+    #[serde(with = "IntegerRange::<1, 100_000>")]
+    pub enrollments_per_second: u32,
 }
 
 /// The source of the operator key, which encrypts the secrets in the store.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, from = "PathBuf")]
 pub enum OperatorKeySource {
     /// The operator key itself, taken from an environment variable.
+    #[serde(serialize_with = "omit_secret")]
     Inline(String),
     File(PathBuf),
 }
 
-impl ConfigValue for OperatorKeySource {
-    fn read(reader: ValueReader<'_>) -> Option<Self> {
-        reader.parse().map(Self::File)
+impl From<PathBuf> for OperatorKeySource {
+    fn from(path: PathBuf) -> Self {
+        Self::File(path)
     }
+}
 
-    fn to_value(&self) -> Value {
-        match self {
-            Self::File(path) => path.to_value(),
-            Self::Inline(_) => Value::Null,
-        }
-    }
-
-    fn shape() -> config_schema::Shape {
-        PathBuf::shape()
-    }
+fn omit_secret<S: Serializer>(_: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_none()
 }
 
 impl fmt::Debug for OperatorKeySource {
@@ -501,8 +511,7 @@ impl GatewayConfig {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or any setting is invalid. All invalid settings are
-    /// reported together.
+    /// Fails if the file cannot be read or any setting is invalid.
     pub fn load(
         file: Option<&Path>,
         overrides: &GatewayOverrides,
@@ -526,31 +535,38 @@ impl GatewayConfig {
     ///
     /// # Errors
     ///
-    /// Returns every invalid setting in `text` and `overrides`.
+    /// Fails if a setting in `text` or `overrides` is invalid.
     pub fn parse(
         origin: &str,
         text: &str,
         overrides: &GatewayOverrides,
     ) -> Result<Self, ConfigError> {
         overrides.keys.read_file(origin, text, |root| {
-            let mut config = Self::read_or_default(root);
+            let mut config = root.read::<Self>()?;
+            config.validate(root);
             config.apply_environment(root, overrides);
-            config
+            Some(config)
         })
     }
 
     /// Returns the effective configuration as YAML, without inline operator keys and passwords.
     pub fn dump(&self) -> String {
-        config_schema::to_yaml(&self.to_value())
+        let mut keys = config_schema::dump_keys(self);
+        if let Some(oidc) = &self.oidc {
+            // Leaving out these lists would not mean that they are empty.
+            keys["oidc"]["scopes"] = json!(oidc.scopes);
+            keys["oidc"]["roles"] = config_schema::dump_keys(&oidc.roles);
+        }
+        config_schema::to_yaml(&keys)
     }
 
     /// Fills in the settings that depend on other keys, and checks their combinations.
     fn validate(&mut self, root: &SectionReader<'_>) {
         if !root.has("store") {
-            self.store = StoreLocation::Sqlite(self.data_dir.join("gateway.db"));
+            self.store = default_store(&self.data_dir);
         }
         if !root.has("operator_key_file") {
-            self.operator_key = OperatorKeySource::File(self.data_dir.join("operator.key"));
+            self.operator_key = default_operator_key(&self.data_dir);
         }
         if let Some(certificate) = self.caller_cert.clone() {
             let key = self.caller_key.get_or_insert(certificate.clone()).clone();
@@ -558,7 +574,32 @@ impl GatewayConfig {
         } else if self.caller_key.is_some() {
             root.report("caller_key", "requires caller_cert");
         }
-        self.notify = notify::collect_receivers(root, &self.notify_sections);
+        // The minimum is not a constant, because tests shorten it.
+        let lifetimes = Timing::current().min_certificate_lifetime..=MAX_CERTIFICATE_LIFETIME;
+        if !lifetimes.contains(&self.certificate_lifetime) {
+            let [min, max] = [*lifetimes.start(), *lifetimes.end()].map(format_duration);
+            root.report(
+                "certificate_lifetime",
+                format!("expected a duration from {min} to {max}"),
+            );
+        }
+        for (&quota, &limit) in &self.quota_limits {
+            if limit.is_some_and(|limit| !(1..=MAX_LIMIT).contains(&limit)) {
+                root.report(
+                    &format!("quotas.{quota}"),
+                    format!("expected an integer from 1 to {MAX_LIMIT}"),
+                );
+            }
+            self.quotas.0.extend(limit.map(|limit| (quota, limit)));
+        }
+        self.notify = notify::collect_receivers(root, &mut self.notify_sections);
+        self.ingress.validate(&root.section("ingress"));
+        self.webhooks.validate(&root.section("webhooks"));
+        acme::validate(&root.section("acme"));
+        install::validate(&root.section("install"));
+        if let Some(oidc) = &self.oidc {
+            oidc.validate(&root.section("oidc"));
+        }
         self.check_domain_conflicts(root);
         if let Some(conflict) = self.find_acme_conflict() {
             root.report("acme.enabled", conflict);
@@ -626,10 +667,12 @@ impl GatewayConfig {
     }
 }
 
-impl Default for GatewayConfig {
-    fn default() -> Self {
-        Self::defaults()
-    }
+fn default_store(data_dir: &Path) -> StoreLocation {
+    StoreLocation::Sqlite(data_dir.join("gateway.db"))
+}
+
+fn default_operator_key(data_dir: &Path) -> OperatorKeySource {
+    OperatorKeySource::File(data_dir.join("operator.key"))
 }
 
 #[cfg(test)]

@@ -46,10 +46,7 @@ impl FromStr for StoreLocation {
 }
 
 // The `Display` form omits the password.
-warren_core::text_value!(
-    StoreLocation => |store| store.to_string(),
-    path: |text| text.strip_prefix("sqlite:")
-);
+warren_core::text_value!(StoreLocation);
 
 impl fmt::Display for StoreLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

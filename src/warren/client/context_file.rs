@@ -8,10 +8,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use serde::Serialize;
-use warren_core::settings::config_reader::{
-    ConfigError, ProblemCollector, SectionReader, parse_yaml,
-};
+use serde::{Deserialize, Serialize};
+use warren_core::settings::config_reader::{ConfigError, KeyOverrides};
 use warren_identity::owner_only_file;
 use warren_net::text_file;
 
@@ -21,7 +19,8 @@ use crate::{
 };
 
 /// The contents of the context file. It may contain tokens, so only its owner can read it.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct ContextFile {
     /// The context that is used by default.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -30,7 +29,11 @@ pub(crate) struct ContextFile {
 }
 
 /// The connection settings for one gateway.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "the gateway URL, such as {api: https://gateway.example.com}"
+)]
 pub(crate) struct SavedContext {
     /// The gateway's URL, such as `https://gateway.example.com`.
     pub(crate) api: String,
@@ -58,19 +61,7 @@ impl ContextFile {
     }
 
     fn parse(origin: &str, text: &str) -> Result<Self, ConfigError> {
-        let problems = ProblemCollector::default();
-        let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
-        let current = root.string("current");
-        let contexts = root
-            .section("contexts")
-            .entries()
-            .into_iter()
-            .map(|(name, value)| read_context(name, value, &problems))
-            .collect();
-        root.finish();
-        problems
-            .into_result(origin, Self { current, contexts })
-            .map_err(|error| error.with_line_numbers(text))
+        KeyOverrides::default().read_file(origin, text, |root| root.read())
     }
 
     /// Atomically replaces the file, creating its directory if necessary.
@@ -107,25 +98,6 @@ impl ContextFile {
             ))),
         }
     }
-}
-
-fn read_context(
-    name: String,
-    value: serde_json::Value,
-    problems: &ProblemCollector,
-) -> (String, SavedContext) {
-    let mut fields = SectionReader::at_path(format!("contexts.{name}"), value, problems);
-    if !fields.has("api") {
-        fields.report(
-            "api",
-            "must be set to the gateway URL, such as https://gateway.example.com",
-        );
-    }
-    let api = fields.string("api").unwrap_or_default();
-    let token = fields.string("token");
-    let ca = fields.string("ca").map(PathBuf::from);
-    fields.finish();
-    (name, SavedContext { api, token, ca })
 }
 
 /// Returns the path of the context file.

@@ -9,7 +9,6 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Map, Value};
-use warren_core::settings::config_schema::{ConfigSection, Shape};
 use warren_gateway::{
     GatewayConfig,
     config::{GatewayOverrides, StoreLocation},
@@ -253,7 +252,7 @@ pub(super) fn merge_settings(
     let flags = overrides.keys.clone();
     let mut incoming = settings::parse_incoming(file)?;
     flags.apply_to(&mut incoming);
-    settings::make_paths_absolute(&mut incoming, &Shape::Section(GatewayConfig::keys()));
+    settings::make_paths_absolute::<GatewayConfig>(&mut incoming);
     let secret_copies = copy_hidden_secrets(paths, &mut incoming)?;
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());

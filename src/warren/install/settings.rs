@@ -6,12 +6,11 @@ use std::{
 };
 
 use anyhow::Context;
+use schemars::{JsonSchema, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 use warren_agent::{AgentConfig, ConfigOverrides, ReloadableConfig};
-use warren_core::settings::{
-    config_reader::{ConfigError, parse_yaml},
-    config_schema::{ConfigSection, KeyOverrides, Shape},
-};
+use warren_core::settings::config_reader::{ConfigError, KeyOverrides, parse_yaml};
+use warren_gateway::config::AccessLogTarget;
 use warren_net::text_file;
 use zeroize::Zeroizing;
 
@@ -89,8 +88,8 @@ pub(super) fn merge_settings(
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
     let file = args.config.as_deref().map(read_config).transpose()?;
     let mut incoming = parse_incoming(file.as_ref())?;
-    make_paths_absolute(&mut incoming, &Shape::Section(AgentConfig::keys()));
-    make_paths_absolute(&mut incoming, &Shape::Section(ReloadableConfig::keys()));
+    make_paths_absolute::<AgentConfig>(&mut incoming);
+    make_paths_absolute::<ReloadableConfig>(&mut incoming);
     let flags = installed_flags(args);
     let mut incoming = apply_flags(incoming, &flags, &old);
     let ca = load_ca(paths, args, &old, &mut incoming)?;
@@ -218,36 +217,56 @@ fn apply_flags(
     incoming.as_object().cloned().unwrap_or_default()
 }
 
-/// Makes every path in `settings` absolute, because the service has a different working directory.
-pub(super) fn make_paths_absolute(settings: &mut Value, shape: &Shape) {
-    match (shape, settings) {
-        (Shape::Path(find_path), Value::String(text)) => {
-            if let Some(path) = find_path(text)
+/// Makes every path among the keys of `T` absolute, because the service has a different working
+/// directory.
+pub(super) fn make_paths_absolute<T: JsonSchema>(settings: &mut Value) {
+    let options = SchemaSettings::draft07().with(|options| options.inline_subschemas = true);
+    let schema = options.into_generator().into_root_schema_for::<T>();
+    resolve_paths(settings, schema.as_value());
+}
+
+fn resolve_paths(settings: &mut Value, schema: &Value) {
+    match settings {
+        Value::String(text) => {
+            let path = schema["format"]
+                .as_str()
+                .and_then(|format| find_path(format, text));
+            if let Some(path) = path
                 && let Some(prefix) = text.trim_end().strip_suffix(path)
             {
                 *text = format!("{prefix}{}", absolute(path).display());
             }
         }
-        (Shape::List(shape), Value::Array(items)) => {
+        Value::Array(items) => {
             for item in items {
-                make_paths_absolute(item, shape);
+                // The format of a list applies to its strings.
+                let schema = if item.is_string() {
+                    schema
+                } else {
+                    &schema["items"]
+                };
+                resolve_paths(item, schema);
             }
         }
-        (Shape::List(shape), item) => make_paths_absolute(item, shape),
-        (Shape::Map(shape), Value::Object(entries)) => {
-            for value in entries.values_mut() {
-                make_paths_absolute(value, shape);
-            }
-        }
-        (Shape::Section(keys), section) => {
-            for key in keys {
-                let pointer = format!("/{}", key.name.replace('.', "/"));
-                if let Some(value) = section.pointer_mut(&pointer) {
-                    make_paths_absolute(value, &(key.shape)());
-                }
+        Value::Object(entries) => {
+            for (key, value) in entries {
+                let declared = schema["properties"].get(key);
+                resolve_paths(value, declared.unwrap_or(&schema["additionalProperties"]));
             }
         }
         _ => {}
+    }
+}
+
+/// Returns the file path at the end of `text`, which has the JSON Schema `format`.
+fn find_path<'a>(format: &str, text: &'a str) -> Option<&'a str> {
+    match format {
+        "path" => Some(text),
+        "token" => text.strip_prefix('@'),
+        "secret-source" => text.strip_prefix("file:"),
+        "store" => text.strip_prefix("sqlite:"),
+        "access-log" => matches!(text.parse(), Ok(AccessLogTarget::File(_))).then_some(text),
+        _ => None,
     }
 }
 

@@ -509,7 +509,7 @@ fn invalid_flags_fail_during_planning() {
         (FLAGS, "not enrolled yet"),
         ("--token eyJ", "gateways: required"),
         (
-            "--gateway http://plain --token eyJ --metrics nowhere",
+            "--gateway https://g --token eyJ --metrics nowhere",
             "metrics",
         ),
         (

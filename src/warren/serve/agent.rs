@@ -97,7 +97,7 @@ async fn serve(
     let logs = LogBuffer::default();
     let telemetry = Telemetry::start(
         filter,
-        config.log_format,
+        config.log.format,
         // The diagnostics socket serves them too.
         config.metrics.is_some() || cfg!(target_os = "linux"),
         &config.data_dir,

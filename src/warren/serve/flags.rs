@@ -1,6 +1,6 @@
 //! Flags of `warren gateway` and `warren agent`. Values stay unparsed here and are validated with
-//! the config file, so that all errors are reported at once. A struct that derives `Serialize` is
-//! passed to the config as overrides, so its serialized field names are config keys.
+//! the config file. A struct that derives `Serialize` is passed to the config as overrides, so its
+//! serialized field names are config keys.
 
 use std::path::PathBuf;
 

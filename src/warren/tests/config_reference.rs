@@ -1,18 +1,20 @@
-//! Generates the tables in `docs/reference/configuration.md` and the `config` part of the Helm
-//! charts' schemas from the declarations of the keys, and checks the page's examples against the
-//! config loaders. Run `UPDATE=1 cargo test -p warren config_reference` to regenerate them.
+//! Generates the tables in `docs/reference/configuration.md`, the editor schemas and the `config`
+//! part of the Helm charts' schemas from the derived JSON Schemas, and checks examples and mistakes
+//! against the config loaders. Run `UPDATE=1 cargo test -p warren config_reference` to regenerate
+//! them.
 
 use std::{fs, path::Path};
 
+use schemars::{
+    JsonSchema, Schema,
+    generate::SchemaSettings,
+    transform::{RecursiveTransform, Transform},
+};
 use serde_json::{Map, Value, json};
 use warren_agent::{AgentConfig, ReloadableConfig};
 use warren_core::{
-    config::{GroupDocument, MAX_LABELS},
-    settings::{
-        config_reader::{ConfigError, ProblemLocation, parse_yaml},
-        config_schema::{ConfigSection, Key, Shape},
-        threads::MAX_THREADS,
-    },
+    config::GroupDocument,
+    settings::config_reader::{ConfigError, ProblemLocation, parse_yaml},
 };
 use warren_gateway::GatewayConfig;
 
@@ -29,13 +31,30 @@ const GATEWAY_CHART_KEYS: &str = "data_dir listen public_url internal_url metric
 const AGENT_CHART_KEYS: &str = "data_dir gateways ca ca_fingerprint ca_config_map site_key token name \
     peer_listen peer_advertise metrics drain_timeout app kubernetes";
 
+/// The keys of `AgentConfig` that a reload applies, because they share a section with one that it
+/// does not.
+const RELOADABLE_AGENT_KEYS: [&str; 2] = ["limits.bandwidth", "log.filter"];
+
 #[test]
 fn reference_matches_the_declarations() {
-    let gateway = String::from("| Key | Default | Description |\n|---|---|---|\n")
-        + &table_rows("", &GatewayConfig::keys(), "");
-    let agent = String::from("| Key | Default | Reload | Description |\n|---|---|---|---|\n")
-        + &table_rows("", &AgentConfig::keys(), " No |")
-        + &table_rows("", &ReloadableConfig::keys(), " Yes |");
+    let mut gateway = String::from("| Key | Default | Description |\n|---|---|---|\n");
+    for row in table_rows("", &derive_schema::<GatewayConfig>()) {
+        gateway += &format!(
+            "| `{}` | {} | {} |\n",
+            row.key, row.default, row.description
+        );
+    }
+    let mut agent = String::from("| Key | Default | Reload | Description |\n|---|---|---|---|\n");
+    let reloadable = table_rows("", &derive_schema::<ReloadableConfig>());
+    for row in table_rows("", &agent_schema()) {
+        let is_reloadable = RELOADABLE_AGENT_KEYS.contains(&row.key.as_str())
+            || reloadable.iter().any(|other| other.key == row.key);
+        let reload = if is_reloadable { "Yes" } else { "No" };
+        agent += &format!(
+            "| `{}` | {} | {reload} | {} |\n",
+            row.key, row.default, row.description
+        );
+    }
     check_tables(
         "docs/reference/configuration.md",
         &[
@@ -46,17 +65,44 @@ fn reference_matches_the_declarations() {
 }
 
 #[test]
-fn helm_schemas_match_the_declarations() {
-    let agent_keys = AgentConfig::keys()
-        .into_iter()
-        .chain(ReloadableConfig::keys())
-        .collect();
-    for (chart, keys, refused) in [
-        ("gateway", GatewayConfig::keys(), GATEWAY_CHART_KEYS),
-        ("agent", agent_keys, AGENT_CHART_KEYS),
+fn editor_schemas_match_the_declarations() {
+    for (server, schema) in [
+        ("gateway", derive_schema::<GatewayConfig>()),
+        ("agent", agent_schema()),
     ] {
-        let refused: Vec<_> = refused.split_whitespace().collect();
-        let schema = format_schema(&section_schema("", &keys, &refused), "    ");
+        let mut schema = without_keywords(schema, &["format", "x-range"]);
+        schema["title"] = json!(format!("Warren {server} configuration"));
+        let file = format!("docs/reference/{server}.schema.json");
+        check_file(&file, &(format_schema(&schema, "") + "\n"));
+    }
+}
+
+#[test]
+fn helm_schemas_match_the_declarations() {
+    for (chart, schema, refused) in [
+        (
+            "gateway",
+            derive_schema::<GatewayConfig>(),
+            GATEWAY_CHART_KEYS,
+        ),
+        ("agent", agent_schema(), AGENT_CHART_KEYS),
+    ] {
+        let annotations = [
+            "$schema",
+            "default",
+            "description",
+            "format",
+            "title",
+            "x-range",
+        ];
+        let mut schema = without_keywords(schema, &annotations);
+        for key in refused.split_whitespace() {
+            let pointer = format!("/properties/{}", key.replace('.', "/properties/"));
+            let (section, name) = pointer.rsplit_once('/').unwrap();
+            let keys = schema.pointer_mut(section).unwrap().as_object_mut();
+            keys.unwrap().remove(name).unwrap();
+        }
+        let schema = format_schema(&schema, "    ");
         let file = format!("helm/warren-{chart}/values.schema.json");
         let text = fs::read_to_string(repo_root().join(&file)).unwrap();
         let (before, rest) = text.split_once("\n    \"config\": ").unwrap();
@@ -65,6 +111,141 @@ fn helm_schemas_match_the_declarations() {
             &file,
             &format!("{before}\n    \"config\": {schema},\n{after}"),
         );
+    }
+}
+
+/// The installers would leave such a path relative.
+#[test]
+fn keys_that_name_a_file_have_a_format() {
+    for schema in [derive_schema::<GatewayConfig>(), agent_schema()] {
+        for row in table_rows("", &schema) {
+            let last_word = row.key.rsplit(['.', '_']).next().unwrap();
+            let is_path = ["ca", "cert", "dir", "file", "key"].contains(&last_word);
+            assert!(
+                row.has_format || !is_path,
+                "`{}` needs the format `path`",
+                row.key
+            );
+        }
+    }
+}
+
+#[test]
+fn wrong_config_files_get_actionable_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = [
+        (
+            "public_ulr: https://gw.example.com",
+            "line 1: public_ulr: unknown key, did you mean `public_url`?",
+        ),
+        (
+            "limits:\n  session: 100",
+            "line 2: limits.session: unknown key, did you mean `sessions`?",
+        ),
+        (
+            "quotas:\n  caller: 100",
+            "line 2: quotas.caller: unknown key, did you mean `callers`?",
+        ),
+        (
+            "otlp:\n  endpoint: http://collector:4317",
+            "line 1: otlp: unknown key (valid keys here: access_log, acme,",
+        ),
+        (
+            "listen: 443",
+            "line 1: listen: invalid address `443`: expected IP:PORT, such as 0.0.0.0:8443",
+        ),
+        (
+            "acme: true",
+            "line 1: acme: expected a mapping, found a boolean",
+        ),
+        (
+            "log:\n  format: pretty",
+            "line 2: log.format: invalid value `pretty`, expected one of: text, json",
+        ),
+        (
+            "drain_timeout: 30",
+            "line 1: drain_timeout: expected a duration with a unit, such as 500ms, 30s, 5m, 1h or 7d",
+        ),
+        (
+            "token_lifetime: 10s",
+            "line 1: token_lifetime: expected a duration from 1m to 365d",
+        ),
+        (
+            "bbr: true\nbbr: false",
+            "duplicate mapping key `bbr` is not allowed here at line 2",
+        ),
+        (
+            "caller_cert: a.pem\nacme:\n  enabled: true",
+            "line 3: acme.enabled: cannot be combined with caller_cert; remove one of them",
+        ),
+        (
+            "ingress:\n  ports: 30000-30100",
+            "line 1: ingress.dedicated_ports: 30000-32767 overlaps `ingress.ports` (30000-30100); change either range",
+        ),
+        (
+            "oidc:\n  issuer: https://login.example.com",
+            "line 1: oidc.client_id: required: expected the identity provider's `issuer` URL, a `client_id` and a list of `roles`",
+        ),
+    ];
+    // Each of these follows a valid first line.
+    let agent = [
+        (
+            "egress:\n  alow: [db]",
+            "line 3: egress.alow: unknown key, did you mean `allow`?",
+        ),
+        (
+            "otlp:\n  sample_ratio: 1",
+            "line 2: otlp: unknown key (valid keys here: allow_compression,",
+        ),
+        (
+            "egress:\n  allow:\n  # - db",
+            "line 3: egress.allow: must not be empty; ",
+        ),
+        (
+            "egress:\n  deny:\n  - db\n  - 10.0.0.0/40",
+            "line 5: egress.deny[1]: invalid pattern `10.0.0.0/40`",
+        ),
+        (
+            "tunnels: two",
+            "line 2: tunnels: expected an integer from 1 to 8",
+        ),
+        (
+            "peer_relay: maybe",
+            "line 2: peer_relay: expected true or false, found a string",
+        ),
+        (
+            "health_check:\n  interval: 10 seconds",
+            "line 3: health_check.interval: expected a duration with a unit",
+        ),
+        (
+            "health_check:\n  timeout: 1m",
+            "line 3: health_check.timeout: must not exceed health_check.interval",
+        ),
+        (
+            "peer_listen: off\npeer_relay: false",
+            "line 2: peer_listen: cannot be `off` while `peer_relay` is false",
+        ),
+        (
+            "secrets:\n  db: hunter2",
+            "line 3: secrets.db: expected a source and the servers that may receive the secret",
+        ),
+        (
+            "commands:\n  tools:\n    dump:\n      run: [/bin/dump, {table}]",
+            "line 5: commands.tools.dump.run[1]: expected a string in quotes",
+        ),
+        ("token: hunter2\n\tname: a", "invalid YAML"),
+    ];
+    let gateway = gateway.map(|(text, expected)| ("gateway", text.to_owned(), expected));
+    let agent = agent
+        .map(|(text, expected)| ("agent", format!("gateways: [https://gw]\n{text}"), expected));
+    for (kind, text, expected) in gateway.into_iter().chain(agent) {
+        let error = load_error(kind, &text, dir.path()).to_string();
+        assert!(
+            error.contains(": 1 error\n") && error.contains("line "),
+            "{error}"
+        );
+        assert!(error.contains(expected), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }
 
@@ -192,10 +373,6 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
                 problem.path.ends_with(wrong) && problem.message.contains(right),
                 "{error}"
             );
-            assert!(
-                problem.message.contains('`'),
-                "no key is suggested: {error}"
-            );
         }
     }
 }
@@ -260,48 +437,133 @@ fn example_config(server: &str) -> String {
         .to_owned()
 }
 
+/// Returns the schema of `T`, with every type inlined.
+fn derive_schema<T: JsonSchema>() -> Value {
+    SchemaSettings::draft07()
+        .with(|settings| settings.inline_subschemas = true)
+        .with_transform(RecursiveTransform(adjust_schema))
+        .into_generator()
+        .into_root_schema_for::<T>()
+        .to_value()
+}
+
+/// Returns the schema of the agent's file, which two types share.
+fn agent_schema() -> Value {
+    let mut schema = derive_schema::<AgentConfig>();
+    for (key, value) in derive_schema::<ReloadableConfig>()["properties"]
+        .as_object()
+        .unwrap()
+    {
+        schema["properties"][key] = value.clone();
+    }
+    schema
+}
+
+/// Adds the syntax that all keys share, and removes what would mislead a user.
+fn adjust_schema(schema: &mut Schema) {
+    let Some(keywords) = schema.as_object_mut() else {
+        return;
+    };
+    // `null` is an error in the keys that restrict access, and useless in the others.
+    if let Some(Value::Array(types)) = keywords.get_mut("type") {
+        types.retain(|name| name != "null");
+        if let [only] = types.as_mut_slice() {
+            keywords["type"] = only.take();
+        }
+    }
+    let is_list = keywords.get("type") == Some(&json!("array"));
+    if is_list && keywords["items"]["type"] != "object" {
+        keywords["type"] = json!(["array", "string"]);
+    }
+    // An enum whose variants have doc comments.
+    if let Some(Value::Array(variants)) = keywords.remove("oneOf") {
+        let words = variants.iter().flat_map(|variant| match &variant["enum"] {
+            Value::Array(words) => words.clone(),
+            _ => vec![variant["const"].clone()],
+        });
+        keywords.insert("enum".to_owned(), words.collect());
+    }
+    // The doc comment of a section's type is for developers.
+    if keywords.contains_key("properties") {
+        keywords.remove("description");
+    }
+    let mut has_computed_default = false;
+    if let Some(Value::String(description)) = keywords.get_mut("description") {
+        *description = description.replace('\n', " ");
+        has_computed_default = description.contains(" Default: ");
+    }
+    let default = keywords.get("default").unwrap_or(&Value::Null);
+    if has_computed_default || default.is_null() || default.is_object() || *default == json!([]) {
+        keywords.remove("default");
+    }
+}
+
+fn without_keywords(schema: Value, keywords: &[&str]) -> Value {
+    let mut schema = Schema::try_from(schema).unwrap();
+    let remove = |schema: &mut Schema| {
+        for keyword in keywords {
+            schema.remove(*keyword);
+        }
+    };
+    RecursiveTransform(remove).transform(&mut schema);
+    schema.to_value()
+}
+
+/// A key in the reference.
+struct Row {
+    key: String,
+    default: String,
+    description: String,
+    has_format: bool,
+}
+
 /// Returns a row for each key that has a description, followed by the rows of the keys nested in
 /// it.
-fn table_rows(prefix: &str, keys: &[Key], reload_cell: &str) -> String {
-    let mut rows = String::new();
-    for key in keys {
-        let mut path = format!("{prefix}{}", key.name);
-        let mut shape = (key.shape)();
-        while let Shape::Map(value) = shape {
+fn table_rows(prefix: &str, section: &Value) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (name, key) in section["properties"].as_object().unwrap() {
+        let mut path = format!("{prefix}{name}");
+        let mut value = key;
+        while value["type"] == "object" && value["additionalProperties"].is_object() {
             path += ".NAME";
-            shape = *value;
+            value = &value["additionalProperties"];
         }
-        if !key.description.is_empty() {
-            let (default, description) = describe(key);
-            rows += &format!("| `{path}` | {default} |{reload_cell} {description} |\n");
-        }
-        if let Shape::List(item) = shape {
+        let mut required = section["required"].as_array().into_iter().flatten();
+        let row = describe(&path, key, required.any(|other| other == name));
+        if value["items"].is_object() {
             path += "[]";
-            shape = *item;
+            value = &value["items"];
         }
-        match shape {
-            Shape::Section(keys) => rows += &table_rows(&format!("{path}."), &keys, reload_cell),
-            _ => assert!(!key.description.is_empty(), "`{path}` has no doc comment"),
+        let is_section = value["properties"].is_object();
+        assert!(is_section || row.is_some(), "`{path}` has no doc comment");
+        rows.extend(row);
+        if is_section {
+            rows.extend(table_rows(&format!("{path}."), value));
         }
     }
     rows
 }
 
-/// Returns the Default and Description cells.
-fn describe(key: &Key) -> (String, String) {
-    let (description, default) = match key.description.split_once(" Default: ") {
+/// Returns `None` if the key has no description.
+fn describe(path: &str, key: &Value, is_required: bool) -> Option<Row> {
+    let text = key["description"].as_str()?;
+    let (description, default) = match text.split_once(" Default: ") {
         Some((description, default)) => (description, default.trim_end_matches('.').to_owned()),
-        None if key.required.is_some() => (key.description, "Required".to_owned()),
-        None => (key.description, format_value(&key.default)),
+        None if is_required => (text, "Required".to_owned()),
+        None => (text, format_value(&key["default"])),
     };
-    let range = key
-        .range
-        .as_ref()
-        .map(|[min, max]| format!(" Range: {} to {}.", format_value(min), format_value(max)));
-    (
+    let mut description = description.to_owned();
+    let min = key.get("minimum").or(key["x-range"].get(0));
+    let max = key.get("maximum").or(key["x-range"].get(1));
+    if let Some((min, max)) = min.zip(max) {
+        description += &format!(" Range: {} to {}.", format_value(min), format_value(max));
+    }
+    Some(Row {
+        key: path.to_owned(),
         default,
-        format!("{}{}", description.trim(), range.unwrap_or_default()),
-    )
+        description,
+        has_format: key["format"].is_string(),
+    })
 }
 
 fn format_value(value: &Value) -> String {
@@ -317,94 +579,25 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-/// Returns the JSON Schema of a section, without the `refused` keys.
-fn section_schema(prefix: &str, keys: &[Key], refused: &[&str]) -> Value {
-    let empty = json!({"type": "object", "additionalProperties": false, "properties": {}});
-    let mut section = empty.clone();
-    let mut required = Vec::new();
-    for key in keys {
-        let path = format!("{prefix}{}", key.name);
-        if refused.contains(&path.as_str()) {
-            continue;
-        }
-        let mut schema = value_schema(&path, (key.shape)(), refused);
-        if let Some([min @ Value::Number(_), max]) = &key.range {
-            schema["minimum"] = min.clone();
-            schema["maximum"] = max.clone();
-        }
-        let mut slot = &mut section;
-        for name in key.name.split('.') {
-            if slot.is_null() {
-                *slot = empty.clone();
-            }
-            slot = &mut slot["properties"][name];
-        }
-        *slot = refine_schema(&path, schema);
-        required.extend(key.required.map(|_| key.name));
-    }
-    if !required.is_empty() {
-        section["required"] = json!(required);
-    }
-    section
-}
-
-fn value_schema(path: &str, shape: Shape, refused: &[&str]) -> Value {
-    match shape {
-        Shape::Text | Shape::Path(_) => json!({"type": "string"}),
-        Shape::Boolean => json!({"type": "boolean"}),
-        Shape::Integer => json!({"type": "integer"}),
-        Shape::Duration => json!({"type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$"}),
-        Shape::List(item) => {
-            let types = if matches!(*item, Shape::Text | Shape::Path(_)) {
-                json!(["array", "string"])
-            } else {
-                json!("array")
-            };
-            json!({"type": types, "items": value_schema(path, *item, refused)})
-        }
-        Shape::Map(value) => {
-            json!({"type": "object", "additionalProperties": value_schema(path, *value, refused)})
-        }
-        Shape::Section(keys) => section_schema(&format!("{path}."), &keys, refused),
-    }
-}
-
-/// Adds what a [`Shape`] does not express: keywords, and the values that have several forms.
-fn refine_schema(path: &str, schema: Value) -> Value {
-    match path {
-        "log.format" => json!({"enum": ["text", "json"]}),
-        "oidc.issuer" => json!({"type": "string", "pattern": "^https://"}),
-        "oidc.roles.role" => json!({"enum": ["viewer", "operator", "admin"]}),
-        "raft_profile" => json!({"enum": ["lan", "wan", "slow-disk"]}),
-        "secrets.min_tls" => json!({"enum": ["none", "require", "verify"]}),
-        "status_page" => json!({"enum": ["off", "local", "public"]}),
-        "threads" => json!({"type": "integer", "minimum": 1, "maximum": MAX_THREADS}),
-        "ingress.allowed_ports" => {
-            json!({"type": "array", "items": {"type": ["integer", "string"]}})
-        }
-        "egress.allow" | "egress.peers" => {
-            json!({"type": "array", "minItems": 1, "items": {"type": "string"}})
-        }
-        "commands.run" => json!({"type": ["array", "string"]}),
-        "proxy" => json!({"oneOf": [{"type": "string"}, schema]}),
-        "labels" => {
-            let value = json!({"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}$"});
-            json!({"type": "object", "maxProperties": MAX_LABELS, "additionalProperties": value})
-        }
-        _ => schema,
-    }
-}
-
 /// Formats a schema with one line for each key.
 fn format_schema(schema: &Value, indent: &str) -> String {
     match schema.as_object() {
         Some(members) if schema.to_string().contains("\"properties\"") => {
             format_members(members, indent)
         }
-        _ => schema
-            .to_string()
-            .replace("\":", "\": ")
-            .replace(",\"", ", \""),
+        _ => {
+            let text = serde_json::to_string_pretty(schema).unwrap();
+            let lines = text.lines().map(|line| line.trim().to_owned());
+            lines
+                .map(|line| {
+                    if line.ends_with(',') {
+                        line + " "
+                    } else {
+                        line
+                    }
+                })
+                .collect()
+        }
     }
 }
 

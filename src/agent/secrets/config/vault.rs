@@ -2,55 +2,54 @@
 
 use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
-    config::TokenUrl, config_section, net::destination::Target,
-    settings::config_reader::SectionReader, text_value,
+    config::TokenUrl, net::destination::Target, settings::config_reader::SectionReader, text_value,
 };
 use warren_identity::tls::check_ca_file;
 use warren_net::{dial::ViaProxy, kubernetes::DEFAULT_SERVICE_ACCOUNT_DIR};
 
 use super::SecretSource;
 
-config_section! {
-    /// The `vault` section of the agent's config file.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct VaultConfig {
-        /// URL of the Vault or OpenBao server. An `http://` URL is allowed only if the server is on
-        /// the same host.
-        #[key(required = "the Vault server URL, such as https://vault.corp.internal:8200")]
-        pub address: VaultUrl,
-        /// CA certificate file for verifying Vault. Default: System trust store.
-        #[key(check = check_ca_file)]
-        pub ca: Option<PathBuf>,
-        /// Vault namespace.
-        pub namespace: Option<String>,
-        /// `token`, `approle` or `kubernetes`.
-        #[key(default = "token")]
-        pub auth_method: VaultAuthMethod,
-        /// Mount path of the auth method. Default: Same as `vault.auth_method`.
-        pub auth_mount: Option<String>,
-        /// Vault role ID (with `approle`) or role name (with `kubernetes`).
-        pub role: Option<String>,
-        /// Where to read the Vault token or AppRole secret ID: `file:PATH`, `env:NAME` or
-        /// `exec:PROGRAM`. Default: Service account token for `kubernetes`.
-        pub credential: Option<SecretSource>,
-    }
-    computed {
-        /// The agent's outbound proxy, from the `proxy` section or the environment.
-        pub proxy: Option<ViaProxy>,
-    }
-    validate: Self::validate
+/// The `vault` section of the agent's config file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "the Vault server, such as {address: https://vault.corp.internal:8200}"
+)]
+pub struct VaultConfig {
+    /// URL of the Vault or OpenBao server. An `http://` URL is allowed only if the server is on
+    /// the same host.
+    pub address: VaultUrl,
+    /// CA certificate file for verifying Vault. Default: System trust store.
+    #[schemars(extend("format" = "path"))]
+    pub ca: Option<PathBuf>,
+    /// Vault namespace.
+    pub namespace: Option<String>,
+    /// `token`, `approle` or `kubernetes`.
+    #[serde(default)]
+    pub auth_method: VaultAuthMethod,
+    /// Mount path of the auth method. Default: Same as `vault.auth_method`.
+    pub auth_mount: Option<String>,
+    /// Vault role ID (with `approle`) or role name (with `kubernetes`).
+    pub role: Option<String>,
+    /// Where to read the Vault token or AppRole secret ID: `file:PATH`, `env:NAME` or
+    /// `exec:PROGRAM`. Default: Service account token for `kubernetes`.
+    #[schemars(extend("format" = "secret-source"))]
+    pub credential: Option<SecretSource>,
+    /// The agent's outbound proxy, from the `proxy` section or the environment.
+    #[serde(skip)]
+    pub proxy: Option<ViaProxy>,
 }
 
-text_value!(VaultUrl, VaultAuthMethod);
-text_value!(
-    SecretSource => |source| source.to_string(),
-    path: |text| text.strip_prefix("file:")
-);
+text_value!(SecretSource, VaultAuthMethod, VaultUrl);
 
 impl VaultConfig {
-    fn validate(&mut self, section: &SectionReader<'_>) {
+    /// Checks the combinations of keys, and fills in the default credential.
+    pub fn validate(&mut self, section: &SectionReader<'_>) {
+        section.check("ca", check_ca_file);
         match (&self.credential, self.auth_method) {
             (Some(SecretSource::Vault(_)), _) => {
                 section.report("credential", "must not be a `vault:` reference; use file:, env: or exec:");
@@ -75,10 +74,11 @@ impl VaultConfig {
 }
 
 /// The method with which the agent authenticates to Vault.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase", parse_err_ty = VaultAuthMethodError, parse_err_fn = unknown_auth_method)]
 pub enum VaultAuthMethod {
     /// A token that something else provides, such as Vault Agent.
+    #[default]
     Token,
     AppRole,
     /// Vault's `kubernetes` auth method, or its `jwt` method, which takes the same parameters.

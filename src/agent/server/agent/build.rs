@@ -184,7 +184,7 @@ pub(super) async fn build(
         attributes: config.attributes(),
     }));
     let limits = SessionLimits {
-        sessions: config.max_sessions,
+        sessions: config.limits.sessions,
         pending_dials: MAX_PENDING_DIALS,
     };
     let sealed_secrets = SealedSecrets {

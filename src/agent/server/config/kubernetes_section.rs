@@ -2,28 +2,37 @@
 
 use std::{path::PathBuf, str::FromStr};
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use warren_core::{config_section, net::destination::Target, text_value};
+use warren_core::{net::destination::Target, text_value};
 use warren_net::kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi, is_object_name};
 
-config_section! {
-    /// The settings that the agent needs to look up its StatefulSet.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct KubernetesConfig {
-        /// `NAMESPACE/NAME` of the agent's StatefulSet pod. If this is set, the agent leaves its
-        /// group when a scale-down removes the pod.
-        #[key(required = "this agent's pod, in the form NAMESPACE/NAME")]
-        pub pod: PodName,
-        /// `HOST:PORT` of the Kubernetes API server. Default: From the pod's environment.
-        #[key(required = "HOST:PORT, unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set")]
-        pub api_server: Target,
-        /// Directory containing the service account's `token` and `ca.crt`.
-        #[key(default = DEFAULT_SERVICE_ACCOUNT_DIR)]
-        pub service_account_dir: PathBuf,
-    }
+/// The settings that the agent needs to look up its StatefulSet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "`pod: NAMESPACE/NAME`, and `api_server: HOST:PORT` unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set"
+)]
+// The environment usually provides `api_server`.
+#[schemars(extend("required" = ["pod"]))]
+pub struct KubernetesConfig {
+    /// `NAMESPACE/NAME` of the agent's StatefulSet pod. If this is set, the agent leaves its
+    /// group when a scale-down removes the pod.
+    pub pod: PodName,
+    /// `HOST:PORT` of the Kubernetes API server. Default: From the pod's environment.
+    pub api_server: Target,
+    /// Directory containing the service account's `token` and `ca.crt`.
+    #[serde(default = "default_service_account_dir")]
+    #[schemars(extend("format" = "path"))]
+    pub service_account_dir: PathBuf,
 }
 
 text_value!(PodName);
+
+fn default_service_account_dir() -> PathBuf {
+    DEFAULT_SERVICE_ACCOUNT_DIR.into()
+}
 
 impl KubernetesConfig {
     pub(crate) fn api(&self) -> KubernetesApi {

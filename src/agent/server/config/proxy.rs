@@ -3,8 +3,9 @@
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use warren_core::{
-    config_section,
     net::destination::{DestinationPattern, Target},
     settings::config_reader::SectionReader,
 };
@@ -36,37 +37,35 @@ impl fmt::Debug for ProxyUrl {
     }
 }
 
-config_section! {
-    /// The outbound proxy settings for connections to gateways and Vault. Targets, peers and health
-    /// checks never use a proxy.
-    #[derive(Debug, Clone)]
-    pub struct ProxySettings {
-        /// URL of the [proxy](../guides/proxies.md) used to reach the gateway and Vault (`http://`,
-        /// `https://` or `socks5://`). `none` forces a direct connection. Default: `HTTPS_PROXY` or
-        /// `ALL_PROXY`.
-        url: Option<String>,
-        /// File containing the proxy password. The file is reread for each connection.
-        password_file: Option<PathBuf>,
-        /// Gateway and Vault hosts that the agent connects to directly, without the proxy. Default:
-        /// `NO_PROXY`, if the proxy comes from the environment.
-        #[key(name = "no_proxy", check = check_no_proxy_entry)]
-        no_proxy_entries: Vec<String>,
-    }
-    computed {
-        /// The proxy to connect through, or `None` to connect directly.
-        pub proxy: Option<Proxy>,
-        /// Gateways that bypass the proxy.
-        pub no_proxy: Vec<DestinationPattern>,
-        /// The flag, variable or file that the setting came from, or `None` if nothing was set.
-        pub source: Option<String>,
-        /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not
-        /// errors.
-        pub(crate) ignored: Vec<String>,
-    }
-}
-
-fn check_no_proxy_entry(entry: &str) -> Result<(), String> {
-    proxy_env::add_no_proxy_entry(&mut Vec::new(), entry).map_err(|error| error.to_string())
+/// The outbound proxy settings for connections to gateways and Vault. Targets, peers and health
+/// checks never use a proxy.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ProxySettings {
+    /// URL of the [proxy](../guides/proxies.md) used to reach the gateway and Vault (`http://`,
+    /// `https://` or `socks5://`). `none` forces a direct connection. Default: `HTTPS_PROXY` or
+    /// `ALL_PROXY`.
+    url: Option<String>,
+    /// File containing the proxy password. The file is reread for each connection.
+    #[schemars(extend("format" = "path"))]
+    password_file: Option<PathBuf>,
+    /// Gateway and Vault hosts that the agent connects to directly, without the proxy. Default:
+    /// `NO_PROXY`, if the proxy comes from the environment.
+    #[serde(rename = "no_proxy")]
+    no_proxy_entries: Vec<String>,
+    /// The proxy to connect through, or `None` to connect directly.
+    #[serde(skip)]
+    pub proxy: Option<Proxy>,
+    /// Gateways that bypass the proxy.
+    #[serde(skip)]
+    pub no_proxy: Vec<DestinationPattern>,
+    /// The flag, variable or file that the setting came from, or `None` if nothing was set.
+    #[serde(skip)]
+    pub source: Option<String>,
+    /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not
+    /// errors.
+    #[serde(skip)]
+    pub(crate) ignored: Vec<String>,
 }
 
 /// Compares the effective settings, ignoring where they came from.
@@ -142,9 +141,10 @@ impl ProxySettings {
     ///
     /// Replaces the keys with the effective settings, so that `url` no longer has a password.
     pub(super) fn resolve(&mut self, root: &SectionReader<'_>, overrides: &ConfigOverrides) {
-        for entry in &self.no_proxy_entries {
-            // An invalid entry has been reported.
-            let _ = proxy_env::add_no_proxy_entry(&mut self.no_proxy, entry);
+        for (index, entry) in self.no_proxy_entries.iter().enumerate() {
+            if let Err(error) = proxy_env::add_no_proxy_entry(&mut self.no_proxy, entry) {
+                root.report(&format!("proxy.no_proxy[{index}]"), error);
+            }
         }
         match (
             &overrides.proxy,

@@ -2,17 +2,14 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use warren_core::{
     config::MAX_LABELS,
     id::Name,
     net::destination::{EgressRules, MAX_DENIED_NAMES, Target},
-    settings::{
-        config_reader::{ConfigError, SectionReader},
-        config_schema::ConfigSection,
-    },
+    settings::config_reader::{ConfigError, SectionReader},
 };
-use warren_identity::SiteKey;
+use warren_identity::{SiteKey, tls::check_ca_file};
 use warren_net::{
     kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi},
     text_file,
@@ -20,8 +17,8 @@ use warren_net::{
 use warren_secrets::{SecretSource, SecretsConfig, VaultConfig, load_site_key};
 
 use super::{
-    AgentConfig, ConfigOverrides, ConfigSource, MAX_TUNNELS, QuickStartResource, ReloadableConfig,
-    SiteKeyArgument, commands, folders, protected_paths, secrets,
+    AgentConfig, ConfigOverrides, ConfigSource, EgressSection, MAX_TUNNELS, QuickStartResource,
+    ReloadableConfig, SiteKeyArgument, commands, folders, protected_paths, secrets,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started
@@ -50,32 +47,47 @@ pub(super) fn load(
         json!({"site_key": source.overrides.site_key.as_ref().and_then(SiteKeyArgument::file)}),
     );
     keys.read_file(&origin, &text, |root| {
-        complete_document(root.keys_mut(), &source.overrides);
-        let mut config = AgentConfig::read_or_default(root);
-        config.reloadable = ReloadableConfig::read_or_default(root);
-        config.source = source;
+        complete_document(root, &source.overrides);
+        let config = root.read::<AgentConfig>();
+        let reloadable = root.read::<ReloadableConfig>();
+        let mut config = AgentConfig {
+            reloadable: reloadable?,
+            source,
+            ..config?
+        };
+        validate_agent(&mut config, root);
+        validate_reloadable(&mut config.reloadable, root);
+        config.reloadable.bandwidth = config.limits.bandwidth;
+        config.reloadable.log_filter.clone_from(&config.log.filter);
         apply_environment(&mut config, root, running);
         protected_paths::protect_agent_files(&mut config, running, root.problems());
-        config
+        Some(config)
     })
 }
 
-/// Expands the short form `proxy: URL`, and takes a missing `kubernetes.api_server` from the
-/// environment.
-fn complete_document(document: &mut Map<String, Value>, overrides: &ConfigOverrides) {
-    if let Some(proxy @ Value::String(_)) = document.get_mut("proxy") {
-        *proxy = json!({"url": proxy});
-    }
-    if let Some(kubernetes @ Value::Object(_)) = document.get_mut("kubernetes")
+/// Expands the short forms, and takes a missing `kubernetes.api_server` from the environment.
+fn complete_document(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) {
+    root.expand_short_form("proxy", "url");
+    root.expand_labels("labels");
+    if let Some(kubernetes @ Value::Object(_)) = root.get_mut("kubernetes")
         && kubernetes["api_server"].is_null()
     {
         kubernetes["api_server"] = json!(overrides.kubernetes_api_server);
     }
 }
 
-pub(super) fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>) {
-    if root.has("gateways") {
-        root.reject_empty_list("gateways", "list at least one gateway URL");
+fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>) {
+    if config.gateways.is_empty() {
+        root.report(
+            "gateways",
+            "required: at least one gateway URL, such as https://gateway.example.com",
+        );
+    }
+    root.check("ca", check_ca_file);
+    root.check("extra_ca", check_ca_file);
+    root.check("name", check_agent_name);
+    if !root.has("name") {
+        config.name = default_agent_name();
     }
     config.max_tunnels = config.tunnels;
     if !root.has("tunnels") {
@@ -111,16 +123,17 @@ pub(super) fn validate_agent(config: &mut AgentConfig, root: &SectionReader<'_>)
     }
 }
 
-pub(super) fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) {
+fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionReader<'_>) {
     root.reject_empty_list("egress.allow", EgressRules::EMPTY_ALLOW_ADVICE);
     root.reject_empty_list(
         "egress.peers",
         "list the addresses of the other agents, or remove the key",
     );
     config.egress = EgressRules {
-        allow: config.egress_allow.clone(),
-        deny: config.egress_deny.clone(),
+        allow: config.egress_section.allow.clone(),
+        deny: config.egress_section.deny.clone(),
     };
+    config.allowed_peers = config.egress_section.peers.clone();
     let names = config.egress.denied_names().count();
     if names > MAX_DENIED_NAMES {
         root.report(
@@ -130,7 +143,7 @@ pub(super) fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionR
             ),
         );
     }
-    if config.probe_timeout > config.probe_interval {
+    if config.health_check.timeout > config.health_check.interval {
         root.report(
             "health_check.timeout",
             "must not exceed health_check.interval",
@@ -148,7 +161,10 @@ pub(super) fn validate_reloadable(config: &mut ReloadableConfig, root: &SectionR
         );
     }
     config.commands = commands::build_command_sets(root, &config.command_sections);
-    config.folders = folders::build_folders(&config.folder_sections);
+    config.folders = folders::build_folders(root, &config.folder_sections);
+    if let Some(vault) = &mut config.vault {
+        vault.validate(&root.section("vault"));
+    }
 }
 
 /// Applies the overrides that do not simply replace a key, and builds the settings that depend on
@@ -180,7 +196,7 @@ fn apply_environment(
 
     let reloadable = &mut config.reloadable;
     let site_key = read_site_key(reloadable, root, overrides);
-    let local = secrets::build_secrets(&reloadable.secret_sections);
+    let local = secrets::build_secrets(root, &reloadable.secret_sections);
     if !root.has("vault")
         && local
             .values()
@@ -217,13 +233,16 @@ fn allow_only_quick_start_target(config: &mut AgentConfig) {
         Ok(pattern) => reloadable.egress.allow.push(pattern),
         Err(_) => reloadable.egress.deny.extend("*".parse().ok()),
     }
-    // A dump shows the effective policy.
-    reloadable.egress_allow.clone_from(&reloadable.egress.allow);
-    reloadable.egress_deny.clone_from(&reloadable.egress.deny);
     // Peers are still dialed at any port, as they are without a policy.
     if reloadable.allowed_peers.is_empty() {
         reloadable.allowed_peers.extend("*".parse().ok());
     }
+    // A dump shows the effective policy.
+    reloadable.egress_section = EgressSection {
+        allow: reloadable.egress.allow.clone(),
+        deny: reloadable.egress.deny.clone(),
+        peers: reloadable.allowed_peers.clone(),
+    };
 }
 
 fn read_site_key(
@@ -247,7 +266,7 @@ fn read_site_key(
         .ok()
 }
 
-pub(super) fn check_agent_name(name: &str) -> Result<(), String> {
+fn check_agent_name(name: &str) -> Result<(), String> {
     const MAX_NAME_LEN: usize = 253;
     if name.len() > MAX_NAME_LEN {
         return Err(format!("must be 1 to {MAX_NAME_LEN} bytes long"));
@@ -263,7 +282,7 @@ pub(super) fn check_agent_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn default_agent_name() -> String {
+fn default_agent_name() -> String {
     let hostname = system_hostname()
         .map(|name| name.trim().to_owned())
         .unwrap_or_default();

@@ -414,7 +414,7 @@ fn missing_egress_allow_list_is_a_warning() {
 fn invalid_config_report_lists_all_errors() {
     let gateways = vec!["http://x".to_owned()];
     let overrides = ConfigOverrides::default()
-        .with(serde_json::json!({"gateways": gateways, "peer_listen": "nope"}));
+        .with(serde_json::json!({"gateways": gateways, "drain_timeout": "nope"}));
     let report = invalid_config_report(&AgentConfig::load(None, overrides).unwrap_err());
     assert_eq!(
         (report.ok, report.outcome()),
@@ -422,6 +422,6 @@ fn invalid_config_report_lists_all_errors() {
     );
     assert!(
         report.checks[0].message.contains("http://x")
-            && report.checks[0].message.contains("peer_listen")
+            && report.checks[0].message.contains("drain_timeout")
     );
 }

@@ -386,7 +386,7 @@ impl HealthChecker {
             password,
         } = probe;
         self.scheduler.record_password(&name, &kind, password);
-        let interval = self.config.borrow().probe_interval;
+        let interval = self.config.borrow().health_check.interval;
         let now = Instant::now();
         let changed = self.scheduler.record_probe(
             &name,
@@ -436,7 +436,7 @@ async fn resolve_unchecked_targets(prober: Prober) {
                     && let Some(target) = resource.target()
                     && prober.targets.resolved.is_unresolved(target)
                 {
-                    let time_limit = prober.config.borrow().probe_timeout;
+                    let time_limit = prober.config.borrow().health_check.timeout;
                     // The first session will report a failure.
                     let _ = prober.targets.check_allowed(target, time_limit).await;
                 }

@@ -26,7 +26,7 @@ pub struct ReleaseKey {
     key: PublicKey,
 }
 
-text_value!(ReleaseKey => |key| key.text.clone());
+text_value!(ReleaseKey => |key| key.text);
 
 impl FromStr for ReleaseKey {
     type Err = &'static str;

@@ -5,7 +5,7 @@
 use warren_core::{
     config::{
         Resource, ResourceSpec, ResourceType, SourceAcl,
-        spec::{FieldError, Spec, SpecError},
+        spec::{FieldError, SpecError},
     },
     settings::config_reader::{ProblemCollector, SectionReader},
 };
@@ -38,7 +38,7 @@ impl v1::Resource {
         }
         let problems = ProblemCollector::default();
         let mut fields = SectionReader::root(json::set_fields("Resource", &message)?, &problems);
-        let mut spec = ResourceSpec::read(&mut fields);
+        let mut spec = ResourceSpec::read(&mut fields).unwrap_or_default();
         spec.target.take_if(|target| target.is_empty());
         problems.into_result("resource", spec).map_err(|error| {
             let errors = error.problems.into_iter().map(|problem| FieldError {
@@ -67,7 +67,7 @@ pub fn resource_type(kind: ResourceType) -> v1::ResourceType {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::config::GroupDocument;
+    use warren_core::config::{GroupDocument, LoginProtocol};
 
     use super::*;
     use crate::enum_names::ApiEnum;
@@ -141,12 +141,11 @@ resources:
 
     #[test]
     fn every_setting_has_a_field_in_the_message() {
-        let problems = ProblemCollector::default();
-        let mut fields = SectionReader::root(serde_json::Value::Null, &problems);
-        ResourceSpec::read(&mut fields);
         let message = json::find_message("Resource").unwrap();
-        assert!(fields.known_keys().contains(&"description"));
-        for key in fields.known_keys() {
+        let mut keys = ResourceSpec::plain_keys();
+        assert!(keys.contains(&"description"));
+        keys.extend(LoginProtocol::ALL.map(LoginProtocol::as_str));
+        for key in keys {
             assert!(message.get_field_by_name(key).is_some(), "{key}");
         }
     }

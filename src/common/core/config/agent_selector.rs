@@ -186,7 +186,7 @@ impl fmt::Display for AgentLabel {
     }
 }
 
-crate::message_formatting::serde_as_text!(AgentLabel);
+crate::text_value!(AgentLabel);
 
 #[cfg(test)]
 mod tests {

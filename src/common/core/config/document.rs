@@ -9,10 +9,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::{
-    GroupConfig, MAX_RESOURCES, Resource, ResourceSpec,
-    spec::{Spec, SpecError},
-};
+use super::{GroupConfig, MAX_RESOURCES, Resource, ResourceSpec, spec::SpecError};
 use crate::{
     bandwidth::BandwidthLimit,
     id::Name,
@@ -85,7 +82,7 @@ impl GroupDocument {
         read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
     ) -> Self {
         let mut document = Self::default();
-        let entries = root.section("resources").entries();
+        let entries = root.entries("resources");
         if entries.len() > MAX_RESOURCES {
             let message = format!(
                 "too many resources: {} (the limit is {MAX_RESOURCES})",
@@ -100,14 +97,9 @@ impl GroupDocument {
             document.read_resource(&name, &mut fields);
             fields.finish();
         }
-        let mut destinations = root.section("destinations");
-        destinations.reject_empty_list("allow", EgressRules::EMPTY_ALLOW_ADVICE);
-        document.config.destinations = EgressRules {
-            allow: destinations.list("allow").unwrap_or_default(),
-            deny: destinations.list("deny").unwrap_or_default(),
-        };
-        destinations.finish();
-        document.config.bandwidth = root.parse("bandwidth").unwrap_or_default();
+        root.reject_empty_list("destinations.allow", EgressRules::EMPTY_ALLOW_ADVICE);
+        document.config.destinations = root.read_key("destinations").unwrap_or_default();
+        document.config.bandwidth = root.read_key("bandwidth").unwrap_or_default();
         root.finish();
         document
     }
@@ -116,17 +108,18 @@ impl GroupDocument {
         let name = name
             .parse::<Name>()
             .map_err(|error| fields.report_section(error));
-        let resource = Resource::try_from(ResourceSpec::read(fields));
-        if let Err(SpecError(errors)) = &resource {
+        let resource = ResourceSpec::read(fields).map(Resource::try_from);
+        if let Some(Err(SpecError(errors))) = &resource {
             for error in errors {
                 fields.report(&error.field, &error.message);
             }
         }
+        let listen = fields.read_key("listen");
         let Ok(name) = name else { return };
-        if let Some(address) = fields.parse("listen") {
+        if let Some(address) = listen {
             self.listen.insert(name.clone(), address);
         }
-        if let Ok(resource) = resource {
+        if let Some(Ok(resource)) = resource {
             self.config.resources.insert(name, resource);
         }
     }
@@ -168,7 +161,7 @@ impl ListenAddress {
     }
 }
 
-crate::message_formatting::serde_as_text!(ListenAddress);
+crate::text_value!(ListenAddress);
 
 impl FromStr for ListenAddress {
     type Err = ListenError;

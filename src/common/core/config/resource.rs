@@ -11,15 +11,15 @@ use super::{
     AgentSelector, ApplicationCheck, HealthCheckMode, LoginProtocol, LoginTarget, Policy, Protocol,
     ResourceKind, ResourceType, SourceAcl, WhenDown, keywords,
     spec::{
-        AgentsSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec, Spec,
-        SpecError, SpecValidator, is_default, read, spec,
+        AgentsSpec, CallerAccess, HealthCheckSpec, HttpSpec, Interval, LoginSpec, NameSpec,
+        SpecError, SpecValidator, is_default, spec,
     },
 };
 use crate::{
     bandwidth::BandwidthLimit,
     group::state::FeatureLevel,
     net::destination::Target,
-    settings::config_reader::{SectionReader, format_duration, parse_duration},
+    settings::config_reader::{format_duration, parse_duration},
 };
 
 /// The longest resume timeout that a resource may set.
@@ -30,33 +30,33 @@ spec! {
     /// The fields of a resource before validation, named as in `proto/resource.proto`. At most one
     /// settings block may be set.
     ResourceSpec {
-        r#type: Option<ResourceType> = keyword,
-        target: Option<String> = string,
-        fallback_targets: Vec<String> = list,
+        r#type: Option<ResourceType>,
+        target: Option<String>,
+        fallback_targets: Vec<String>,
         /// The settings block of each login protocol. Because this field is flattened, it also
         /// rejects unknown keys.
         #[serde(flatten)]
-        logins: BTreeMap<LoginProtocol, LoginSpec> = logins,
-        http: Option<HttpSpec> = block,
-        folder: Option<NameSpec> = name,
-        commands: Option<NameSpec> = name,
-        agents: Option<AgentsSpec> = agents,
-        policy: Option<Policy> = keyword,
+        logins: BTreeMap<LoginProtocol, LoginSpec>,
+        http: Option<HttpSpec>,
+        folder: Option<NameSpec>,
+        commands: Option<NameSpec>,
+        agents: Option<AgentsSpec>,
+        policy: Option<Policy>,
         /// A duration such as `0s`, or `default`.
-        resume_timeout: Option<String> = string,
+        resume_timeout: Option<String>,
         /// 0 means no limit.
-        max_sessions: Option<u32> = count,
+        max_sessions: Option<u32>,
         /// A duration such as `30m`, or `none`.
-        max_session_age: Option<String> = string,
+        max_session_age: Option<String>,
         /// A limit such as `90Mbit`, or `none`.
-        bandwidth: Option<String> = string,
-        compression: Option<Compression> = keyword,
-        health_check: Option<HealthCheckSpec> = block,
-        when_down: Option<WhenDown> = keyword,
-        proxy_protocol: Option<bool> = boolean,
-        callers: Option<CallerAccess> = non_null_keyword,
-        allowed_networks: Vec<String> = networks,
-        description: Option<String> = string,
+        bandwidth: Option<String>,
+        compression: Option<Compression>,
+        health_check: Option<HealthCheckSpec>,
+        when_down: Option<WhenDown>,
+        proxy_protocol: Option<bool>,
+        callers: Option<CallerAccess>,
+        allowed_networks: Vec<String>,
+        description: Option<String>,
     }
 }
 

@@ -184,4 +184,4 @@ impl FromStr for ResourceType {
     }
 }
 
-crate::message_formatting::serde_as_text!(ResourceType);
+crate::text_value!(ResourceType);

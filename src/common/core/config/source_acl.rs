@@ -3,7 +3,6 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
-use serde::Serialize;
 use thiserror::Error;
 
 /// Whether callers need a token, and where they may connect from. The networks apply at every entry
@@ -101,11 +100,13 @@ impl fmt::Display for SourceAcl {
     }
 }
 
-crate::message_formatting::serde_as_text!(SourceAcl);
+crate::text_value!(SourceAcl);
 
 /// A CIDR range or a single address in a config file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IpNetwork(pub(crate) IpNet);
+
+crate::text_value!(IpNetwork => |network| network.0);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid network `{0}`: expected an IP address or a CIDR range such as 10.0.3.0/24")]

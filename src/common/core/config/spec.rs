@@ -9,9 +9,12 @@ use super::{
     AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials,
     HttpTls, LoginConfig, Resource, TargetTls, keyword_enum::keywords,
 };
-use crate::{id::Name, settings::config_reader::SectionReader};
+use crate::{
+    id::Name,
+    settings::{config_reader::parse_duration, config_schema::INVALID_DURATION},
+};
 
-pub(super) mod read;
+mod read;
 mod validate;
 
 pub(super) use validate::SpecValidator;
@@ -38,20 +41,9 @@ keywords! {
     }
 }
 
-/// A mapping whose keys are all optional.
-pub trait Spec {
-    /// Reads the known keys, and reports values of the wrong type to `fields`.
-    fn read(fields: &mut SectionReader<'_>) -> Self;
-
-    /// Fills in the fields that are not set from `other`.
-    #[must_use]
-    fn or(self, other: Self) -> Self;
-}
-
-/// Defines a [`Spec`]. Each field names the function in [`read`] that reads it, and is left out of
-/// the output when it is not set.
+/// Defines a mapping whose keys are all optional, and left out of the output when they are not set.
 macro_rules! spec {
-    ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty = $read:ident,)+ }) => {
+    ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)+ }) => {
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
         $(#[$meta])*
@@ -59,12 +51,13 @@ macro_rules! spec {
             $($(#[$field_meta])* #[serde(skip_serializing_if = "is_default")] pub $field: $type,)+
         }
 
-        impl Spec for $name {
-            fn read(fields: &mut SectionReader<'_>) -> Self {
-                Self { $($field: read::$read(fields, stringify!($field).trim_start_matches("r#")),)+ }
-            }
+        impl $name {
+            /// The names of the Rust fields.
+            pub const FIELDS: &[&str] = &[$(stringify!($field)),+];
 
-            fn or(self, other: Self) -> Self {
+            /// Fills in the fields that are not set from `other`.
+            #[must_use]
+            pub fn or(self, other: Self) -> Self {
                 Self { $($field: if is_default(&self.$field) { other.$field } else { self.$field },)+ }
             }
         }
@@ -82,78 +75,79 @@ macro_rules! specs {
 specs! {
     /// The settings of a login protocol, such as `postgres`.
     LoginSpec {
-        user: Option<String> = string,
-        password: Option<SecretSpec> = secret,
-        database: Option<String> = string,
-        tls: Option<TlsSpec> = tls,
-        implicit_tls: Option<bool> = boolean,
+        user: Option<String>,
+        password: Option<SecretSpec>,
+        database: Option<String>,
+        tls: Option<TlsSpec>,
+        implicit_tls: Option<bool>,
     }
     /// The settings of `http`.
     HttpSpec {
-        tls: Option<TlsSpec> = tls,
-        host: Option<String> = string,
-        preserve_host: bool = flag,
-        client_certificate: Option<SecretSpec> = non_null_secret,
-        auth: Option<AuthSpec> = non_null_block,
+        tls: Option<TlsSpec>,
+        host: Option<String>,
+        preserve_host: bool,
+        client_certificate: Option<SecretSpec>,
+        auth: Option<AuthSpec>,
     }
     /// The settings of `folder` and `commands`.
     NameSpec {
-        name: Option<String> = string,
+        name: Option<String>,
     }
     /// A reference to a secret.
+    #[serde(expecting = "the name of a secret, such as {secret: orders-db}")]
     SecretSpec {
-        secret: String = secret_name,
+        secret: String,
     }
     /// TLS between agents and the target.
     TlsSpec {
-        mode: Option<TlsMode> = keyword,
-        ca: Option<SecretSpec> = secret,
-        pin: Option<String> = string,
+        mode: Option<TlsMode>,
+        ca: Option<SecretSpec>,
+        pin: Option<String>,
     }
     /// How agents authenticate to an HTTP application. Exactly one field must be set.
     AuthSpec {
-        basic: Option<PasswordSpec> = block,
-        ntlm: Option<PasswordSpec> = block,
-        bearer: Option<BearerSpec> = block,
-        header: Option<HeaderSpec> = block,
-        oauth: Option<OAuthSpec> = block,
+        basic: Option<PasswordSpec>,
+        ntlm: Option<PasswordSpec>,
+        bearer: Option<BearerSpec>,
+        header: Option<HeaderSpec>,
+        oauth: Option<OAuthSpec>,
     }
     /// Basic or NTLM authentication.
     PasswordSpec {
-        user: Option<String> = string,
-        password: Option<SecretSpec> = secret,
+        user: Option<String>,
+        password: Option<SecretSpec>,
     }
     /// A bearer token (RFC 6750).
     BearerSpec {
-        token: Option<SecretSpec> = secret,
+        token: Option<SecretSpec>,
     }
     /// A custom request header.
     HeaderSpec {
-        name: Option<String> = string,
-        value: Option<SecretSpec> = secret,
+        name: Option<String>,
+        value: Option<SecretSpec>,
     }
     /// The client credentials grant (RFC 6749, section 4.4).
     OAuthSpec {
-        token_url: Option<String> = string,
-        client_id: Option<String> = string,
-        client_secret: Option<SecretSpec> = secret,
-        scopes: Vec<String> = list,
+        token_url: Option<String>,
+        client_id: Option<String>,
+        client_secret: Option<SecretSpec>,
+        scopes: Vec<String>,
     }
     /// The agents that serve a resource. Without any field, all agents do.
     AgentsSpec {
-        names: Vec<String> = agent_names,
-        labels: Vec<String> = agent_labels,
-        quick_start: Option<String> = non_null_string,
+        names: Vec<String>,
+        labels: Vec<String>,
+        quick_start: Option<String>,
     }
     /// How and how often agents check the target.
     HealthCheckSpec {
-        disabled: bool = flag,
-        interval: Option<Interval> = interval,
-        path: Option<String> = string,
-        status: Option<String> = string,
-        send: Option<String> = string,
-        expect: Option<String> = string,
-        writable: bool = flag,
+        disabled: bool,
+        interval: Option<Interval>,
+        path: Option<String>,
+        status: Option<String>,
+        send: Option<String>,
+        expect: Option<String>,
+        writable: bool,
     }
 }
 
@@ -176,9 +170,7 @@ impl TryFrom<String> for Interval {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        crate::settings::config_reader::parse_duration(&text)
-            .map(Self)
-            .ok_or("invalid duration")
+        parse_duration(&text).map(Self).ok_or(INVALID_DURATION)
     }
 }
 

@@ -529,7 +529,7 @@ fn parse_ports(text: &str) -> Option<(u16, u16)> {
     (low > 0 && low <= high).then_some((low, high))
 }
 
-crate::message_formatting::serde_as_text!(Target, DestinationPattern);
+crate::text_value!(Target, DestinationPattern);
 
 #[cfg(test)]
 mod tests {

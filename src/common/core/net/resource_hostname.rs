@@ -179,6 +179,8 @@ impl FromStr for Domain {
     }
 }
 
+crate::text_value!(Domain);
+
 impl fmt::Display for Domain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)

@@ -2,14 +2,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::config::{IpNetwork, network_contains};
 
 pub mod proxy_header;
 
 /// The load balancers that may report a client's address. Empty by default.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(transparent)]
 pub struct TrustedProxies(pub Vec<IpNetwork>);
 
 impl TrustedProxies {

@@ -192,7 +192,7 @@ impl fmt::Display for ServerPin {
     }
 }
 
-crate::message_formatting::serde_as_text!(SecretUse, MinTls, ServerPin, VirtualHost, TokenUrl);
+crate::text_value!(SecretUse, MinTls, ServerPin, VirtualHost, TokenUrl);
 
 #[cfg(test)]
 mod tests {

@@ -1,273 +1,172 @@
-//! Declares the keys of the gateway's and the agent's config files.
+//! The building blocks for declaring the keys of the gateway's and the agent's config files.
 //!
-//! [`crate::config_section!`] declares each key once, as a field. The reader, `--dump-config`, the
-//! tables in `docs/reference/configuration.md` and the Helm charts' values schemas are all derived
-//! from that declaration.
+//! Each key is declared once, as a field. The reader, `--dump-config`, the tables in
+//! `docs/reference/configuration.md`, the editor schemas and the Helm charts' values schemas are
+//! all derived from that declaration.
 //!
 //! ```text
-//! config_section! {
-//!     #[derive(Debug)]
-//!     pub struct PoolConfig {
-//!         /// How long an unused connection stays open.
-//!         #[key(default = "30s", range = "1s"..="1h")]
-//!         pub idle_timeout: Duration,
-//!         /// CA certificate file for verifying the server. Default: System trust store.
-//!         #[key(check = check_ca_file)]
-//!         pub ca: Option<PathBuf>,
-//!     }
+//! #[derive(SmartDefault, Serialize, Deserialize, JsonSchema)]
+//! #[serde(default, deny_unknown_fields)]
+//! pub struct PoolConfig {
+//!     /// How long an unused connection stays open.
+//!     #[default(Duration::from_secs(30))]
+//!     #[serde(with = "DurationRange::<SECOND, HOUR>")]
+//!     pub idle_timeout: Duration,
+//!     /// CA certificate file for verifying the server. Default: System trust store.
+//!     #[schemars(extend("format" = "path"))]
+//!     pub ca: Option<PathBuf>,
 //! }
 //! ```
 //!
 //! The doc comment is the key's description in the reference. A final `Default: TEXT.` describes a
-//! default that is not a constant. The options in `#[key]` are the methods of [`Key`].
+//! default that is not a constant. The installers make a value with the format `path` absolute. A
+//! section with required keys says what it needs in `#[serde(expecting)]`, for the error message.
 
-use std::ops::RangeInclusive;
+use std::{borrow::Cow, str::FromStr, time::Duration};
 
-use serde::Serialize;
-pub use serde_json::Value;
-use serde_json::json;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use serde_json::{Value, json};
 
-use crate::settings::config_reader::{
-    ProblemCollector, SectionReader, ValueReader, parse_duration,
-};
+use super::config_reader::{SIZE_UNITS, format_duration, format_size, parse_duration};
 
-mod overrides;
-mod values;
+// The units of a `DurationRange`, in milliseconds.
+pub const SECOND: u64 = 1_000;
+pub const MINUTE: u64 = 60 * SECOND;
+pub const HOUR: u64 = 60 * MINUTE;
+pub const DAY: u64 = 24 * HOUR;
 
-pub use overrides::KeyOverrides;
-pub use values::ByteSize;
-
-/// A type that a key can have.
-pub trait ConfigValue: Sized {
-    /// Reads the value, which is `null` if the key is absent and has no default. Records all
-    /// errors, and returns `None` if they leave nothing usable.
-    fn read(reader: ValueReader<'_>) -> Option<Self>;
-
-    /// Returns the value as the config file has it, or `null` if it is a secret.
-    fn to_value(&self) -> Value;
-
-    /// Describes the values that [`Self::read`] accepts.
-    fn shape() -> Shape {
-        Shape::Text
-    }
-}
-
-/// The structure of a [`ConfigValue`], for the reference and the schemas.
+/// For `#[serde(with)]`: an integer from `MIN` to `MAX`.
 #[derive(Debug)]
-pub enum Shape {
-    Text,
-    /// Text that may end with a file path. The function returns that path.
-    Path(fn(&str) -> Option<&str>),
-    Boolean,
-    Integer,
-    Duration,
-    List(Box<Self>),
-    /// A mapping whose keys the user chooses.
-    Map(Box<Self>),
-    Section(Vec<Key>),
-}
+pub struct IntegerRange<const MIN: u64, const MAX: u64>;
 
-/// Checks the text of a value. The error is the message for the user.
-pub type TextCheck = fn(&str) -> Result<(), String>;
-
-/// The declaration of one key.
-#[derive(Debug)]
-pub struct Key {
-    pub name: &'static str,
-    /// The doc comment, in Markdown.
-    pub description: &'static str,
-    pub shape: fn() -> Shape,
-    pub default: Value,
-    pub range: Option<[Value; 2]>,
-    pub required: Option<&'static str>,
-    check: Option<TextCheck>,
-}
-
-impl Key {
-    pub fn new(name: &'static str, description: &'static str, shape: fn() -> Shape) -> Self {
-        Self {
-            name,
-            description,
-            shape,
-            default: Value::Null,
-            range: None,
-            required: None,
-            check: None,
-        }
-    }
-
-    /// Sets a name other than the field's. A name such as `log.format` puts the key in a nested
-    /// mapping.
-    pub fn name(self, name: &'static str) -> Self {
-        Self { name, ..self }
-    }
-
-    /// Sets the default, written as in the config file. Options, collections and sections need
-    /// none.
-    pub fn default(self, value: impl Serialize) -> Self {
-        Self {
-            default: json!(value),
-            ..self
-        }
-    }
-
-    /// Limits an integer or a duration. The bounds are written as in the config file.
-    pub fn range(self, range: RangeInclusive<impl Serialize>) -> Self {
-        Self {
-            range: Some([json!(range.start()), json!(range.end())]),
-            ..self
-        }
-    }
-
-    /// Makes a missing key an error. `advice` says what to write.
-    pub fn required(self, advice: &'static str) -> Self {
-        Self {
-            required: Some(advice),
-            ..self
-        }
-    }
-
-    /// Checks the text of the value, or of each item of a list.
-    pub fn check(self, check: TextCheck) -> Self {
-        Self {
-            check: Some(check),
-            ..self
-        }
-    }
-
-    /// Reads this key from `section`, and records its errors. An invalid value is replaced with the
-    /// default, so that the rest of the section can still be validated. Returns `None` if there is
-    /// no default.
-    pub fn read<T: ConfigValue>(self, section: &mut SectionReader<'_>) -> Option<T> {
-        let reader = section.value(self.name);
-        if reader.value.is_null() && self.required.is_none() {
-            return T::read(ValueReader {
-                value: self.default,
-                ..reader
-            });
-        }
-        let value = self.validate(&reader).and_then(|()| T::read(reader));
-        value.or_else(|| {
-            let problems = &ProblemCollector::default();
-            T::read(ValueReader {
-                path: String::new(),
-                value: self.default,
-                problems,
+impl<const MIN: u64, const MAX: u64> IntegerRange<MIN, MAX> {
+    pub fn deserialize<'de, D: Deserializer<'de>, T: TryFrom<u64>>(from: D) -> Result<T, D::Error> {
+        u64::deserialize(from)
+            .ok()
+            .filter(|number| (MIN..=MAX).contains(number))
+            .and_then(|number| number.try_into().ok())
+            .ok_or_else(|| {
+                D::Error::custom(format_args!("expected an integer from {MIN} to {MAX}"))
             })
-        })
     }
 
-    /// Records the errors that the options find. Returns `None` if the value must not be read.
-    fn validate(&self, reader: &ValueReader<'_>) -> Option<()> {
-        if let Some(advice) = self.required.filter(|_| reader.value.is_null()) {
-            return reader.reject(format_args!("required: {advice}"));
-        }
-        if let Some([min, max]) = &self.range
-            && !(magnitude(min)..=magnitude(max)).contains(&magnitude(&reader.value))
-        {
-            let kind = if min.is_number() {
-                "an integer"
-            } else {
-                "a duration"
-            };
-            return reader.reject_type(&format!("{kind} from {min} to {max}").replace('"', ""));
-        }
-        if let Some(check) = self.check {
-            let items = if reader.value.is_array() {
-                reader.clone().items()?
-            } else {
-                vec![reader.clone()]
-            };
-            for item in items {
-                if let Err(message) = check(&item.string()?) {
-                    item.problems.report(item.path, message);
-                }
-            }
-        }
-        Some(())
+    pub fn serialize<S: Serializer>(number: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
+        number.serialize(to)
     }
 }
 
-/// Returns an integer, or a duration in milliseconds.
-fn magnitude(value: &Value) -> Option<u128> {
-    value
-        .as_u64()
-        .map(u128::from)
-        .or_else(|| Some(parse_duration(value.as_str()?)?.as_millis()))
+impl<const MIN: u64, const MAX: u64> JsonSchema for IntegerRange<MIN, MAX> {
+    fn schema_name() -> Cow<'static, str> {
+        format!("IntegerFrom{MIN}To{MAX}").into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({"type": "integer", "minimum": MIN, "maximum": MAX})
+    }
 }
 
-/// A mapping with fixed keys. [`crate::config_section!`] implements this.
-pub trait ConfigSection: Sized {
-    /// Returns the keys, in the order of their declaration.
-    fn keys() -> Vec<Key>;
+/// For `#[serde(with)]`: a duration such as `30s`, which may be optional, within bounds in
+/// milliseconds.
+#[derive(Debug)]
+pub struct DurationRange<const MIN_MS: u64, const MAX_MS: u64>;
 
-    /// Reads and validates the keys, and records all errors. Returns `None` if a required key has
-    /// no valid value.
-    fn read_keys(section: &mut SectionReader<'_>) -> Option<Self>;
+/// For `#[serde(with)]`: a duration without bounds.
+pub type AnyDuration = DurationRange<0, { u64::MAX }>;
 
-    /// Returns the value of each key, in the order of [`Self::keys`].
-    fn values(&self) -> Vec<Value>;
+impl<const MIN_MS: u64, const MAX_MS: u64> DurationRange<MIN_MS, MAX_MS> {
+    const MIN: Duration = Duration::from_millis(MIN_MS);
+    const MAX: Duration = Duration::from_millis(MAX_MS);
 
-    /// Returns the names of the keys whose values differ.
-    fn changed_keys(&self, other: &Self) -> Vec<&'static str>;
-
-    /// Like [`Self::read_keys`], for a section whose keys all have a fallback.
-    ///
-    /// # Panics
-    ///
-    /// Panics if a key that is not an `Option`, a collection or a section lacks a valid default.
-    fn read_or_default(section: &mut SectionReader<'_>) -> Self {
-        Self::read_keys(section).expect("every key has a default")
-    }
-
-    /// Returns the settings of an empty file. Panics like [`Self::read_or_default`].
-    fn defaults() -> Self {
-        Self::read_or_default(&mut SectionReader::root(
-            Value::Null,
-            &ProblemCollector::default(),
-        ))
-    }
-
-    /// Adds the keys that are set to `mapping`, without secrets.
-    fn dump_into(&self, mapping: &mut Value) {
-        for (key, value) in Self::keys().iter().zip(self.values()) {
-            // An empty list is written only where leaving it out would mean something else.
-            let is_implied = key.default.is_null() && key.required.is_none();
-            let is_empty = value == json!([]) || value == json!({});
-            if !(value.is_null() || is_empty && is_implied) {
-                insert_at(mapping, key.name, value);
-            }
+    pub fn deserialize<'de, D: Deserializer<'de>, T: From<Duration>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        let text = String::deserialize(from).unwrap_or_default();
+        let duration = parse_duration(&text).ok_or_else(|| D::Error::custom(INVALID_DURATION))?;
+        if !(Self::MIN..=Self::MAX).contains(&duration) {
+            let [min, max] = [Self::MIN, Self::MAX].map(format_duration);
+            return Err(D::Error::custom(format_args!(
+                "expected a duration from {min} to {max}"
+            )));
         }
+        Ok(duration.into())
+    }
+
+    pub fn serialize<S: Serializer>(
+        duration: &(impl Copy + Into<Option<Duration>>),
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        (*duration).into().map(format_duration).serialize(to)
     }
 }
 
-impl<T: ConfigSection> ConfigValue for T {
-    fn read(reader: ValueReader<'_>) -> Option<Self> {
-        let mut section = reader.section();
-        let value = T::read_keys(&mut section);
-        section.finish();
-        value
+impl<const MIN_MS: u64, const MAX_MS: u64> JsonSchema for DurationRange<MIN_MS, MAX_MS> {
+    fn schema_name() -> Cow<'static, str> {
+        format!("DurationFrom{MIN_MS}To{MAX_MS}").into()
     }
 
-    fn to_value(&self) -> Value {
-        let mut mapping = json!({});
-        self.dump_into(&mut mapping);
-        mapping
-    }
-
-    fn shape() -> Shape {
-        Shape::Section(T::keys())
-    }
-}
-
-/// Sets the key at the dotted `path`. Leaves an enclosing value that is not a mapping for the
-/// reader to report.
-fn insert_at(mapping: &mut Value, path: &str, value: Value) {
-    if mapping.is_object() || mapping.is_null() {
-        match path.split_once('.') {
-            Some((section, rest)) => insert_at(&mut mapping[section], rest, value),
-            None => mapping[path] = value,
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        let mut schema = json_schema!({"type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$"});
+        // JSON Schema cannot compare durations, so only the reference uses the bounds.
+        if MAX_MS < u64::MAX {
+            let range = [Self::MIN, Self::MAX].map(format_duration);
+            schema.insert("x-range".to_owned(), json!(range));
         }
+        schema
+    }
+}
+
+/// The error for text that [`parse_duration`] rejects.
+pub(crate) const INVALID_DURATION: &str =
+    "expected a duration with a unit, such as 500ms, 30s, 5m, 1h or 7d";
+
+/// A number of bytes, written as `500B`, `64KiB`, `10MiB`, `5GiB` or `1TiB`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ByteSize(pub u64);
+
+crate::text_value!(ByteSize => |size| format_size(size.0));
+
+impl FromStr for ByteSize {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        SIZE_UNITS
+            .iter()
+            .find_map(|(unit, bytes)| {
+                text.strip_suffix(unit)?
+                    .parse::<u64>()
+                    .ok()?
+                    .checked_mul(*bytes)
+            })
+            .map(Self)
+            .ok_or_else(|| {
+                format!(
+                    "invalid size `{text}`: expected a value such as 500B, 64KiB, 10MiB or 5GiB"
+                )
+            })
+    }
+}
+
+/// Returns the keys of `config` that are set. An empty list is left out too, because it is an error
+/// in a key that restricts access.
+pub fn dump_keys(config: &impl Serialize) -> Value {
+    let mut keys = json!(config);
+    remove_unset_keys(&mut keys);
+    // Further down, an empty mapping may declare something, such as a set without commands.
+    if let Some(sections) = keys.as_object_mut() {
+        sections.retain(|_, section| *section != json!({}));
+    }
+    keys
+}
+
+fn remove_unset_keys(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_unset_keys),
+        Value::Object(entries) => {
+            entries.retain(|_, value| !value.is_null() && *value != json!([]));
+            entries.values_mut().for_each(remove_unset_keys);
+        }
+        _ => {}
     }
 }
 
@@ -278,96 +177,39 @@ pub fn to_yaml(config: &impl Serialize) -> String {
         .unwrap_or_else(|error| format!("# failed to serialize the configuration: {error}\n"))
 }
 
-/// Declares a struct whose fields are the keys of a section. See the [module's
-/// example](crate::settings::config_schema).
-///
-/// Two optional parts may follow the struct:
-///
-/// - `computed { FIELDS }` adds fields that are not keys. They start with their type's default.
-/// - `validate: FUNCTION` names a `fn(&mut Self, &SectionReader)` that checks combinations of keys
-///   and fills in computed fields.
-#[macro_export]
-macro_rules! config_section {
-    (
-        $(#[$attribute:meta])*
-        $visibility:vis struct $name:ident {
-            $(
-                $(#[doc = $doc:literal])*
-                $(#[key($($option:ident = $setting:expr),+)])?
-                $field_visibility:vis $field:ident: $type:ty,
-            )+
-        }
-        $(computed {
-            $($(#[$computed_doc:meta])* $computed_visibility:vis $computed:ident: $computed_type:ty,)+
-        })?
-        $(validate: $validate:expr)?
-    ) => {
-        $(#[$attribute])*
-        $visibility struct $name {
-            $($(#[doc = $doc])* $field_visibility $field: $type,)+
-            $($($(#[$computed_doc])* $computed_visibility $computed: $computed_type,)+)?
-        }
-
-        impl $crate::settings::config_schema::ConfigSection for $name {
-            fn keys() -> Vec<$crate::settings::config_schema::Key> {
-                vec![$(
-                    $crate::settings::config_schema::Key::new(
-                        stringify!($field),
-                        concat!($($doc),*),
-                        <$type as $crate::settings::config_schema::ConfigValue>::shape,
-                    )
-                    $($(.$option($setting))+)?
-                ),+]
-            }
-
-            fn read_keys(section: &mut $crate::settings::config_reader::SectionReader<'_>) -> Option<Self> {
-                let mut keys = Self::keys().into_iter();
-                // Every key is read before any can fail the section.
-                $(let $field = keys.next()?.read(section);)+
-                #[allow(unused_mut, reason = "only `validate` changes it")]
-                let mut config = Self { $($field: $field?,)+ $($($computed: Default::default(),)+)? };
-                $($validate(&mut config, section);)?
-                Some(config)
-            }
-
-            fn values(&self) -> Vec<$crate::settings::config_schema::Value> {
-                vec![$($crate::settings::config_schema::ConfigValue::to_value(&self.$field)),+]
-            }
-
-            fn changed_keys(&self, other: &Self) -> Vec<&'static str> {
-                let keys = Self::keys().into_iter().zip([$(self.$field != other.$field),+]);
-                keys.filter(|(_, is_changed)| *is_changed).map(|(key, _)| key.name).collect()
-            }
-        }
-    };
-}
-
-/// Implements [`ConfigValue`] for types that are read with `FromStr` and written with `Display`.
+/// Implements `Deserialize`, `Serialize` and `JsonSchema` for types that are read with `FromStr`
+/// and written with `Display`.
 ///
 /// `text_value!(TYPE => |value| EXPRESSION)` writes something else. A type that may hold a secret
-/// must use it to return `None`. A final `path: FUNCTION` gives the type the shape [`Shape::Path`].
+/// must use it to write `None`.
 #[macro_export]
 macro_rules! text_value {
     ($($type:ty),+) => {
-        $($crate::text_value!($type => |value| value.to_string());)+
+        $($crate::text_value!($type => |value| format_args!("{value}"));)+
     };
-    ($type:ty => |$value:ident| $dump:expr $(, path: $path:expr)?) => {
-        impl $crate::settings::config_schema::ConfigValue for $type {
-            fn read(reader: $crate::settings::config_reader::ValueReader<'_>) -> Option<Self> {
-                reader.parse()
-            }
-
-            fn to_value(&self) -> $crate::settings::config_schema::Value {
+    ($type:ty => |$value:ident| $written:expr) => {
+        impl ::serde::Serialize for $type {
+            fn serialize<S: ::serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 let $value = self;
-                $dump.into()
+                ::serde::Serialize::serialize(&$written, serializer)
+            }
+        }
+
+        impl<'de> ::serde::Deserialize<'de> for $type {
+            fn deserialize<D: ::serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let text = <String as ::serde::Deserialize>::deserialize(deserializer)?;
+                text.parse().map_err(::serde::de::Error::custom)
+            }
+        }
+
+        impl $crate::schemars::JsonSchema for $type {
+            fn schema_name() -> ::std::borrow::Cow<'static, str> {
+                stringify!($type).into()
             }
 
-            $(fn shape() -> $crate::settings::config_schema::Shape {
-                $crate::settings::config_schema::Shape::Path($path)
-            })?
+            fn json_schema(generator: &mut $crate::schemars::SchemaGenerator) -> $crate::schemars::Schema {
+                generator.subschema_for::<String>()
+            }
         }
     };
 }
-
-#[cfg(test)]
-mod tests;

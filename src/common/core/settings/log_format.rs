@@ -1,24 +1,25 @@
-//! The `log.format` setting of the gateway and the agent.
+//! The `log` section of the gateway's and the agent's config files.
 
-use thiserror::Error;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct LogConfig {
+    /// Log filter, such as `warn` or `info,warren_agent=debug`.
+    #[default("info")]
+    pub filter: String,
+    /// `text` or `json`.
+    pub format: LogFormat,
+}
 
 /// How log lines are written.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
-#[strum(serialize_all = "snake_case")]
-#[strum(parse_err_ty = LogFormatError, parse_err_fn = LogFormatError::new)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     #[default]
     Text,
     /// One JSON object per line.
     Json,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid log format `{0}`: expected text or json")]
-pub struct LogFormatError(String);
-
-impl LogFormatError {
-    fn new(text: &str) -> Self {
-        Self(text.to_owned())
-    }
 }

@@ -4,8 +4,13 @@ use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
+use super::config_schema::IntegerRange;
+
 /// Maximum number of worker threads.
 pub const MAX_THREADS: usize = 1_024;
+
+/// The schema of a [`ThreadCount`].
+pub type ThreadCountSchema = IntegerRange<1, { MAX_THREADS as u64 }>;
 
 /// Worker threads of one server, 1 to [`MAX_THREADS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +34,8 @@ impl ThreadCount {
         self.0
     }
 }
+
+crate::text_value!(ThreadCount => |threads| threads.count());
 
 impl FromStr for ThreadCount {
     type Err = ThreadCountError;

@@ -114,8 +114,8 @@ async fn dry_run_reports_what_would_fail_halfway() {
             &["callers.etl"],
         ),
         (
-            "callers: {etl: {allow: [[], site/none]}}",
-            &["callers.etl.allow[0]", "callers.etl.allow[1]"],
+            "callers: {etl: {allow: ['site/*', []]}, sync: {allow: ['site/*', site/none]}}",
+            &["callers.etl.allow[1]", "callers.sync.allow[1]"],
         ),
     ] {
         assert_eq!(

@@ -2,28 +2,34 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
-use warren_core::config_section;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use warren_core::settings::config_reader::SectionReader;
 use warren_identity::tls::check_ca_file;
 
 use super::GatewayConfig;
 
-config_section! {
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct AcmeConfig {
-        /// Get and renew a
-        /// [public certificate](../guides/install-gateway.md#use-a-publicly-trusted-certificate)
-        /// with ACME. This accepts the CA's terms of service.
-        #[key(default = false)]
-        pub enabled: bool,
-        /// Directory URL of the ACME server.
-        #[key(default = "https://acme-v02.api.letsencrypt.org/directory", check = check_directory)]
-        pub directory: String,
-        /// CA certificate file for verifying the ACME server. Default: System trust store.
-        #[key(check = check_ca_file)]
-        pub ca: Option<PathBuf>,
-        /// Contact address of the ACME account.
-        pub email: Option<String>,
-    }
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct AcmeConfig {
+    /// Get and renew a
+    /// [public certificate](../guides/install-gateway.md#use-a-publicly-trusted-certificate)
+    /// with ACME. This accepts the CA's terms of service.
+    pub enabled: bool,
+    /// Directory URL of the ACME server.
+    #[default("https://acme-v02.api.letsencrypt.org/directory")]
+    pub directory: String,
+    /// CA certificate file for verifying the ACME server. Default: System trust store.
+    #[schemars(extend("format" = "path"))]
+    pub ca: Option<PathBuf>,
+    /// Contact address of the ACME account.
+    pub email: Option<String>,
+}
+
+pub(super) fn validate(section: &SectionReader<'_>) {
+    section.check("directory", check_directory);
+    section.check("ca", check_ca_file);
 }
 
 impl GatewayConfig {

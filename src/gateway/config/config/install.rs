@@ -2,31 +2,30 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
-use warren_core::{config_section, release, text_value};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use warren_core::{release, settings::config_reader::SectionReader, text_value};
 
 use super::{PublicUrl, values::ConfigValueError};
 
-config_section! {
-    /// Where agents get Warren and find the gateway. Warren has no public image or chart, so those
-    /// have no default locations.
-    #[derive(Debug, Clone, Default, PartialEq, Eq)]
-    pub struct InstallConfig {
-        /// Gateway URL in [install commands](../guides/onboarding.md#show-an-install-command).
-        /// Default: `public_url`, with `wss://` if `websocket_transport` is enabled.
-        pub gateway_url: Option<AgentUrl>,
-        /// Directory with the [signed releases](../guides/updates.md) that the gateway offers for
-        /// installation and updates. Default: `releases` in `data_dir`.
-        pub release_dir: Option<PathBuf>,
-        /// Repository of the container image in install commands, without a tag.
-        #[key(check = check_image)]
-        pub image: Option<String>,
-        /// Reference to the agent chart in install commands.
-        #[key(check = |text| check_argument(text, true, "a chart such as oci://registry.example.com/warren-agent"))]
-        pub helm_chart: Option<String>,
-        /// Version of the binary, image and chart. Default: The gateway's version.
-        #[key(check = |text| check_argument(text, has_only(text, b"._-"), "a version such as 0.1.0"))]
-        pub version: Option<String>,
-    }
+/// Where agents get Warren and find the gateway. Warren has no public image or chart, so those
+/// have no default locations.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct InstallConfig {
+    /// Gateway URL in [install commands](../guides/onboarding.md#show-an-install-command).
+    /// Default: `public_url`, with `wss://` if `websocket_transport` is enabled.
+    pub gateway_url: Option<AgentUrl>,
+    /// Directory with the [signed releases](../guides/updates.md) that the gateway offers for
+    /// installation and updates. Default: `releases` in `data_dir`.
+    #[schemars(extend("format" = "path"))]
+    pub release_dir: Option<PathBuf>,
+    /// Repository of the container image in install commands, without a tag.
+    pub image: Option<String>,
+    /// Reference to the agent chart in install commands.
+    pub helm_chart: Option<String>,
+    /// Version of the binary, image and chart. Default: The gateway's version.
+    pub version: Option<String>,
 }
 
 impl InstallConfig {
@@ -65,6 +64,20 @@ impl fmt::Display for AgentUrl {
         let scheme = if self.is_websocket { "wss" } else { "https" };
         f.write_str(&self.url.to_string().replacen("https", scheme, 1))
     }
+}
+
+pub(super) fn validate(section: &SectionReader<'_>) {
+    section.check("image", check_image);
+    section.check("helm_chart", |text| {
+        check_argument(
+            text,
+            true,
+            "a chart such as oci://registry.example.com/warren-agent",
+        )
+    });
+    section.check("version", |text| {
+        check_argument(text, has_only(text, b"._-"), "a version such as 0.1.0")
+    });
 }
 
 fn check_image(text: &str) -> Result<(), String> {

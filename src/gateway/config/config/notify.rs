@@ -13,8 +13,10 @@
 use std::{collections::BTreeSet, fmt, path::PathBuf, str::FromStr};
 
 use hyper::http::Uri;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use warren_core::{config_section, id::Name, settings::config_reader::SectionReader, text_value};
+use warren_core::{id::Name, settings::config_reader::SectionReader, text_value};
 use warren_identity::tls::check_ca_file;
 
 mod smtp_server;
@@ -51,71 +53,67 @@ pub struct WebhookConfig {
     pub format: WebhookFormat,
 }
 
-config_section! {
-    /// A receiver as the config file has it.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct ReceiverSection {
-        /// Unique name of a [webhook or email receiver](../guides/notifications.md). A receiver has
-        /// either `webhook` or `email`.
-        #[key(required = "a name for the receiver, such as `ops`")]
-        name: Name,
-        /// Groups whose alerts are sent, as `GROUP` or `CUSTOMER/GROUP`. Default: All, unless
-        /// `customers` is set.
-        groups: Vec<String>,
-        /// Customers whose alerts are sent. Default: All, unless `groups` is set.
-        customers: Vec<Name>,
-        /// CA certificate file for verifying the server. Default: System trust store.
-        #[key(check = check_ca_file)]
-        ca: Option<PathBuf>,
-        webhook: Option<WebhookSection>,
-        email: Option<EmailConfig>,
-    }
-    validate: Self::validate
+/// A receiver as the config file has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a receiver such as {name: ops, webhook: {url: URL}}"
+)]
+pub struct ReceiverSection {
+    /// Unique name of a [webhook or email receiver](../guides/notifications.md). A receiver has
+    /// either `webhook` or `email`.
+    name: Name,
+    /// Groups whose alerts are sent, as `GROUP` or `CUSTOMER/GROUP`. Default: All, unless
+    /// `customers` is set.
+    #[serde(default)]
+    groups: Vec<String>,
+    /// Customers whose alerts are sent. Default: All, unless `groups` is set.
+    #[serde(default)]
+    customers: Vec<Name>,
+    /// CA certificate file for verifying the server. Default: System trust store.
+    #[schemars(extend("format" = "path"))]
+    ca: Option<PathBuf>,
+    webhook: Option<WebhookSection>,
+    email: Option<EmailConfig>,
 }
 
-config_section! {
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    struct WebhookSection {
-        /// The webhook's `https://` or `http://` URL. Default: Required unless `url_file` is set.
-        url: Option<WebhookUrl>,
-        /// File containing the URL, for a URL that is a credential.
-        url_file: Option<PathBuf>,
-        /// File containing the secret that signs requests.
-        secret_file: Option<PathBuf>,
-        /// `cloudevents` or `slack`.
-        #[key(default = "cloudevents")]
-        format: WebhookFormat,
-    }
-    computed {
-        source: Option<WebhookUrlSource>,
-    }
-    validate: Self::validate
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+struct WebhookSection {
+    /// The webhook's `https://` or `http://` URL. Default: Required unless `url_file` is set.
+    url: Option<WebhookUrl>,
+    /// File containing the URL, for a URL that is a credential.
+    #[schemars(extend("format" = "path"))]
+    url_file: Option<PathBuf>,
+    /// File containing the secret that signs requests.
+    #[schemars(extend("format" = "path"))]
+    secret_file: Option<PathBuf>,
+    /// `cloudevents` or `slack`.
+    format: WebhookFormat,
 }
 
-config_section! {
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct EmailConfig {
-        /// `smtps://[USER@]HOST[:PORT]` for implicit TLS, or `smtp://` for STARTTLS.
-        #[key(required = "the SMTP server, such as smtps://USER@HOST")]
-        pub server: SmtpServer,
-        /// If `false`, the gateway connects to the server without TLS.
-        #[key(default = true)]
-        tls: bool,
-        /// File containing the password of the user in `server`.
-        pub password_file: Option<PathBuf>,
-        /// The sender's address.
-        #[key(required = "the sender's address")]
-        pub from: EmailAddress,
-        /// The recipients' addresses.
-        #[key(required = "the recipients' addresses")]
-        pub to: Vec<EmailAddress>,
-    }
-    validate: Self::validate
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "{server: smtps://USER@HOST, from: ADDRESS, to: [ADDRESS]}"
+)]
+pub struct EmailConfig {
+    /// `smtps://[USER@]HOST[:PORT]` for implicit TLS, or `smtp://` for STARTTLS.
+    pub server: SmtpServer,
+    /// If `false`, the gateway connects to the server without TLS.
+    #[serde(default = "uses_tls_by_default")]
+    tls: bool,
+    /// File containing the password of the user in `server`.
+    #[schemars(extend("format" = "path"))]
+    pub password_file: Option<PathBuf>,
+    /// The sender's address.
+    pub from: EmailAddress,
+    /// The recipients' addresses.
+    pub to: Vec<EmailAddress>,
 }
 
 text_value!(SmtpServer);
 text_value!(EmailAddress => |address| address.as_str());
-text_value!(WebhookFormat => |format| format.as_str());
 text_value!(WebhookUrl => |url| url.0.to_string());
 
 /// Where a webhook's URL comes from. It can be kept in a file because the URL is often the only
@@ -131,8 +129,10 @@ pub enum WebhookUrlSource {
 #[derive(Clone, PartialEq, Eq)]
 pub struct WebhookUrl(Uri);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum WebhookFormat {
+    #[default]
     CloudEvents,
     /// Slack's message format, `{"text": …}`, which Mattermost and Rocket.Chat also accept.
     Slack,
@@ -149,8 +149,6 @@ pub enum ReceiverConfigError {
         "invalid webhook URL: expected https://HOST/PATH or http://HOST/PATH, without credentials"
     )]
     Url,
-    #[error("invalid webhook format `{0}`: expected cloudevents or slack")]
-    Format(String),
     #[error("invalid email address `{0}`: expected NAME@HOST")]
     Address(String),
     #[error(
@@ -159,10 +157,10 @@ pub enum ReceiverConfigError {
     Server,
 }
 
-/// Returns the valid receivers, and records the errors that concern the list as a whole.
+/// Returns the valid receivers, and records the errors of the others.
 pub(super) fn collect_receivers(
     root: &SectionReader<'_>,
-    sections: &[ReceiverSection],
+    sections: &mut [ReceiverSection],
 ) -> Vec<ReceiverConfig> {
     if sections.len() > MAX_RECEIVERS {
         root.report(
@@ -174,20 +172,24 @@ pub(super) fn collect_receivers(
         );
     }
     let mut names = BTreeSet::new();
-    for ReceiverSection { name, .. } in sections {
-        if !names.insert(name) {
+    let mut receivers = Vec::new();
+    for (index, section) in sections.iter_mut().enumerate() {
+        let name = &section.name;
+        if !names.insert(name.clone()) {
             root.report("notify", format!("duplicate receiver name `{name}`"));
         }
+        receivers.extend(section.validate(&root.item("notify", index)));
     }
-    sections
-        .iter()
-        .cloned()
-        .filter_map(ReceiverSection::into_receiver)
-        .collect()
+    receivers
+}
+
+fn uses_tls_by_default() -> bool {
+    true
 }
 
 impl ReceiverSection {
-    fn validate(&self, section: &SectionReader<'_>) {
+    fn validate(&mut self, section: &SectionReader<'_>) -> Option<ReceiverConfig> {
+        section.check("ca", check_ca_file);
         // The receiver would get the alerts of every customer.
         if self.groups.is_empty() && self.customers.is_empty() {
             for key in ["groups", "customers"] {
@@ -197,64 +199,59 @@ impl ReceiverSection {
                 );
             }
         }
-        if section.has("webhook") == section.has("email") {
-            section.report("webhook", "set exactly one of `webhook` and `email`");
-        }
-    }
-
-    fn into_receiver(self) -> Option<ReceiverConfig> {
-        let Self {
-            name,
-            groups,
-            customers,
-            ca,
-            webhook,
-            email,
-        } = self;
-        let transport = match webhook {
-            Some(WebhookSection {
-                source,
-                secret_file,
-                format,
-                ..
-            }) => ReceiverTransport::Webhook(WebhookConfig {
-                url: source?,
-                secret_file,
-                format,
-            }),
-            None => ReceiverTransport::Email(email?),
+        let transport = match (&mut self.webhook, &mut self.email) {
+            (Some(webhook), None) => {
+                ReceiverTransport::Webhook(webhook.validate(&section.section("webhook"))?)
+            }
+            (None, Some(email)) => {
+                email.validate(&section.section("email"));
+                ReceiverTransport::Email(email.clone())
+            }
+            _ => {
+                section.report("webhook", "set exactly one of `webhook` and `email`");
+                return None;
+            }
         };
         Some(ReceiverConfig {
-            name,
+            name: self.name.clone(),
             transport,
-            groups,
-            customers,
-            ca,
+            groups: self.groups.clone(),
+            customers: self.customers.clone(),
+            ca: self.ca.clone(),
         })
     }
 }
 
 impl WebhookSection {
-    fn validate(&mut self, section: &SectionReader<'_>) {
-        match (section.has("url"), section.has("url_file")) {
-            (true, true) => section.report("url_file", "set either url or url_file, not both"),
-            (false, false) => section.report("url", "required unless url_file is set"),
-            (true, false) => self.source = self.url.clone().map(WebhookUrlSource::Inline),
-            (false, true) => self.source = self.url_file.clone().map(WebhookUrlSource::File),
-        }
+    fn validate(&mut self, section: &SectionReader<'_>) -> Option<WebhookConfig> {
+        let url = match (self.url.clone(), self.url_file.clone()) {
+            (Some(url), None) => WebhookUrlSource::Inline(url),
+            (None, Some(file)) => WebhookUrlSource::File(file),
+            (Some(_), Some(_)) => {
+                section.report("url_file", "set either url or url_file, not both");
+                return None;
+            }
+            (None, None) => {
+                section.report("url", "required unless url_file is set");
+                return None;
+            }
+        };
         // Unless requests are signed, the URL may be the webhook's only credential, so a dump must
         // omit it.
         if self.secret_file.is_none() {
             self.url = None;
         }
+        Some(WebhookConfig {
+            url,
+            secret_file: self.secret_file.clone(),
+            format: self.format,
+        })
     }
 }
 
 impl EmailConfig {
     fn validate(&mut self, section: &SectionReader<'_>) {
-        if section.has("to") {
-            section.reject_empty_list("to", "list at least one address");
-        }
+        section.reject_empty_list("to", "list at least one address");
         if !self.tls {
             self.server.tls = SmtpTlsMode::Off;
         }
@@ -312,27 +309,6 @@ impl FromStr for WebhookUrl {
             Ok(Self(uri))
         } else {
             Err(ReceiverConfigError::Url)
-        }
-    }
-}
-
-impl WebhookFormat {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::CloudEvents => "cloudevents",
-            Self::Slack => "slack",
-        }
-    }
-}
-
-impl FromStr for WebhookFormat {
-    type Err = ReceiverConfigError;
-
-    fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
-        match text {
-            "cloudevents" => Ok(Self::CloudEvents),
-            "slack" => Ok(Self::Slack),
-            _ => Err(ReceiverConfigError::Format(text.to_owned())),
         }
     }
 }

@@ -39,6 +39,8 @@ fn oidc_section_is_parsed_and_validated() {
         ("login.example:8443", Some("acme/site"))
     );
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
+    let empty = parse(&format!("oidc: {{{login}, scopes: [], roles: []}}")).unwrap();
+    assert_eq!(parse(&empty.dump()).unwrap(), empty);
     for (text, path) in [
         (
             "issuer: http://login.example, client_id: w, roles: []".to_owned(),
@@ -71,37 +73,45 @@ fn oidc_section_is_parsed_and_validated() {
 }
 
 #[test]
-fn file_and_flag_errors_are_reported_together() {
-    let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {echo_interval: 1h}\nstore: postgres://u:se/cret@h/db\n\
-                ingres: 1\n";
-    let overrides = GatewayOverrides {
+fn errors_name_their_key_and_source() {
+    let operator_key = GatewayOverrides {
         operator_key: Some("short".into()),
-        ..GatewayOverrides::default().with(json!({"ingress.ports": "9-1"}))
+        ..GatewayOverrides::default()
     };
-    let error = GatewayConfig::parse("gateway.yaml", text, &overrides).unwrap_err();
-    let paths: Vec<_> = error
-        .problems
-        .iter()
-        .map(|problem| problem.path.as_str())
-        .collect();
-    let expected = [
-        "listen",
-        "limits.sessions",
-        "tunnel.echo_interval",
-        "store",
-        "ingres",
-        "ingress.ports",
-        "WARREN_OPERATOR_KEY",
-    ];
-    assert_eq!(paths, expected, "{error}");
-    assert!(
-        error
-            .to_string()
-            .contains("flag or environment variable: ingress.ports:"),
-        "{error}"
-    );
-    assert!(!error.to_string().contains("cret@"), "{error}");
-    assert!(error.to_string().contains("percent-encode"), "{error}");
+    let ports = GatewayOverrides::default().with(json!({"ingress.ports": "9-1"}));
+    let none = GatewayOverrides::default();
+    for (text, overrides, expected) in [
+        ("listen: 127.0.0.1", &none, "line 1: listen:"),
+        (
+            "limits:\n  sessions: many",
+            &none,
+            "line 2: limits.sessions:",
+        ),
+        (
+            "tunnel: {echo_interval: 1h}",
+            &none,
+            "line 1: tunnel.echo_interval:",
+        ),
+        (
+            "certificate_lifetime: 91d",
+            &none,
+            "line 1: certificate_lifetime:",
+        ),
+        (
+            "quotas: {users: 0, groups: }",
+            &none,
+            "1 error\n  line 1: quotas.users:",
+        ),
+        ("store: postgres://u:se/cret@h/db", &none, "percent-encode"),
+        ("", &ports, "flag or environment variable: ingress.ports:"),
+        ("", &operator_key, "WARREN_OPERATOR_KEY:"),
+    ] {
+        let error = GatewayConfig::parse("gateway.yaml", text, overrides)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(expected), "{error}");
+        assert!(!error.contains("cret@"), "{error}");
+    }
 }
 
 #[test]

@@ -13,11 +13,7 @@ use warren_core::{
     text_value,
 };
 
-text_value!(PortRange, PublicUrl);
-text_value!(
-    AccessLogTarget => |target| target.to_string(),
-    path: |text| matches!(text.parse(), Ok(AccessLogTarget::File(_))).then_some(text)
-);
+text_value!(AccessLogTarget, PortRange, PublicUrl);
 text_value!(Alias => |alias| alias.as_str());
 
 /// An invalid configuration value.

@@ -39,7 +39,7 @@ pub(crate) fn display_name(path: &Path) -> String {
     }
 }
 
-/// Parses a document, reporting all of its errors at once.
+/// Parses and validates a document.
 pub(super) fn validate(origin: &str, text: &str) -> Result<GroupConfig, ConfigError> {
     GroupDocument::parse(origin, text).map(|document| document.config)
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Serialize;
 use warren_agent::SiteKeyArgument;
-use warren_core::settings::config_schema::KeyOverrides;
+use warren_core::settings::config_reader::KeyOverrides;
 
 /// The agent's identity and network settings.
 #[derive(Debug, Args, Serialize)]

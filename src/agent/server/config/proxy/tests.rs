@@ -162,14 +162,18 @@ fn proxy_errors_are_reported_without_passwords() {
     };
     let cases = [
         (
-            "proxy: {url: 'ftp://u:secret@p', no_proxy: [a b], urls: x}\n",
+            "proxy: {url: 'ftp://u:secret@p', no_proxy: [a b]}\n",
             ConfigOverrides::default(),
             vec![
-                "3 errors",
+                "2 errors",
                 "proxy.url: invalid proxy URL: expected http://",
                 "proxy.no_proxy[0]: invalid pattern `a b`",
-                "proxy.urls: unknown key, did you mean `url`?",
             ],
+        ),
+        (
+            "proxy: {urls: 'http://u:secret@p'}\n",
+            ConfigOverrides::default(),
+            vec!["proxy.urls: unknown key, did you mean `url`?"],
         ),
         (
             "proxy: 'socks5://u@p'\n",

@@ -91,7 +91,7 @@ impl Prober {
         if let Some(server) = resource.login_target() {
             self.logins.wait_for_password_trial(server).await;
         }
-        let time_limit = self.config.borrow().probe_timeout;
+        let time_limit = self.config.borrow().health_check.timeout;
         let failover = TargetFailover {
             states: &self.targets.states,
             name,

@@ -6,6 +6,7 @@ use warren_secrets::SecretStore;
 
 use super::*;
 use crate::{
+    config::HealthCheckConfig,
     config::ReloadableConfig,
     sessions::local_services::LocalServices,
     targets::EgressPolicy,
@@ -50,7 +51,10 @@ async fn health_changes_are_replicated_to_group() {
     crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id)
         .await;
     let fast_probes = ReloadableConfig {
-        probe_interval: Duration::from_millis(100),
+        health_check: HealthCheckConfig {
+            interval: Duration::from_millis(100),
+            timeout: TEST_TIMEOUT,
+        },
         ..permissive_config()
     };
     let (live_tx, live) = watch::channel(Arc::new(fast_probes.clone()));
@@ -117,7 +121,10 @@ async fn passing_test_counts_as_a_health_check() {
     crate::membership::membership_task::wait_until_member(member.group.watch_view(), member.id)
         .await;
     let (_live_tx, live) = watch::channel(Arc::new(ReloadableConfig {
-        probe_interval: Duration::from_secs(86_400),
+        health_check: HealthCheckConfig {
+            interval: Duration::from_secs(86_400),
+            timeout: TEST_TIMEOUT,
+        },
         ..permissive_config()
     }));
     let (checker, _channels) = new_checker(&site, &member, live);

@@ -181,7 +181,7 @@ fn errors_name_the_field() {
         ),
         (
             postgres("password: {secret: a}, tls: 'ca:corp'"),
-            "postgres.tls: invalid value",
+            "postgres.tls.mode: invalid value",
         ),
         (
             http("{tls: {mode: disable, ca: {secret: a}}}"),

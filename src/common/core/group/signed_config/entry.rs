@@ -193,4 +193,4 @@ impl FromStr for Entry {
     }
 }
 
-crate::message_formatting::serde_as_text!(Entry);
+crate::text_value!(Entry);

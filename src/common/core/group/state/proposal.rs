@@ -178,4 +178,4 @@ impl FromStr for RequestId {
     }
 }
 
-crate::message_formatting::serde_as_text!(RequestId);
+crate::text_value!(RequestId);

@@ -94,6 +94,8 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -112,13 +114,11 @@ mod tests {
         let document = format!("a: &a {text}\nb:\n- {text}\n- *a\nc:\n  {text}: {text}\n");
         let problems = ProblemCollector::default();
         let mut root = SectionReader::root(parse(&document).unwrap(), &problems);
-        let mut found: Vec<_> = root.string("a").into_iter().collect();
-        found.extend(root.list::<String>("b").unwrap());
-        found.extend(
-            root.key_value_list::<String>("c").unwrap()[0]
-                .split('=')
-                .map(str::to_owned),
-        );
+        let mut found: Vec<String> = root.read_key("a").into_iter().collect();
+        found.extend(root.read_key::<Vec<String>>("b").unwrap());
+        for (key, value) in root.read_key::<BTreeMap<String, String>>("c").unwrap() {
+            found.extend([key, value]);
+        }
         found
     }
 

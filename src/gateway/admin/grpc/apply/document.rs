@@ -3,13 +3,14 @@
 use std::{cell::Cell, collections::BTreeMap, fmt, str::FromStr};
 
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::Value;
 use warren_api::v1::ExternalValue;
 use warren_core::{
     config::{GroupDocument, ListenAddress},
     id::{Name, NameError},
     metadata::{Metadata, MetadataUpdate},
-    settings::config_reader::{ProblemCollector, SectionReader},
+    settings::config_reader::{ProblemCollector, SectionReader, keys_of},
     status::MAX_EXPECTED_AGENTS,
 };
 use warren_identity::{bearer_secret, service_account_token::parse_cluster_keys};
@@ -58,7 +59,7 @@ pub(super) struct SetupDocument {
 }
 
 /// The metadata keys of one object. A key that is absent is `None`.
-#[derive(Default)]
+#[derive(Default, Deserialize)]
 pub(super) struct DeclaredMetadata {
     display_name: Option<String>,
     pub(super) external_id: Option<String>,
@@ -93,8 +94,29 @@ pub(super) struct DeclaredCaller {
     pub(super) expires_s: Option<u64>,
 }
 
+/// An item of `service_accounts`, without its `keys`.
+#[derive(Deserialize)]
+#[serde(expecting = "a ServiceAccount, such as {namespace: site, name: agent, cluster: local}")]
+struct ServiceAccountKeys {
+    namespace: String,
+    name: String,
+    audience: Option<String>,
+    cluster: Option<String>,
+    issuer: Option<String>,
+    #[serde(default)]
+    allow_relay: bool,
+}
+
+/// A caller's keys, without its `token`.
+#[derive(Deserialize)]
+struct CallerKeys {
+    #[serde(default)]
+    allow: Vec<String>,
+    expires_at: Option<String>,
+}
+
 impl SetupDocument {
-    /// Reads `tree`, and reports every error that does not depend on the gateway's state to
+    /// Reads `tree`, and reports the errors that do not depend on the gateway's state to
     /// `problems`.
     pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
         for key in ["customers", "groups", "callers"] {
@@ -121,11 +143,11 @@ impl SetupDocument {
         };
         let mut root = SectionReader::root(tree, problems);
         let customers = read_customers(&mut root);
-        let groups = root.section("groups").entries().into_iter();
+        let groups = root.entries("groups").into_iter();
         let groups = groups
             .filter_map(|(name, value)| read_group(&name, value, values, problems))
             .collect();
-        let callers = root.section("callers").entries().into_iter();
+        let callers = root.entries("callers").into_iter();
         let callers = callers
             .filter_map(|(name, value)| read_caller(&name, value, values, problems))
             .collect();
@@ -151,25 +173,12 @@ impl ExternalValues<'_> {
 }
 
 impl DeclaredMetadata {
-    const KEYS: [&'static str; 3] = ["display_name", "external_id", "labels"];
-
     fn read(fields: &mut SectionReader<'_>) -> Self {
-        let display_name = fields.string("display_name");
-        let external_id = fields.string("external_id");
-        let labels = fields.take("labels").map(|value| {
-            let entries =
-                SectionReader::at_path(fields.path_of("labels"), value, fields.problems())
-                    .entries();
-            let read = |(key, value): (String, Value)| {
-                let text =
-                    fields.expect_string(&fields.path_of(&format!("labels.{key}")), value)?;
-                Some((key, text))
-            };
-            entries
-                .into_iter()
-                .filter_map(read)
-                .collect::<BTreeMap<_, _>>()
-        });
+        let Self {
+            display_name,
+            external_id,
+            labels,
+        } = fields.read().unwrap_or_default();
         let update = MetadataUpdate::new(
             display_name.as_deref(),
             external_id.as_deref(),
@@ -205,21 +214,17 @@ impl DeclaredMetadata {
 
 /// Reads `customers`, which is a list of names or a mapping from names to metadata.
 fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
-    if !root.has_mapping("customers") {
-        let names = root
-            .list_with_paths::<Name>("customers")
-            .into_iter()
-            .flatten();
-        let declare = |(path, name)| DeclaredCustomer {
-            path,
+    if !root.get("customers").is_some_and(Value::is_object) {
+        let names: Vec<Name> = root.read_key("customers").unwrap_or_default();
+        let declare = |(index, name)| DeclaredCustomer {
+            path: format!("customers[{index}]"),
             name,
             metadata: DeclaredMetadata::default(),
         };
-        return names.map(declare).collect();
+        return names.into_iter().enumerate().map(declare).collect();
     }
     let problems = root.problems();
-    root.section("customers")
-        .entries()
+    root.entries("customers")
         .into_iter()
         .filter_map(|(name, value)| read_customer(&name, value, problems))
         .collect()
@@ -254,7 +259,7 @@ fn read_group(
     let path = format!("groups.{name}");
     let mut config = value.as_object().cloned().unwrap_or_default();
     // The gateway keeps these keys, so they are not part of the group's config.
-    let is_metadata = |key: &str| DeclaredMetadata::KEYS.contains(&key);
+    let is_metadata = |key: &str| keys_of::<DeclaredMetadata>().contains(&key);
     config.retain(|key, _| {
         !is_metadata(key) && key != "service_accounts" && key != "expected_agents"
     });
@@ -268,8 +273,8 @@ fn read_group(
     }
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     // Deleting the last entry of a YAML list leaves a null.
-    let is_emptied = fields.has_empty_list("service_accounts");
-    let service_accounts = match fields.take("service_accounts") {
+    let is_emptied = fields.get("service_accounts").is_some();
+    let service_accounts = match fields.value("service_accounts") {
         None => is_emptied.then(Vec::new),
         Some(Value::Array(rules)) if rules.len() <= MAX_SERVICE_ACCOUNTS => {
             let rules = rules.into_iter().enumerate().filter_map(|(index, rule)| {
@@ -290,8 +295,13 @@ fn read_group(
         }
     };
     let metadata = DeclaredMetadata::read(&mut fields);
-    let expected_agents = fields.integer("expected_agents", 0..=MAX_EXPECTED_AGENTS.into());
-    let expected_agents = expected_agents.and_then(|count| count.try_into().ok());
+    let expected_agents = fields.read_key("expected_agents");
+    if expected_agents.is_some_and(|count| count > MAX_EXPECTED_AGENTS) {
+        fields.report(
+            "expected_agents",
+            format!("expected an integer from 0 to {MAX_EXPECTED_AGENTS}"),
+        );
+    }
     let mut resource_metadata = BTreeMap::new();
     let mut read_metadata = |name: &str, fields: &mut SectionReader<'_>| {
         let declared = DeclaredMetadata::read(fields);
@@ -318,27 +328,22 @@ fn read_service_account(
     mut fields: SectionReader<'_>,
     values: &ExternalValues<'_>,
 ) -> Option<ServiceAccountRule> {
-    let [namespace, name] = ["namespace", "name"].map(|key| {
-        let text = fields.string(key).filter(|text| is_object_name(text));
-        if text.is_none() {
-            fields.report(key, "required: a Kubernetes name, without wildcards");
+    let rule = fields.read::<ServiceAccountKeys>();
+    let keys = fields.value("keys");
+    fields.finish();
+    let rule = rule?;
+    for (key, name) in [("namespace", &rule.namespace), ("name", &rule.name)] {
+        if !is_object_name(name) {
+            fields.report(key, "expected a Kubernetes name, without wildcards");
+            return None;
         }
-        text
-    });
-    let [audience, issuer] = ["audience", "issuer"].map(|key| {
-        let text = fields.string(key);
+    }
+    for (key, text) in [("audience", &rule.audience), ("issuer", &rule.issuer)] {
         if text.as_deref() == Some("") {
             fields.report(key, "must not be empty");
         }
-        text
-    });
-    let audience = audience.unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned());
-    let allow_relay = fields.boolean("allow_relay").unwrap_or_default();
-    let cluster = match (
-        fields.string("cluster").as_deref(),
-        issuer,
-        fields.take("keys"),
-    ) {
+    }
+    let cluster = match (rule.cluster.as_deref(), rule.issuer, keys) {
         (Some("local"), None, None) => Some(None),
         (None, Some(issuer), Some(keys)) => {
             read_keys(&fields, &keys, values).map(|keys| Some(RemoteCluster { issuer, keys }))
@@ -351,13 +356,11 @@ fn read_service_account(
             None
         }
     };
-    fields.finish();
-    let account = format!("{}/{}", namespace?, name?);
     Some(ServiceAccountRule {
-        account,
-        audience,
+        account: format!("{}/{}", rule.namespace, rule.name),
+        audience: rule.audience.unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned()),
         cluster: cluster?,
-        allow_relay,
+        allow_relay: rule.allow_relay,
     })
 }
 
@@ -386,19 +389,19 @@ fn read_caller(
 ) -> Option<DeclaredCaller> {
     let path = format!("callers.{name}");
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
-    let allow = fields
-        .list_with_paths::<String>("allow")
-        .unwrap_or_default();
+    let caller = fields.read::<CallerKeys>();
+    fields.reject_null("token");
+    let token = fields
+        .value("token")
+        .and_then(|reference| resolve(&fields, "token", &reference, values));
+    fields.finish();
+    let CallerKeys { allow, expires_at } = caller?;
     if !(1..=MAX_GRANTS).contains(&allow.len()) {
         fields.report(
             "allow",
             format!("must have between 1 and {MAX_GRANTS} entries"),
         );
     }
-    fields.reject_null("token");
-    let token = fields
-        .take("token")
-        .and_then(|reference| resolve(&fields, "token", &reference, values));
     if token.as_deref().is_some_and(|token| !is_valid_token(token)) {
         let prefix = bearer_secret::PREFIX;
         let min = TOKEN_LENGTH.start();
@@ -407,7 +410,7 @@ fn read_caller(
             format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
         fields.report("token", format!("the token must be {expected}"));
     }
-    let expires_s = fields.string("expires_at").and_then(|text| {
+    let expires_s = expires_at.and_then(|text| {
         let seconds = text
             .parse::<Timestamp>()
             .ok()
@@ -420,7 +423,6 @@ fn read_caller(
         }
         seconds
     });
-    fields.finish();
     let name = name
         .parse::<ScopedName>()
         .map_err(|error| problems.report(&path, error))
@@ -431,6 +433,8 @@ fn read_caller(
             format!("must not start with `{SCRAM_USER_PREFIX}`, which is reserved"),
         );
     }
+    let with_path = |(index, grant)| (format!("{path}.allow[{index}]"), grant);
+    let allow = allow.into_iter().enumerate().map(with_path).collect();
     Some(DeclaredCaller {
         path,
         name,

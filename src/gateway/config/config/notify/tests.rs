@@ -71,7 +71,7 @@ fn receiver_errors_name_the_key_and_omit_secrets() {
         ("{name: a, webhook: {}}", "required unless url_file"),
         (
             "{name: a, webhook: {url: 'https://h', format: xml}}",
-            "cloudevents or slack",
+            "expected one of: cloudevents, slack",
         ),
         (
             "{name: a, webhook: {url: 'https://h', secret_fil: x}}",

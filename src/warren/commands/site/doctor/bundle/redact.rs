@@ -11,7 +11,7 @@ use serde_json::Value;
 use warren_agent::AgentConfig;
 use warren_core::settings::{
     config_reader::{ConfigError, ProblemLocation},
-    config_schema::{ConfigSection, ConfigValue, to_yaml},
+    config_schema::to_yaml,
 };
 
 const OMITTED: &str = "(omitted)";
@@ -61,8 +61,7 @@ static PRIVATE_TEXT: LazyLock<[Regex; 6]> = LazyLock::new(|| {
 
 /// Returns the effective config as YAML.
 pub(super) fn config(config: &AgentConfig) -> String {
-    let mut settings = config.to_value();
-    config.reloadable.dump_into(&mut settings);
+    let mut settings = config.dump_keys();
     omit_private_keys(&mut settings, &[]);
     to_yaml(&json(settings))
 }

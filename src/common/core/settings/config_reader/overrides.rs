@@ -5,8 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::insert_at;
-use crate::settings::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
+use super::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
 
 /// Unvalidated values by dotted key. They replace those of the file, and are then read in the same
 /// way.
@@ -49,16 +48,16 @@ impl KeyOverrides {
     }
 
     /// Reads the config file `text` with these overrides. `origin` names the file in errors, and
-    /// `read` must read every valid key.
+    /// `read` must read every valid key. It returns `None` after it has recorded an error.
     ///
     /// # Errors
     ///
-    /// Returns every error, with its line or the note that it comes from an override.
+    /// Each error has its line, or the note that it comes from an override.
     pub fn read_file<T>(
         &self,
         origin: &str,
         text: &str,
-        read: impl FnOnce(&mut SectionReader<'_>) -> T,
+        read: impl FnOnce(&mut SectionReader<'_>) -> Option<T>,
     ) -> Result<T, ConfigError> {
         let mut document = parse_yaml(origin, text)?;
         self.apply_to(&mut document);
@@ -69,7 +68,19 @@ impl KeyOverrides {
         root.finish();
         problems
             .into_result(origin, config)
-            .map_err(|error| error.with_line_numbers(text))
+            .map_err(|error| error.with_line_numbers(text))?
+            .ok_or_else(|| ConfigError::for_document(origin, "invalid configuration"))
+    }
+}
+
+/// Sets the key at the dotted `path`. Leaves an enclosing value that is not a mapping for the
+/// reader to report.
+fn insert_at(mapping: &mut Value, path: &str, value: Value) {
+    if mapping.is_object() || mapping.is_null() {
+        match path.split_once('.') {
+            Some((section, rest)) => insert_at(&mut mapping[section], rest, value),
+            None => mapping[path] = value,
+        }
     }
 }
 
