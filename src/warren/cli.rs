@@ -8,7 +8,7 @@ use crate::{
         ApiCommand,
         access::{ca, callers, contexts, locks, login, tokens, users},
         agents, apply, config, connect, customers, groups,
-        monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
+        monitoring::{audit, events, notifications, readiness_probe, status, webhooks},
         resources, secrets, sessions,
         site::{doctor, site_key},
         updates, version,
@@ -163,11 +163,6 @@ pub(crate) enum CliCommand {
     Events(ApiCommand<events::EventsCommand>),
     /// View who changed what, and which requests were denied
     Audit(ApiCommand<audit::AuditCommand>),
-    /// Show live session activity and recent failures
-    ///
-    /// Lists the 10 busiest groups, agents and resources across all gateways, and refreshes every 2
-    /// seconds.
-    Top(top::TopArgs),
     /// List and switch between saved logins (contexts)
     #[command(subcommand)]
     Context(contexts::ContextCommand),
@@ -271,7 +266,6 @@ mod tests {
             "customers create acme",
             "groups status g --output json",
             "groups status g --watch",
-            "top --once -o json",
             "status site-1 -o json",
             "version --client",
             "login https://x --ca c --token @t --context prod",

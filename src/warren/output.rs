@@ -192,7 +192,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Moves the cursor to the top left corner and clears the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
 
-/// Refreshes a result periodically, for `--watch` and `warren top`.
+/// Refreshes a result periodically, for `--watch`.
 impl OutputFormat {
     /// Prints the result of `load` repeatedly, clearing the screen first on a terminal. Returns an
     /// error if the first load fails. Later errors are printed and retried.

@@ -28,7 +28,6 @@ pub(crate) use config::{ConfigDiffView, ConfigDocumentView};
 pub(crate) use group::qualified_group_name;
 pub(crate) use group_recovery::explain_recovery;
 pub(crate) use resource::no_auth_warning;
-pub(crate) use session::format_bytes;
 pub(crate) use timestamp::{DisplayTime, ceil_millis, long_time, short_time};
 
 /// Renders each response as a table of the items in one of its fields.

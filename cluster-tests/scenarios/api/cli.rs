@@ -336,7 +336,7 @@ fn version_works_with_and_without_a_gateway() {
 }
 
 #[test]
-fn status_and_top_show_groups_with_their_customer() {
+fn status_and_sessions_show_groups_with_their_customer() {
     let mut site = Site::with_agents(1);
     site.run_json(&["customers", "create", "acme"]);
     site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
@@ -370,27 +370,6 @@ fn status_and_top_show_groups_with_their_customer() {
         caller::open_echo(address).ok()
     });
 
-    // A sample can include the session before it has an agent.
-    eventually(
-        "top counts the session for its group, agent and resource",
-        TIMEOUT,
-        || {
-            let top = site.run_json(&["top", "--once"]);
-            let has_session = |(table, name): (&str, &str)| {
-                top[table]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .any(|row| row["name"] == name && row["open_sessions"] == 1)
-            };
-            let rows = [
-                ("groups", "acme/plant"),
-                ("agents", "acme/plant/plant-1"),
-                ("resources", "acme/plant/echo"),
-            ];
-            (top["open_sessions"] == 1 && rows.into_iter().all(has_session)).then_some(())
-        },
-    );
     assert_eq!(
         site.run_list(&["sessions", "list"])[0]["group"],
         "acme/plant"

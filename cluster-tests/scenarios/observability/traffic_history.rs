@@ -279,7 +279,7 @@ fn history_of_two_gateways_agrees_with_their_metrics_and_respects_scopes() {
                     && overview["rates"]["sessions"] == 0
             },
         );
-        let text = format!("{overview}{}", customer.get("traffic"));
+        let text = overview.to_string();
         assert!(
             !["agent-1", "agent-2", "echo", "broken"]
                 .iter()

@@ -61,14 +61,8 @@ fn each_target_failure_has_distinct_outcome() {
             (1, Some("agent-1"), Some(result))
         );
     }
-    let top = site.run_json(&["top", "--once"]);
-    assert_eq!(
-        (
-            top["total_groups"].as_u64(),
-            top["failed"].as_array().map(Vec::len)
-        ),
-        (Some(1), Some(cases_count))
-    );
+    let failed = site.run_list(&["sessions", "list", "--failed"]);
+    assert_eq!(failed.as_array().map(Vec::len), Some(cases_count));
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
     assert_eq!(

@@ -5979,9 +5979,6 @@ pub struct TrafficEdge {
     /// Current traffic.
     #[prost(message, optional, tag = "6")]
     pub rates: ::core::option::Option<TrafficRates>,
-    /// Mean time that new sessions took to reach the target. Absent if none did in the last 10 seconds.
-    #[prost(message, optional, tag = "7")]
-    pub connect_duration: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetTopologyRequest {
@@ -6035,20 +6032,6 @@ pub struct PeerLink {
     /// How the agent reaches the peer.
     #[prost(enumeration = "PeerPath", tag = "3")]
     pub path: i32,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetCurrentTrafficRequest {}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CurrentTraffic {
-    /// The total of all edges, including any that are not listed.
-    #[prost(message, optional, tag = "1")]
-    pub rates: ::core::option::Option<TrafficRates>,
-    /// The edges that have open sessions or had traffic in the last 10 seconds, busiest first. At most 10,000.
-    #[prost(message, repeated, tag = "2")]
-    pub edges: ::prost::alloc::vec::Vec<TrafficEdge>,
-    /// Gateways whose traffic is missing from this response.
-    #[prost(message, repeated, tag = "3")]
-    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Gateway {
@@ -12825,30 +12808,6 @@ pub mod traffic_client {
                 .insert(GrpcMethod::new("warren.v1.Traffic", "GetTopology"));
             self.inner.unary(req, path, codec).await
         }
-        /// Get current traffic
-        ///
-        /// Returns the current traffic in your scope for each combination of gateway, agent and resource.
-        pub async fn get_current(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetCurrentTrafficRequest>,
-        ) -> std::result::Result<tonic::Response<super::CurrentTraffic>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::BoundedCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Traffic/GetCurrent",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("warren.v1.Traffic", "GetCurrent"));
-            self.inner.unary(req, path, codec).await
-        }
     }
 }
 /// Generated server implementations.
@@ -12884,13 +12843,6 @@ pub mod traffic_server {
             &self,
             request: tonic::Request<super::GetTopologyRequest>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::Topology>, tonic::Status>> + Send;
-        /// Get current traffic
-        ///
-        /// Returns the current traffic in your scope for each combination of gateway, agent and resource.
-        fn get_current(
-            &self,
-            request: tonic::Request<super::GetCurrentTrafficRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::CurrentTraffic>, tonic::Status>> + Send;
     }
     /// Each gateway keeps a day of traffic history in memory, and updates it every 2 seconds. Responses add up the
     /// histories of all gateways. A gateway's history starts over when it restarts.
@@ -13090,51 +13042,6 @@ pub mod traffic_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetTopologySvc(inner);
-                        let codec = crate::codec::BoundedCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/warren.v1.Traffic/GetCurrent" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetCurrentSvc<T: Traffic>(pub Arc<T>);
-                    impl<
-                        T: Traffic,
-                    > tonic::server::UnaryService<super::GetCurrentTrafficRequest>
-                    for GetCurrentSvc<T> {
-                        type Response = super::CurrentTraffic;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetCurrentTrafficRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Traffic>::get_current(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetCurrentSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

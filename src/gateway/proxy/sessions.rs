@@ -440,7 +440,7 @@ impl ActiveSession {
             return;
         };
         if self.record.outcome.is_failure() {
-            edge.counts.traffic.failed += 1;
+            edge.counts.failed += 1;
             sample.add_failure(self.group, self.record.to_recent_failure(is_listed));
         }
     }
@@ -462,16 +462,12 @@ impl ActiveSession {
         };
         let edge = sample.edge(self.group, key);
         let counts = &mut edge.counts;
-        counts.traffic.bytes_to_target += bytes_to_target;
-        counts.traffic.bytes_to_caller += bytes_to_caller;
+        counts.bytes_to_target += bytes_to_target;
+        counts.bytes_to_caller += bytes_to_caller;
         // Until then, the session may still move to another agent.
         if !self.is_counted_as_opened && (is_open || self.record.closed.is_some()) {
             self.is_counted_as_opened = true;
-            counts.traffic.opened += 1;
-            if let Some(attempt) = self.record.attempts.last().filter(|_| is_open) {
-                counts.connected += 1;
-                counts.connect_us += (attempt.after + attempt.took).as_micros() as u64;
-            }
+            counts.opened += 1;
         }
         Some(edge)
     }

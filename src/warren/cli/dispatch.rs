@@ -12,7 +12,7 @@ use crate::{
     commands::{
         access::{ca, callers, contexts, locks, login, tokens, users, whoami},
         agents, apply, config, connect, customers, groups,
-        monitoring::{audit, events, notifications, readiness_probe, status, top, webhooks},
+        monitoring::{audit, events, notifications, readiness_probe, status, webhooks},
         resources, secrets, sessions,
         site::{self, doctor, site_key},
         version,
@@ -110,7 +110,6 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Webhooks(args) => webhooks::run(args, format).await,
         CliCommand::Events(args) => events::run(args, format).await,
         CliCommand::Audit(args) => audit::run(args, format).await,
-        CliCommand::Top(args) => top::run(args, format).await,
         CliCommand::Context(args) => contexts::run(&args, format),
         CliCommand::Ca(args) => ca::run(&args),
         CliCommand::Probe(args) => readiness_probe::run(args).await,

@@ -28,14 +28,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Connect", &["connect", "s3-keys"]),
     (
         "Monitor",
-        &[
-            "top",
-            "sessions",
-            "events",
-            "audit",
-            "notifications",
-            "webhooks",
-        ],
+        &["sessions", "events", "audit", "notifications", "webhooks"],
     ),
     ("Troubleshoot", &["doctor", "probe"]),
     (

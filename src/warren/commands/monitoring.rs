@@ -5,5 +5,4 @@ pub(crate) mod events;
 pub(crate) mod notifications;
 pub(crate) mod readiness_probe;
 pub(crate) mod status;
-pub(crate) mod top;
 pub(crate) mod webhooks;

@@ -3,7 +3,7 @@
 use warren_api::{enum_names::ApiEnum, v1};
 use warren_core::net::destination::bracket_ipv6;
 
-use super::{format_bytes, format_labels, long_time, or, render_metadata, short_time};
+use super::{format_labels, long_time, or, render_metadata, session::format_bytes, short_time};
 use crate::output::{TableRow, TextPage, View, cells};
 
 impl TableRow for v1::Customer {

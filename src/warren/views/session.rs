@@ -113,7 +113,7 @@ fn attempt_rows(attempt: &v1::Attempt, number: usize) -> Vec<Vec<String>> {
 }
 
 /// Formats a byte count in binary units, such as `1.5 KiB`.
-pub(crate) fn format_bytes(count: u64) -> String {
+pub(super) fn format_bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
     let mut unit = 0;

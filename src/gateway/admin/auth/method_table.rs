@@ -40,7 +40,7 @@ pub(crate) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(crate) static METHODS: [MethodSpec; 83] = [
+pub(crate) static METHODS: [MethodSpec; 82] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -118,7 +118,6 @@ pub(crate) static METHODS: [MethodSpec; 83] = [
     viewer_method("Traffic/GetOverview").with_session_fanout(),
     viewer_method("Traffic/GetGroup").with_session_fanout(),
     viewer_method("Traffic/GetTopology").with_fanout(),
-    viewer_method("Traffic/GetCurrent").with_session_fanout(),
     viewer_method("Gateways/List")
         .with_min_scope(ScopeLevel::All)
         .with_fanout(),

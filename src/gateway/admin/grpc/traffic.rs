@@ -1,19 +1,14 @@
 //! The `Traffic` service: current rates, history and topology, added up over all gateways.
 
-use std::cmp::Reverse;
-
 use tonic::{Request, Response};
 use warren_api::{
-    convert::string_or_empty,
     time,
     v1::{
-        CurrentTraffic, GetCurrentTrafficRequest, GetGroupTrafficRequest, GetOverviewRequest,
-        GetTopologyRequest, GroupTraffic, Overview, Topology, TrafficEdge, TrafficSeries,
-        traffic_server::Traffic,
+        GetGroupTrafficRequest, GetOverviewRequest, GetTopologyRequest, GroupTraffic, Overview,
+        Topology, TrafficSeries, traffic_server::Traffic,
     },
 };
-use warren_core::{id::AgentId, metadata::MetadataFilter};
-use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange, TrafficCounts};
+use warren_proxy::sessions::traffic::{GroupHistory, HistoryRange, TrafficCounts};
 use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};
@@ -31,9 +26,6 @@ mod topology;
 use convert::AgentNames;
 use overview::load_traffic_overview;
 use topology::load_topology;
-
-/// Maximum number of edges in a response, which keeps it below gRPC's default limit of 4 MiB.
-const MAX_EDGES: usize = 10_000;
 
 impl Traffic for AdminServices {
     async fn get_overview(&self, request: Request<GetOverviewRequest>) -> RpcResult<Overview> {
@@ -71,42 +63,6 @@ impl Traffic for AdminServices {
         Ok(Response::new(
             load_topology(&api, request.into_inner()).await?,
         ))
-    }
-
-    async fn get_current(
-        &self,
-        request: Request<GetCurrentTrafficRequest>,
-    ) -> RpcResult<CurrentTraffic> {
-        let api = self.scoped_api(&request)?;
-        let groups = api
-            .store
-            .list_groups(api.store.scope(), &MetadataFilter::default())
-            .await
-            .map_err(Problem::from)?;
-        let agents = api
-            .store
-            .agents()
-            .find_by_ids(active_agents(&api, &groups))
-            .await;
-        let names = AgentNames::new(&agents.map_err(Problem::from)?);
-        let mut current = local_current_traffic(&api, &groups, &names);
-        if let Some(fanout) = &api.fanout {
-            let on_response = |_, peer: CurrentTraffic| {
-                merge::add_rates(&mut current.rates, peer.rates);
-                current.edges.extend(peer.edges);
-            };
-            let failures = api
-                .query_all_peers(fanout, request.get_ref(), on_response)
-                .await?;
-            current.unreachable = unreachable_gateways(failures);
-        }
-        current.edges.sort_by_cached_key(|edge| {
-            let rates = edge.rates.unwrap_or_default();
-            // The bits of floats that are not negative sort like their values.
-            Reverse((rates.sessions, rates.opened_per_second.to_bits()))
-        });
-        current.edges.truncate(MAX_EDGES);
-        Ok(Response::new(current))
     }
 }
 
@@ -158,48 +114,6 @@ fn local_group_traffic(
         failures: failures
             .map(|failure| convert::failure(failure, Some(group), &traffic))
             .collect(),
-        unreachable: Vec::new(),
-    }
-}
-
-/// Returns the agents that have open sessions or recent traffic on this gateway.
-fn active_agents(api: &ScopedApi, groups: &[ListedGroup]) -> Vec<AgentId> {
-    let traffic = api.store.traffic();
-    let histories = groups.iter().filter_map(|group| traffic.group(group));
-    histories
-        .flat_map(GroupHistory::edges)
-        .filter_map(|(key, _)| key.agent)
-        .collect()
-}
-
-fn local_current_traffic(
-    api: &ScopedApi,
-    groups: &[ListedGroup],
-    names: &AgentNames,
-) -> CurrentTraffic {
-    let traffic = api.store.traffic();
-    let window_s = traffic.current_window_s();
-    let gateway = api.context.gateway.to_string();
-    let mut total = CurrentCounts::default();
-    let mut edges = Vec::new();
-    for (group, history) in groups
-        .iter()
-        .filter_map(|group| Some((group, traffic.group(group)?)))
-    {
-        total += history.current();
-        edges.extend(history.edges().map(|(key, current)| TrafficEdge {
-            gateway: gateway.clone(),
-            group: group.label.to_string(),
-            agent_id: string_or_empty(key.agent),
-            agent_name: key.agent.map(|id| names.get(id)).unwrap_or_default(),
-            resource: key.resource.to_string(),
-            rates: Some(convert::rates(current, window_s)),
-            connect_duration: convert::mean_connect_duration(current.counts),
-        }));
-    }
-    CurrentTraffic {
-        rates: Some(convert::rates(total, window_s)),
-        edges,
         unreachable: Vec::new(),
     }
 }

@@ -19,11 +19,10 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
 
 /// The nested objects and optional fields that a response always has, which proto3 cannot express. Generated clients
 /// would otherwise make their users check each for absence.
-const ALWAYS_SET: [(&str, &[&str]); 15] = [
+const ALWAYS_SET: [(&str, &[&str]); 14] = [
     ("CallerToken", &["caller"]),
     ("CreateTokenResponse", &["info", "install"]),
     ("CreateUserResponse", &["user"]),
-    ("CurrentTraffic", &["rates"]),
     ("Delivery", &["event"]),
     ("GroupActivity", &["group", "rates"]),
     ("GroupTraffic", &["step", "rates", "total"]),

@@ -411,7 +411,6 @@ pub(super) fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         }
         .encode_to_vec(),
         "Traffic/GetTopology" => GetTopologyRequest { group }.encode_to_vec(),
-        "Traffic/GetCurrent" => GetCurrentTrafficRequest {}.encode_to_vec(),
         "Gateways/List" => ListGatewaysRequest {}.encode_to_vec(),
         "Config/GetHistory" => GetConfigHistoryRequest { group, limit: 0 }.encode_to_vec(),
         "Config/Rollback" => RollbackConfigRequest {

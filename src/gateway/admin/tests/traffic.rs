@@ -110,12 +110,7 @@ async fn responses_name_the_gateway_that_did_not_answer() {
         heartbeat_age_s: 0,
     };
     let id = silent.id.to_string();
-    for path in [
-        "overview",
-        "traffic",
-        "groups/site/traffic",
-        "groups/site/topology",
-    ] {
+    for path in ["overview", "groups/site/traffic", "groups/site/topology"] {
         local
             .context
             .store

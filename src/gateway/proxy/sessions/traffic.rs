@@ -1,4 +1,4 @@
-//! A day of traffic history in bounded memory, for the console and `warren top`.
+//! A day of traffic history in bounded memory, for the console.
 //!
 //! The session log hands over a [`TrafficSample`] every [`SAMPLE_INTERVAL_S`] seconds, taken from
 //! the counters that also feed the Prometheus metrics. This module performs no I/O and never reads
@@ -19,7 +19,7 @@ mod ring;
 #[cfg(test)]
 mod tests;
 
-pub use counts::{EdgeCounts, TrafficCounts};
+pub use counts::TrafficCounts;
 use failures::FailureTable;
 pub use failures::{FailureSource, RecentFailure};
 use markers::MarkerLog;
@@ -113,10 +113,10 @@ impl TrafficSample {
         for (id, group) in &self.groups {
             for CurrentCounts { counts, .. } in group.edges.values() {
                 let usage = Usage {
-                    sessions: counts.traffic.opened.into(),
-                    failed_sessions: counts.traffic.failed.into(),
-                    bytes_to_target: counts.traffic.bytes_to_target,
-                    bytes_to_caller: counts.traffic.bytes_to_caller,
+                    sessions: counts.opened.into(),
+                    failed_sessions: counts.failed.into(),
+                    bytes_to_target: counts.bytes_to_target,
+                    bytes_to_caller: counts.bytes_to_caller,
                 };
                 if usage != Usage::default() {
                     *unsaved.entry((now_s / SECONDS_PER_DAY, *id)).or_default() += usage;
@@ -290,7 +290,7 @@ impl TrafficHistory {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CurrentCounts {
     pub sessions: u32,
-    pub counts: EdgeCounts,
+    pub counts: TrafficCounts,
 }
 
 /// One group's part of the history.
@@ -362,12 +362,12 @@ impl GroupHistory {
         let mut sum = TrafficCounts::default();
         self.failures.merge(sample.failures);
         for (key, mut edge) in sample.edges {
-            edge.counts.traffic.session_seconds = edge.sessions.saturating_mul(elapsed_s);
-            self.total.add(time_s, edge.counts.traffic);
-            sum += edge.counts.traffic;
+            edge.counts.session_seconds = edge.sessions.saturating_mul(elapsed_s);
+            self.total.add(time_s, edge.counts);
+            sum += edge.counts;
             self.current.add(time_s, &edge);
             if let Some(series) = key.agent.and_then(|agent| self.series_for(agent, time_s)) {
-                series.add(time_s, edge.counts.traffic);
+                series.add(time_s, edge.counts);
             }
             if self.edges.len() < MAX_EDGES || self.edges.contains_key(&key) {
                 self.edges.entry(key).or_default().add(time_s, &edge);
@@ -425,7 +425,7 @@ impl TrafficSeries {
 /// The last few samples of a group or an edge.
 #[derive(Debug, Default)]
 struct CurrentWindow {
-    ring: Ring<EdgeCounts>,
+    ring: Ring<TrafficCounts>,
     sum: CurrentCounts,
 }
 

@@ -25,8 +25,7 @@ use crate::{
 /// screen.
 const MAX_GROUPS: u32 = 15;
 const MAX_PROBLEM_ROWS: usize = 15;
-/// The most severe first.
-pub(crate) const UNHEALTHY_STATES: [v1::GroupState; 3] = [
+const UNHEALTHY_STATES: [v1::GroupState; 3] = [
     v1::GroupState::Down,
     v1::GroupState::Degraded,
     v1::GroupState::AtRisk,
@@ -57,7 +56,7 @@ struct StatusOverview {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct GroupCounts {
+struct GroupCounts {
     total_groups: u32,
     /// Down, degraded or at risk.
     unhealthy_groups: u32,
@@ -66,9 +65,9 @@ pub(crate) struct GroupCounts {
 }
 
 /// The most severe groups, and the counts of all.
-pub(crate) struct RankedGroups {
-    pub(crate) groups: Vec<v1::Group>,
-    pub(crate) counts: GroupCounts,
+struct RankedGroups {
+    groups: Vec<v1::Group>,
+    counts: GroupCounts,
     has_more: bool,
 }
 
@@ -108,7 +107,7 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
                 has_more: false,
             }
         }
-        None => rank_groups(&api, args.state, MAX_GROUPS).await?,
+        None => rank_groups(&api, args.state).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
     let gateway_problems = groups.iter().flat_map(|group| &group.gateway_problems);
@@ -132,15 +131,14 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     })
 }
 
-/// Lists up to `limit` groups, starting with those that are down.
-pub(crate) async fn rank_groups(
+/// Lists up to [`MAX_GROUPS`] groups, starting with those that are down.
+async fn rank_groups(
     api: &AdminClient,
     state: Option<GroupStateArg>,
-    limit: u32,
 ) -> anyhow::Result<RankedGroups> {
     let request = v1::GetOverviewRequest {
         state: state.map(v1::GroupState::from).unwrap_or_default().into(),
-        page_size: limit,
+        page_size: MAX_GROUPS,
         ..Default::default()
     };
     let overview = with_deadline(api.traffic().get_overview(request)).await?;
@@ -293,7 +291,7 @@ fn describe(subject: String, message: &str) -> String {
 
 impl GroupCounts {
     /// Returns a summary such as `9 (5 healthy, 1 down, 2 awaiting setup)`.
-    pub(crate) fn describe(&self) -> String {
+    fn describe(&self) -> String {
         if self.total_groups == 0 {
             return "0".to_owned();
         }

@@ -1,6 +1,6 @@
 //! Converts the traffic history to protobuf, and its counts to rates.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use warren_api::{
     convert::string_or_empty,
@@ -9,8 +9,8 @@ use warren_api::{
 };
 use warren_core::id::{AgentId, Name};
 use warren_proxy::sessions::traffic::{
-    CurrentCounts, EdgeCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure,
-    Timeline, TrafficCounts, TrafficSeries,
+    CurrentCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure, Timeline,
+    TrafficCounts, TrafficSeries,
 };
 use warren_store::AgentRecord;
 
@@ -57,7 +57,7 @@ fn per_second(count: impl Into<u64>, seconds: u64) -> f64 {
 }
 
 pub(super) fn rates(current: CurrentCounts, window_s: u64) -> TrafficRates {
-    let counts = current.counts.traffic;
+    let counts = current.counts;
     TrafficRates {
         sessions: current.sessions,
         opened_per_second: per_second(counts.opened, window_s),
@@ -65,11 +65,6 @@ pub(super) fn rates(current: CurrentCounts, window_s: u64) -> TrafficRates {
         to_target_bytes_per_second: per_second(counts.bytes_to_target, window_s),
         to_caller_bytes_per_second: per_second(counts.bytes_to_caller, window_s),
     }
-}
-
-pub(super) fn mean_connect_duration(counts: EdgeCounts) -> Option<time::Duration> {
-    let mean_us = counts.connect_us.checked_div(counts.connected.into())?;
-    Some(time::duration(Duration::from_micros(mean_us)))
 }
 
 /// Adds up `all`, and returns the counts of each step of `timeline`.

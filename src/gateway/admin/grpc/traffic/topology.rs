@@ -1,15 +1,18 @@
 //! Builds a group's topology: tunnels to gateways, links between agents, and traffic to resources.
 
 use warren_api::{
+    convert::string_or_empty,
     time,
-    v1::{AgentTunnels, GetTopologyRequest, PeerLink, PeerPath, Topology},
+    v1::{AgentTunnels, GetTopologyRequest, PeerLink, PeerPath, Topology, TrafficEdge},
 };
 use warren_core::id::AgentId;
 use warren_proxy::registry::{AgentObservation, GroupObservation};
 use warren_tunnel::Liveness;
 
-use super::agent_names_in;
-use super::local_current_traffic;
+use super::{
+    agent_names_in,
+    convert::{self, AgentNames},
+};
 use crate::{
     api::{ScopedApi, pagination::count_u32, scoped_store::ListedGroup},
     error::Problem,
@@ -28,7 +31,7 @@ pub(super) async fn load_topology(
     let names = agent_names_in(api, &group).await?;
     let observed = api.context.registry.group(group.id);
     let mut topology = Topology {
-        edges: local_current_traffic(api, &[ListedGroup::from(&group)], &names).edges,
+        edges: local_edges(api, &ListedGroup::from(&group), &names),
         ..local_links(&api.context.gateway.to_string(), observed.as_deref())
     };
     if let Some(fanout) = &api.fanout {
@@ -52,6 +55,25 @@ pub(super) async fn load_topology(
         .peer_links
         .dedup_by(|a, b| a.agent_id == b.agent_id && a.peer_id == b.peer_id);
     Ok(topology)
+}
+
+/// Returns the group's current traffic through this gateway, by agent and resource.
+fn local_edges(api: &ScopedApi, group: &ListedGroup, names: &AgentNames) -> Vec<TrafficEdge> {
+    let traffic = api.store.traffic();
+    let Some(history) = traffic.group(group) else {
+        return Vec::new();
+    };
+    history
+        .edges()
+        .map(|(key, current)| TrafficEdge {
+            gateway: api.context.gateway.to_string(),
+            group: group.label.to_string(),
+            agent_id: string_or_empty(key.agent),
+            agent_name: key.agent.map(|id| names.get(id)).unwrap_or_default(),
+            resource: key.resource.to_string(),
+            rates: Some(convert::rates(current, traffic.current_window_s())),
+        })
+        .collect()
 }
 
 /// Returns the tunnels to this gateway, and the peer links that their agents report.

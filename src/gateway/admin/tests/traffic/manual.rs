@@ -101,7 +101,7 @@ fn fill_history(gateway: &TestGateway, agents: &[(GroupId, AgentId)]) {
                     },
                 );
                 edge.sessions = 7;
-                edge.counts.traffic = TrafficCounts {
+                edge.counts = TrafficCounts {
                     opened: 3,
                     bytes_to_caller: 123_457,
                     ..Default::default()

@@ -16,16 +16,6 @@ pub struct TrafficCounts {
     pub bytes_to_caller: u64,
 }
 
-/// [`TrafficCounts`] with the connect latency, which is kept only for the current rates.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct EdgeCounts {
-    pub traffic: TrafficCounts,
-    /// New sessions that reached their target.
-    pub connected: u32,
-    /// The total time that those sessions took to reach it, in microseconds.
-    pub connect_us: u64,
-}
-
 impl AddAssign for TrafficCounts {
     fn add_assign(&mut self, other: Self) {
         self.session_seconds = self.session_seconds.saturating_add(other.session_seconds);
@@ -33,13 +23,5 @@ impl AddAssign for TrafficCounts {
         self.failed = self.failed.saturating_add(other.failed);
         self.bytes_to_target = self.bytes_to_target.saturating_add(other.bytes_to_target);
         self.bytes_to_caller = self.bytes_to_caller.saturating_add(other.bytes_to_caller);
-    }
-}
-
-impl AddAssign for EdgeCounts {
-    fn add_assign(&mut self, other: Self) {
-        self.traffic += other.traffic;
-        self.connected = self.connected.saturating_add(other.connected);
-        self.connect_us = self.connect_us.saturating_add(other.connect_us);
     }
 }

@@ -17,7 +17,7 @@ fn sample(agents: impl IntoIterator<Item = u64>) -> TrafficSample {
         };
         let edge = sample.edge(test_group_id(), key);
         edge.sessions = 3;
-        edge.counts.traffic = TrafficCounts {
+        edge.counts = TrafficCounts {
             opened: 1,
             bytes_to_caller: 200,
             ..Default::default()
@@ -67,7 +67,7 @@ fn steady_traffic_has_the_same_rate_in_every_recorded_step() {
     assert_eq!(
         (
             current.sessions,
-            current.counts.traffic.opened,
+            current.counts.opened,
             history.current_window_s()
         ),
         (6, 10, 10)
@@ -129,7 +129,6 @@ fn deleted_group_is_dropped_even_if_its_sessions_are_still_ending() {
         },
     )
     .counts
-    .traffic
     .opened = 5;
     let opened_in_all_groups = |history: &TrafficHistory| {
         HistoryRange::ALL.map(|range| {
