@@ -261,7 +261,7 @@ mod tests {
             "agent --data-dir d --gateway https://a --gateway https://b --ca c --token @t --name n --peer-listen 127.0.0.1:0 --metrics 127.0.0.1:0 --ready-file r",
             "agent install",
             "agent install --gateway https://a --gateway https://b --ca c --token @t --name n --metrics 127.0.0.1:1 --no-start --force --wait 5s",
-            "agent install --gateway https://a --token @t --instance acme --peer-listen 127.0.0.1:7401 --dry-run --service-manager launchd",
+            "agent install --gateway https://a --token @t --instance acme --peer-listen 127.0.0.1:7401 --dry-run",
             "agent uninstall --leave --purge -o json",
             "customers create acme",
             "groups status g --output json",

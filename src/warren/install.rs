@@ -12,7 +12,7 @@
 //! | `existing_agent` | Refuses a command that is meant for another agent |
 //! | `plan`, `uninstall` | Compute the steps to install and to uninstall |
 //! | `describe`, `apply` | Print a plan, or apply it through `machine` |
-//! | `systemd_unit`, `launchd` | Render service definitions |
+//! | `systemd_unit` | Renders the unit file |
 //! | `gateway` | The same commands for a gateway |
 //! | `hide_argv_secrets` | Removes secrets from the process's command line |
 
@@ -36,7 +36,6 @@ mod flags;
 mod gateway;
 mod hide_argv_secrets;
 mod host_ops;
-mod launchd_instructions;
 mod paths;
 mod plan;
 mod settings;
@@ -47,7 +46,7 @@ mod uninstall_plan;
 
 use apply::{Installer, ServiceReadyFile};
 use detect::HostState;
-use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceManagerKind, ServiceSelector};
+use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceSelector};
 use paths::InstallPaths;
 pub(crate) use paths::PACKAGED_BINARY_PATH;
 
@@ -87,9 +86,6 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     let existing = installer.read_config()?;
     egress::require_choice(&mut args, existing.as_deref())?;
     let settings = settings::merge_settings(paths, &args, existing.as_deref())?;
-    if args.manager == Some(ServiceManagerKind::Launchd) {
-        return output::print(&launchd_instructions::instructions(paths, &settings.text));
-    }
     let token = args
         .site
         .token

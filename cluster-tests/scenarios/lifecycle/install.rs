@@ -3,19 +3,14 @@
 
 use std::{
     fs,
-    io::Write,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     time::SystemTime,
 };
 
 use serde_json::Value;
-use warren_testkit::{
-    CliOutput, Site,
-    requirements::{Requirement, require},
-    warren,
-};
+use warren_testkit::{CliOutput, Site, warren};
 
 /// Shell scripts that replace system commands, by name. `FAKE_ROOT` is the fake machine's root
 /// directory.
@@ -480,65 +475,4 @@ fn install_without_systemd_changes_nothing() {
         "{answer:?}"
     );
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
-}
-
-#[test]
-#[ignore = "needs Python"]
-fn launchd_job_is_valid_plist() {
-    require(&[Requirement::Program("python3")]);
-    let root = tempfile::tempdir().unwrap();
-    let dry_run_output = launchd_dry_run_output(root.path());
-    let plist = &dry_run_output[dry_run_output.find("<?xml").unwrap()
-        ..dry_run_output.find("</plist>").unwrap() + "</plist>\n".len()];
-    let mut python = Command::new("python3")
-        .args([
-            "-c",
-            "import json, plistlib, sys; print(json.dumps(plistlib.loads(sys.stdin.buffer.read())))",
-        ])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    python
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(plist.as_bytes())
-        .unwrap();
-    let read = python.wait_with_output().unwrap();
-    assert!(read.status.success(), "{plist}");
-    let job: Value = serde_json::from_slice(&read.stdout).unwrap();
-    assert_eq!(job["Label"], "warren.agent");
-    assert_eq!(
-        job["ProgramArguments"],
-        serde_json::json!([
-            "/usr/local/bin/warren",
-            "agent",
-            "--config",
-            "/etc/warren/agent.yaml"
-        ])
-    );
-    assert_eq!(
-        (&job["KeepAlive"], &job["Umask"]),
-        (&Value::Bool(true), &Value::from(0o077))
-    );
-}
-
-fn launchd_dry_run_output(root: &Path) -> String {
-    let mut command = warren();
-    command.args([
-        "agent",
-        "install",
-        "--gateway",
-        "https://g",
-        "--token",
-        "t",
-        "--service-manager",
-        "launchd",
-        "--dry-run",
-        "--root",
-    ]);
-    CliOutput::from(command.arg(root).output().unwrap())
-        .assert_success()
-        .stdout
 }

@@ -81,7 +81,7 @@ fn describe_owner(owner: FileOwner) -> &'static str {
 /// Redacts the YAML lines that may contain a secret (`proxy` and inline `token`),
 /// including nested lines. Errs on the side of redacting, because a line may hold several settings
 /// or a comment.
-pub(super) fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
+fn redact_secrets(text: &str) -> impl Iterator<Item = &str> {
     let mut in_secret = false;
     text.lines().filter_map(move |line| {
         let is_key = !line.is_empty() && !line.starts_with([' ', '-', '#']);

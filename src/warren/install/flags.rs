@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use warren_core::id::Name;
 
 use crate::{cli::value_parsers::parse_timeout, serve::SiteArgs};
@@ -64,15 +64,6 @@ pub(crate) struct AgentInstallArgs {
     pub(super) re_enroll: bool,
     #[command(flatten)]
     pub(super) selector: ServiceSelector,
-    /// Service manager to use for --dry-run output [default: systemd]; launchd services must be
-    /// installed manually
-    #[arg(
-        long = "service-manager",
-        value_name = "MANAGER",
-        value_enum,
-        requires = "dry_run"
-    )]
-    pub(super) manager: Option<ServiceManagerKind>,
 }
 
 /// Flags of `warren agent uninstall`.
@@ -112,13 +103,6 @@ pub(crate) struct ServiceSelector {
     /// Alternative root directory, for tests
     #[arg(long, hide = true, value_name = "DIR")]
     pub(super) root: Option<PathBuf>,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ServiceManagerKind {
-    #[default]
-    Systemd,
-    Launchd,
 }
 
 /// Parses an instance name, which becomes part of a user name and a systemd unit name. Periods are

@@ -61,9 +61,6 @@ pub(crate) async fn run(command: AgentServiceCommand, format: OutputFormat) -> a
 
 async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let paths = resolve_paths(&args.selector)?;
-    if args.manager.is_some() {
-        return Err(CliError::usage("--service-manager is not supported on Windows").into());
-    }
     let existing = read_text(&paths.config())?;
     egress::require_choice(&mut args, existing.as_deref())?;
     let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
