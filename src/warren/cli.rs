@@ -120,7 +120,7 @@ pub(crate) enum CliCommand {
     Resources(ApiCommand<resources::ResourcesCommand>),
     /// Manage registration tokens for enrolling agents
     Tokens(ApiCommand<tokens::TokensCommand>),
-    /// View, edit and roll back a group's configuration
+    /// View, replace and roll back a group's configuration
     Config(ApiCommand<config::ConfigCommand>),
     /// Apply a file of customers, groups, resources and callers
     ///

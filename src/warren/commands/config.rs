@@ -15,7 +15,6 @@ use crate::{
 
 mod diff;
 pub(super) mod document;
-mod edit;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
@@ -29,13 +28,6 @@ pub(crate) enum ConfigCommand {
         /// Revision to print [default: the current revision]
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
-    },
-    /// Edit a group's configuration in $VISUAL or $EDITOR
-    ///
-    /// The edit is rejected if someone else changes the configuration in the meantime.
-    Edit {
-        #[command(flatten)]
-        target: GroupSelector,
     },
     /// Replace a group's entire configuration with the contents of a YAML or JSON file
     Set {
@@ -116,9 +108,6 @@ pub(crate) async fn run(
                 config: document::to_json(&response.document)?,
                 response,
             })
-        }
-        ConfigCommand::Edit { target } => {
-            edit::run(&command.api.connect().await?, target.group, format).await
         }
         ConfigCommand::Set {
             target,
