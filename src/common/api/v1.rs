@@ -5177,8 +5177,7 @@ pub struct CreateTokenRequest {
     /// If true, the request fails if the group belongs to a customer.
     #[prost(bool, tag = "3")]
     pub org_only: bool,
-    /// How long the token is valid, up to 365 days. Defaults to the gateway's configured token lifetime, which is normally
-    /// 1 hour, or to 365 days for an ephemeral token.
+    /// How long the token is valid, up to 365 days. Defaults to 1 hour, or to 365 days for an ephemeral token.
     #[prost(message, optional, tag = "4")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Maximum number of agents that can enroll with the token. 0 means no limit.

@@ -151,10 +151,6 @@ pub struct GatewayConfig {
     #[default(Duration::from_mins(5))]
     #[serde(with = "DurationRange::<{ 10 * SECOND }, { 30 * DAY }>")]
     pub ephemeral_timeout: Duration,
-    /// Default lifetime of registration tokens.
-    #[default(Duration::from_hours(1))]
-    #[serde(with = "DurationRange::<MINUTE, { 365 * DAY }>")]
-    pub token_lifetime: Duration,
     /// Maximum lifetime of [caller tokens](../guides/callers.md#limit-token-lifetimes).
     #[serde(with = "DurationRange::<MINUTE, { 3650 * DAY }>")]
     pub max_caller_lifetime: Option<Duration>,

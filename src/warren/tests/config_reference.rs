@@ -167,8 +167,8 @@ fn wrong_config_files_get_actionable_errors() {
             "line 1: drain_timeout: expected a duration with a unit, such as 500ms, 30s, 5m, 1h or 7d",
         ),
         (
-            "token_lifetime: 10s",
-            "line 1: token_lifetime: expected a duration from 1m to 365d",
+            "ephemeral_timeout: 1s",
+            "line 1: ephemeral_timeout: expected a duration from 10s to 30d",
         ),
         (
             "bbr: true\nbbr: false",

@@ -32,6 +32,7 @@ use crate::{
     validate,
 };
 
+const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_hours(1);
 pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 impl Tokens for AdminServices {
@@ -121,7 +122,7 @@ async fn create_token(
     let lifetime = match validate::duration_seconds("ttl", request.ttl, MAX_TOKEN_LIFETIME)? {
         // A container needs its token every time it is recreated.
         None | Some(0) if request.ephemeral => MAX_TOKEN_LIFETIME,
-        None | Some(0) => api.context.config.token_lifetime,
+        None | Some(0) => DEFAULT_TOKEN_LIFETIME,
         Some(seconds) => Duration::from_secs(seconds),
     };
     let agent_metadata = MetadataUpdate::new(

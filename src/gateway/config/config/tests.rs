@@ -15,7 +15,7 @@ fn empty_file_yields_defaults() {
 fn dumped_config_round_trips() {
     let text = "data_dir: /tmp/w\nlisten: 127.0.0.1:0\npublic_url: https://gw.example\nmetrics: 127.0.0.1:0\n\
                 ingress: {host: 0.0.0.0, ports: 20000-20010, allowed_addresses: [10.0.0.1]}\ntunnel: {echo_interval: 500ms}\n\
-                token_lifetime: 2h\nlimits: {sessions: 7}\naccess_log: /tmp/s\nlog: {format: json}\n";
+                ephemeral_timeout: 2h\nlimits: {sessions: 7}\naccess_log: /tmp/s\nlog: {format: json}\n";
     let config = parse(text).unwrap();
     assert_eq!(
         config.store,
