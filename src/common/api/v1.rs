@@ -5340,7 +5340,7 @@ pub struct ValidateConfigRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ValidateConfigResponse {
-    /// Every error in the document, in order of lines. Empty if the document is valid.
+    /// The errors, in order of lines. Syntax and type errors are reported one at a time. Empty if the document is valid.
     #[prost(message, repeated, tag = "1")]
     pub errors: ::prost::alloc::vec::Vec<DocumentError>,
 }
@@ -5377,7 +5377,8 @@ pub struct ApplyResponse {
     /// The changes that were made or, in a dry run, would be made.
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<AppliedChange>,
-    /// Every error in the document, in order of lines. Only a dry run returns them here; otherwise, the request fails.
+    /// The errors, in order of lines. Syntax and type errors are reported one at a time. Only a dry run returns errors
+    /// here; otherwise, the request fails.
     #[prost(message, repeated, tag = "2")]
     pub errors: ::prost::alloc::vec::Vec<DocumentError>,
     /// The declared groups that have not committed this or an earlier request's changes yet.
