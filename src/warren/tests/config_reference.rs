@@ -233,6 +233,14 @@ fn wrong_config_files_get_actionable_errors() {
             "commands:\n  tools:\n    dump:\n      run: [/bin/dump, {table}]",
             "line 5: commands.tools.dump.run[1]: expected a string in quotes",
         ),
+        (
+            "commands:\n  tools:\n    dump:\n      run: [/bin/dump]\n      user:",
+            "line 6: commands.tools.dump.user: must not be empty",
+        ),
+        (
+            "secrets:\n  ldap:\n    source: env:A\n    for: dc:636\n    read_only:",
+            "line 6: secrets.ldap.read_only: must not be empty",
+        ),
         ("token: hunter2\n\tname: a", "invalid YAML"),
     ];
     let gateway = gateway.map(|(text, expected)| ("gateway", text.to_owned(), expected));

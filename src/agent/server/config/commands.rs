@@ -57,6 +57,8 @@ pub(crate) struct CommandSection {
 
 impl CommandSection {
     fn build_spec(&self, section: &SectionReader<'_>) -> Option<CommandSpec> {
+        // The command would run as the agent's user, which is root if this key is used.
+        section.reject_null("user");
         if self.persistent && self.max_output.is_some() {
             section.report(
                 "max_output",

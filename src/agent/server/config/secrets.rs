@@ -84,6 +84,9 @@ impl SecretSection {
             "server_pin",
             "list at least one fingerprint, or remove the key",
         );
+        for key in ["min_tls", "server_ca", "read_only"] {
+            section.reject_null(key);
+        }
         for key in ["users", "methods", "paths"] {
             section.reject_empty_list(
                 key,

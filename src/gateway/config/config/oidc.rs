@@ -69,11 +69,12 @@ impl OidcConfig {
         section.check("issuer", check_issuer);
         section.check("ca", check_ca_file);
         for (index, rule) in self.roles.iter().enumerate() {
+            let keys = section.item("roles", index);
+            // Without a scope, the role is global.
+            keys.reject_null("customer");
+            keys.reject_null("group");
             if rule.customer.is_some() && rule.group.is_some() {
-                section.report(
-                    &format!("roles[{index}].group"),
-                    "set either `customer` or `group`, not both",
-                );
+                keys.report("group", "set either `customer` or `group`, not both");
             }
         }
     }

@@ -57,6 +57,14 @@ fn oidc_section_is_parsed_and_validated() {
             "oidc.roles[0].group",
         ),
         (
+            format!("{login}, roles: [{{claim: a, value: b, role: admin, customer: }}]"),
+            "oidc.roles[0].customer",
+        ),
+        (
+            format!("{login}, roles: [{{claim: a, value: b, role: admin, group: }}]"),
+            "oidc.roles[0].group",
+        ),
+        (
             format!("{login}, client_secret: hush, roles: []"),
             "oidc.client_secret",
         ),
