@@ -204,6 +204,11 @@ fn errors_name_the_field() {
             "http.host: cannot be combined",
         ),
         (http("{auth: {}}"), "http.auth: expected exactly one of"),
+        (http("{tls: {ca: }}"), "http.tls.ca: must not be empty"),
+        (
+            postgres("password: {secret: a}, tls: {pin: }"),
+            "postgres.tls.pin: must not be empty",
+        ),
         (
             http("{auth: {bearer: {tokn: {secret: a}}}}"),
             "http.auth.bearer.tokn: unknown key",
