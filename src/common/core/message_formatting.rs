@@ -70,6 +70,36 @@ pub fn redact_address(address: &str) -> String {
     }
 }
 
+/// Hides Warren's tokens, site keys and the passwords of URLs in a message that quotes its input.
+pub(crate) fn hide_credentials(message: &str) -> String {
+    message
+        .split_inclusive(['`', ' '])
+        .map(hide_credential_in_word)
+        .collect()
+}
+
+fn hide_credential_in_word(word: &str) -> String {
+    const MIN_SECRET_LEN: usize = 32;
+    for prefix in ["wrn_", "wsk_"] {
+        if let Some((before, secret)) = word.split_once(prefix) {
+            let after =
+                secret.trim_start_matches(|c: char| c.is_alphanumeric() || "-_".contains(c));
+            if secret.len() - after.len() >= MIN_SECRET_LEN {
+                return format!("{before}{prefix}…{after}");
+            }
+        }
+    }
+    if let Some((scheme, rest)) = word.split_once("://")
+        && let Some((user_info, host)) = rest.rsplit_once('@')
+        && user_info.contains(':')
+        // A bracket begins a description of the syntax.
+        && !user_info.starts_with('[')
+    {
+        return format!("{scheme}://…@{host}");
+    }
+    word.to_owned()
+}
+
 /// Formats an error and its sources as one line, separated by colons.
 pub fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();

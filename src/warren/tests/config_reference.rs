@@ -241,6 +241,18 @@ fn wrong_config_files_get_actionable_errors() {
             "secrets:\n  ldap:\n    source: env:A\n    for: dc:636\n    read_only:",
             "line 6: secrets.ldap.read_only: must not be empty",
         ),
+        (
+            "site_key: wsk_hunter2hunter2hunter2hunter2hunter2hunter2A",
+            "line 2: site_key: `wsk_…`",
+        ),
+        (
+            "vault:\n  address: https://app:hunter2@vault.corp",
+            "line 3: vault.address: invalid",
+        ),
+        (
+            "proxy: {url:http://app:hunter2@proxy:3128}",
+            "line 2: proxy.url:http://…@proxy:3128: unknown key",
+        ),
         ("token: hunter2\n\tname: a", "invalid YAML"),
     ];
     let gateway = gateway.map(|(text, expected)| ("gateway", text.to_owned(), expected));

@@ -26,7 +26,7 @@ use line_index::{LineIndex, with_ancestors};
 pub use overrides::KeyOverrides;
 pub use section::SectionReader;
 
-use crate::message_formatting::truncate;
+use crate::message_formatting::{hide_credentials, truncate};
 
 /// Maximum number of errors that are listed for one document. The rest are only counted.
 const MAX_PROBLEMS: usize = 1_000;
@@ -177,8 +177,10 @@ impl ProblemCollector {
             self.omitted.set(self.omitted.get() + 1);
             return;
         }
-        let path = path.into();
-        let message = truncate(&message.to_string(), MAX_MESSAGE_BYTES).into_owned();
+        // A value in the wrong place may be a credential, even where a key belongs.
+        let path = hide_credentials(&path.into());
+        let message = hide_credentials(&message.to_string());
+        let message = truncate(&message, MAX_MESSAGE_BYTES).into_owned();
         let location = if self.is_overridden(&path) {
             ProblemLocation::Override
         } else {

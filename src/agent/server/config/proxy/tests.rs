@@ -166,7 +166,7 @@ fn proxy_errors_are_reported_without_passwords() {
             ConfigOverrides::default(),
             vec![
                 "2 errors",
-                "proxy.url: invalid proxy URL: expected http://",
+                "proxy.url: invalid proxy URL: expected http://[USER:PASSWORD@]HOST:PORT",
                 "proxy.no_proxy[0]: invalid pattern `a b`",
             ],
         ),
