@@ -125,7 +125,7 @@ pub(crate) enum CliCommand {
     /// Apply a file of customers, groups, resources and callers
     ///
     /// Creates and updates what the file declares, and prints the changes. If the file has errors,
-    /// lists all of them and changes nothing. Applying the same file again changes nothing.
+    /// lists them and changes nothing. Applying the same file again changes nothing.
     /// Resources of a group without agents take effect when its first agent joins.
     Apply(apply::ApplyArgs),
     /// Inspect sessions and how they were routed

@@ -151,6 +151,10 @@ fn wrong_config_files_get_actionable_errors() {
             "line 1: otlp: unknown key (valid keys here: access_log, acme,",
         ),
         (
+            "token_lifetime: 1h",
+            "line 1: token_lifetime: unknown key (valid keys here: access_log, acme,",
+        ),
+        (
             "listen: 443",
             "line 1: listen: invalid address `443`: expected IP:PORT, such as 0.0.0.0:8443",
         ),
@@ -252,6 +256,10 @@ fn wrong_config_files_get_actionable_errors() {
         (
             "proxy: {url:http://app:hunter2@proxy:3128}",
             "line 2: proxy.url:http://…@proxy:3128: unknown key",
+        ),
+        (
+            "egress:\nallow: [db]",
+            "; if it belongs under `egress`, indent it",
         ),
         ("token: hunter2\n\tname: a", "invalid YAML"),
     ];

@@ -88,13 +88,21 @@ impl<'p> SectionReader<'p> {
 
     /// Records an error for every key that was not read.
     pub fn finish(&self) {
+        // A key that is not indented leaves its section empty.
+        let is_empty = |key: &&&str| self.map.get(**key).is_some_and(Value::is_null);
+        let empty_section = self.known.iter().find(is_empty);
         for key in self.map.keys() {
             if self.known.contains(&key.as_str()) {
                 continue;
             }
             // The message is costly, and is formatted only if the error is kept.
-            let message =
-                fmt::from_fn(|f| f.write_str(&suggest::describe_unknown_key(key, &self.known)));
+            let message = fmt::from_fn(|f| {
+                f.write_str(&suggest::describe_unknown_key(key, &self.known))?;
+                match empty_section {
+                    Some(section) => write!(f, "; if it belongs under `{section}`, indent it"),
+                    None => Ok(()),
+                }
+            });
             self.report(key, message);
         }
     }

@@ -9,11 +9,17 @@ pub(super) fn describe_unknown_key(key: &str, valid: &[&str]) -> String {
     let mut valid = valid.to_vec();
     valid.sort_unstable();
     let all = valid.join(", ");
+    // The reference writes nested keys with dots.
+    if let Some((section, nested)) = key.split_once('.')
+        && valid.contains(&section)
+    {
+        return format!("unknown key, did you mean `{nested}` under `{section}`?");
+    }
     valid.sort_by_cached_key(|valid| strsim::damerau_levenshtein(&key, valid));
     if let Some(misspelled) = valid.iter().find(|valid| is_typo(&key, valid)) {
         return format!("unknown key, did you mean `{misspelled}`?");
     }
-    match valid.iter().find(|valid| has_common_word(&key, valid)) {
+    match valid.iter().find(|valid| starts_alike(&key, valid)) {
         Some(related) => format!("unknown key, did you mean `{related}`? (valid keys here: {all})"),
         None => format!("unknown key (valid keys here: {all})"),
     }
@@ -24,10 +30,9 @@ fn is_typo(given: &str, valid: &str) -> bool {
     strsim::damerau_levenshtein(given, valid) <= ((valid.len() + 1) / 4).max(1)
 }
 
-/// Whether a word of `given` starts a word of `valid`, as `cert` does in `certificate_lifetime`.
-fn has_common_word(given: &str, valid: &str) -> bool {
-    given
-        .split(['_', '-', '.', ' '])
-        .filter(|word| word.len() >= 3)
-        .any(|word| valid.split('_').any(|other| other.starts_with(word)))
+/// Whether the first word of `given` starts `valid`, as `cert` does `certificate_lifetime`. Keys that
+/// share only a later word, such as `lifetime`, are different settings.
+fn starts_alike(given: &str, valid: &str) -> bool {
+    let first_word = given.split(['_', '-', '.', ' ']).next();
+    first_word.is_some_and(|word| word.len() >= 3 && valid.starts_with(word))
 }

@@ -171,8 +171,12 @@ fn unknown_keys_get_the_nearest_valid_key() {
     for (text, hint, valid) in [
         ("drainTimeout: 1", ", did you mean `drain_timeout`?", ""),
         ("drain: 1", ", did you mean `drain_timeout`?", valid),
-        ("stop_timeout: 1", ", did you mean `drain_timeout`?", valid),
-        ("limits.opens: 1", ", did you mean `limits`?", valid),
+        ("stop_timeout: 1", "", valid),
+        (
+            "limits.opens: 1",
+            ", did you mean `opens` under `limits`?",
+            "",
+        ),
         ("issuer: x", "", valid),
         (
             "limits: {listen: 1}",
