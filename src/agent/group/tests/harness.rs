@@ -120,11 +120,15 @@ impl TestCluster {
         for number in 2..=size {
             cluster.join(number).await;
         }
-        cluster
-            .wait_for_view(1, "all vote", |view| {
-                voter_count(view) == usize::try_from(size).unwrap()
-            })
-            .await;
+        // A promotion can commit without a follower, which then rejects the new voter until the
+        // leader or a gateway vouches for it.
+        for number in 1..=size {
+            cluster
+                .wait_for_view(number, "all vote", |view| {
+                    voter_count(view) == usize::try_from(size).unwrap()
+                })
+                .await;
+        }
         cluster
     }
 
