@@ -177,20 +177,23 @@ fn full_disk_stops_no_session_and_leaves_a_marker() {
         .lines()
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect();
-    let gap = entries
-        .iter()
-        .find(|entry| entry["event"] == "gap")
-        .expect("a gap marker");
-    assert!(
-        gap["cause"].as_str().unwrap().contains("No space left"),
-        "{gap}"
-    );
+    // The Raft log shares the disk. If it frees a page, one gap ends and another begins.
+    let gaps = entries.iter().filter(|entry| entry["event"] == "gap");
+    let mut lost = 0;
+    for gap in gaps {
+        assert!(
+            gap["cause"].as_str().unwrap().contains("No space left"),
+            "{gap}"
+        );
+        lost += gap["lost_entries"].as_u64().unwrap();
+    }
+    assert!(lost > 0, "the log has no gap marker");
     let recorded = entries
         .iter()
         .filter(|entry| entry["event"].as_str().unwrap().starts_with("session"))
         .count();
     assert!(
-        recorded as u64 + gap["lost_entries"].as_u64().unwrap() >= 2 * SESSIONS,
-        "{recorded} entries, {gap}"
+        recorded as u64 + lost >= 2 * SESSIONS,
+        "{recorded} entries recorded, {lost} lost"
     );
 }
