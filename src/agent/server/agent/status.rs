@@ -156,6 +156,7 @@ impl StatusReader {
         let view = self.view.borrow().clone();
         let state = &view.state;
         let conditions = self.conditions.borrow().clone();
+        let gateway_outage = self.outage.borrow().clone();
         let name = |id| state.members.get(id).map(|member| member.name.clone());
         let agents = state.members.iter().map(|(id, member)| {
             let (status, message) = member_status(&view, &conditions, *id, member);
@@ -193,7 +194,7 @@ impl StatusReader {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            gateway_outage: self.outage.borrow().clone(),
+            gateway_outage,
             quorum: view.quorum,
             leader: view.leader.as_ref().and_then(name),
             revision: state.revision,

@@ -126,22 +126,25 @@ impl ControlContext {
     fn self_report(&self) -> v1::SelfReport {
         let validity = self.identity.validity();
         let expires_ms = validity.map_or(0, |validity| unix_ms(validity.not_after));
-        let site_key = self
-            .config
-            .borrow()
+        // A guard in the struct expression would live to its end. A second read lock then deadlocks
+        // if a writer has begun to wait in between.
+        let config = self.config.borrow().clone();
+        let sessions = *self.sessions.borrow();
+        let conditions = convert::reported_conditions_to_proto(&self.conditions.borrow());
+        let site_key = config
             .secrets
             .site_key
             .as_ref()
             .map(|key| key.public().to_string());
         let mut report = v1::SelfReport {
             resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
-            sessions: u32::try_from(*self.sessions.borrow()).unwrap_or(u32::MAX),
+            sessions: u32::try_from(sessions).unwrap_or(u32::MAX),
             uptime_s: self.started_at.elapsed().as_secs(),
             certificate_expires_s: expires_ms / 1_000,
             site_key: site_key.unwrap_or_default(),
             tcp_stats: convert::tcp_stats_to_proto(self.tunnels.sample_tcp_stats()),
             platform: warren_core::release::own_platform(),
-            update: Some(self.updates.report(&self.config.borrow())),
+            update: Some(self.updates.report(&config)),
             relayed_peers: self
                 .peer_paths
                 .relayed_peers()
@@ -155,8 +158,8 @@ impl ControlContext {
                 .map(ToString::to_string)
                 .collect(),
             time_ms: now_ms(),
-            bandwidth: self.config.borrow().bandwidth.to_optional_string(),
-            conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
+            bandwidth: config.bandwidth.to_optional_string(),
+            conditions,
             ..Default::default()
         };
         convert::set_usage(&mut report, &self.usage.borrow());

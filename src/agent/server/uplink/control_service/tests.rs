@@ -225,3 +225,28 @@ fn snapshot_with_only_new_gauges_is_held_back() {
         assert_eq!(filter.admit(&snapshot, now), is_sent, "at {uptime_s} s");
     }
 }
+
+/// A reload runs on another thread than the report, even if the runtime has a single worker.
+#[tokio::test]
+async fn reports_do_not_deadlock_with_config_reloads() {
+    let site = TestSite::new();
+    let member = bootstrap_member(&site).await;
+    let mut context = member.control_context(watch::channel(0).1);
+    let reloads = watch::Sender::new(context.config.borrow().clone());
+    context.config = reloads.subscribe();
+    let (done, finished) = tokio::sync::oneshot::channel();
+    // The runtime would wait forever for a blocking task that has deadlocked.
+    std::thread::spawn(move || {
+        while !reloads.is_closed() {
+            reloads.send_modify(|_| ());
+        }
+    });
+    std::thread::spawn(move || {
+        for _ in 0..2_000 {
+            context.self_report();
+        }
+        done.send(())
+    });
+    timeout(TEST_TIMEOUT, finished).await.unwrap().unwrap();
+    member.shutdown().await;
+}
