@@ -145,7 +145,7 @@ pub struct GetStatusRequest {
 pub struct GetStatusResponse {
     #[prost(string, tag = "2")]
     pub group_id: String,
-    /// A `GroupState`; 2 is healthy.
+    /// A `ServiceState`; 2 is healthy.
     #[prost(int32, tag = "3")]
     pub state: i32,
     #[prost(string, tag = "7")]

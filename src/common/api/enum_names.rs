@@ -4,7 +4,7 @@ use crate::v1;
 
 /// An enum of the admin API.
 pub trait ApiEnum: Copy {
-    /// The value's name in JSON, such as `at_risk` for `GROUP_STATE_AT_RISK`.
+    /// The value's name in JSON, such as `at_risk` for `SERVICE_STATE_AT_RISK`.
     fn json_name(self) -> String;
 
     /// The value's name in tables, such as `At risk`.
@@ -50,7 +50,7 @@ api_enums!(
     BalancingPolicy,
     ChangeAction,
     DeliveryState,
-    GroupState,
+    ServiceState,
     HealthStatus,
     LockKind,
     MemberRole,
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn names_omit_the_enum_prefix() {
-        assert_eq!(v1::GroupState::AtRisk.json_name(), "at_risk");
+        assert_eq!(v1::ServiceState::AtRisk.json_name(), "at_risk");
         assert_eq!(v1::Auth::None.json_name(), "none");
         assert_eq!(v1::AgentStatus::NoResponse.label(), "No response");
     }

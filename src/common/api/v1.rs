@@ -4398,7 +4398,7 @@ pub struct Group {
     #[prost(message, optional, tag = "4")]
     pub create_time: ::core::option::Option<::prost_types::Timestamp>,
     /// Overall health of the group.
-    #[prost(enumeration = "GroupState", tag = "5")]
+    #[prost(enumeration = "ServiceState", tag = "5")]
     pub state: i32,
     /// Stable code that explains the state.
     #[prost(string, tag = "6")]
@@ -4466,7 +4466,7 @@ pub struct ListGroupsRequest {
     #[prost(bool, tag = "3")]
     pub unhealthy: bool,
     /// Return only groups in this state.
-    #[prost(enumeration = "GroupState", tag = "6")]
+    #[prost(enumeration = "ServiceState", tag = "6")]
     pub state: i32,
     /// Return only the groups with these IDs.
     #[prost(string, repeated, tag = "7")]
@@ -4632,7 +4632,7 @@ pub struct GroupStatus {
     #[prost(string, tag = "2")]
     pub group_id: ::prost::alloc::string::String,
     /// Overall health of the group.
-    #[prost(enumeration = "GroupState", tag = "3")]
+    #[prost(enumeration = "ServiceState", tag = "3")]
     pub state: i32,
     /// Stable code that explains the state.
     #[prost(string, tag = "4")]
@@ -5824,7 +5824,7 @@ pub struct GetOverviewRequest {
     #[prost(bool, tag = "4")]
     pub unhealthy: bool,
     /// List only groups in this state. The totals are not affected.
-    #[prost(enumeration = "GroupState", tag = "7")]
+    #[prost(enumeration = "ServiceState", tag = "7")]
     pub state: i32,
     /// List only the groups with these IDs. The totals are not affected.
     #[prost(string, repeated, tag = "8")]
@@ -5900,7 +5900,7 @@ pub struct ConnectedGroup {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// Overall health of the group.
-    #[prost(enumeration = "GroupState", tag = "2")]
+    #[prost(enumeration = "ServiceState", tag = "2")]
     pub state: i32,
     /// Number of agents that have a working tunnel.
     #[prost(uint32, tag = "3")]
@@ -7046,7 +7046,7 @@ pub struct ListAuditResponse {
 /// Overall health of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum GroupState {
+pub enum ServiceState {
     Unspecified = 0,
     /// No agent has joined the group yet.
     AwaitingSetup = 1,
@@ -7059,30 +7059,30 @@ pub enum GroupState {
     /// No sessions can be opened.
     Down = 5,
 }
-impl GroupState {
+impl ServiceState {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "GROUP_STATE_UNSPECIFIED",
-            Self::AwaitingSetup => "GROUP_STATE_AWAITING_SETUP",
-            Self::Healthy => "GROUP_STATE_HEALTHY",
-            Self::AtRisk => "GROUP_STATE_AT_RISK",
-            Self::Degraded => "GROUP_STATE_DEGRADED",
-            Self::Down => "GROUP_STATE_DOWN",
+            Self::Unspecified => "SERVICE_STATE_UNSPECIFIED",
+            Self::AwaitingSetup => "SERVICE_STATE_AWAITING_SETUP",
+            Self::Healthy => "SERVICE_STATE_HEALTHY",
+            Self::AtRisk => "SERVICE_STATE_AT_RISK",
+            Self::Degraded => "SERVICE_STATE_DEGRADED",
+            Self::Down => "SERVICE_STATE_DOWN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "GROUP_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "GROUP_STATE_AWAITING_SETUP" => Some(Self::AwaitingSetup),
-            "GROUP_STATE_HEALTHY" => Some(Self::Healthy),
-            "GROUP_STATE_AT_RISK" => Some(Self::AtRisk),
-            "GROUP_STATE_DEGRADED" => Some(Self::Degraded),
-            "GROUP_STATE_DOWN" => Some(Self::Down),
+            "SERVICE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SERVICE_STATE_AWAITING_SETUP" => Some(Self::AwaitingSetup),
+            "SERVICE_STATE_HEALTHY" => Some(Self::Healthy),
+            "SERVICE_STATE_AT_RISK" => Some(Self::AtRisk),
+            "SERVICE_STATE_DEGRADED" => Some(Self::Degraded),
+            "SERVICE_STATE_DOWN" => Some(Self::Down),
             _ => None,
         }
     }

@@ -19,7 +19,7 @@ pub use condition::{
     Condition, ConditionKind, ConditionScope, ConditionSet, MAX_CONDITION_DETAIL_LEN, Severity,
 };
 pub use group::{
-    GroupAssessment, GroupHealth, GroupHealthReason, GroupObservations, MAX_EXPECTED_AGENTS,
+    GroupAssessment, GroupObservations, MAX_EXPECTED_AGENTS, ServiceState, StateReason,
     assess_group, group_conditions,
 };
 pub use member::{

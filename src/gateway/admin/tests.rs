@@ -6,11 +6,11 @@ use warren_api::{
     v1::{
         AdminState, AgentStatus, BalancingPolicy, CreateCustomerRequest, CreateGroupRequest,
         CreateTokenRequest, CreateUserRequest, DeleteGroupRequest, DeleteResourceRequest,
-        DeleteUserRequest, GetConfigRequest, GetGroupStatusRequest, GroupState, ListAgentsRequest,
+        DeleteUserRequest, GetConfigRequest, GetGroupStatusRequest, ListAgentsRequest,
         ListAuditRequest, ListGroupsRequest, ListResourcesRequest, ListTokensRequest,
         ListUsersRequest, MemberRole, Resource, RevokeAgentRequest, RevokeTokenRequest,
-        RollbackConfigRequest, RotateTokensRequest, SetAgentAdminStateRequest, SetAgentTierRequest,
-        SetAgentWeightRequest, SetConfigRequest, TokenState, UserRole,
+        RollbackConfigRequest, RotateTokensRequest, ServiceState, SetAgentAdminStateRequest,
+        SetAgentTierRequest, SetAgentWeightRequest, SetConfigRequest, TokenState, UserRole,
     },
 };
 use warren_control::runtime::RevokedMemberRemover;
@@ -362,7 +362,7 @@ async fn ambiguous_group_name_is_rejected() {
             .into_inner(),
         one
     );
-    assert_eq!(one.state(), GroupState::AwaitingSetup);
+    assert_eq!(one.state(), ServiceState::AwaitingSetup);
     let unknown = admin
         .groups()
         .get_status(status("nowhere"))
@@ -874,7 +874,7 @@ async fn group_status_reflects_connected_agents() {
     );
     assert_eq!(
         (listed.state(), listed.reason.as_str()),
-        (GroupState::AtRisk, "single_agent")
+        (ServiceState::AtRisk, "single_agent")
     );
     let again = admin
         .groups()
@@ -1050,7 +1050,7 @@ async fn request_for_remote_group_is_forwarded_to_peer() {
         .groups;
     assert_eq!(
         groups[0].state(),
-        GroupState::AtRisk,
+        ServiceState::AtRisk,
         "the group list includes data from peers"
     );
     let agents = admin
@@ -1146,7 +1146,7 @@ async fn request_for_remote_group_is_forwarded_to_peer() {
         .into_inner();
     assert_eq!(
         (reported.state(), reported.members[0].tunnels),
-        (GroupState::Down, 0)
+        (ServiceState::Down, 0)
     );
 }
 

@@ -136,7 +136,7 @@ pub(crate) enum GroupStateArg {
     AwaitingSetup,
 }
 
-impl From<GroupStateArg> for v1::GroupState {
+impl From<GroupStateArg> for v1::ServiceState {
     fn from(state: GroupStateArg) -> Self {
         match state {
             GroupStateArg::Down => Self::Down,
@@ -196,7 +196,7 @@ pub(crate) async fn run(
                 external_id: filter.external_id.unwrap_or_default(),
                 labels: filter.labels,
                 unhealthy,
-                state: state.map(v1::GroupState::from).unwrap_or_default().into(),
+                state: state.map(v1::ServiceState::from).unwrap_or_default().into(),
                 group_ids: Vec::new(),
                 page_size: limit,
                 page_token,

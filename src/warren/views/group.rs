@@ -104,7 +104,7 @@ fn render_group_conditions(page: &mut TextPage, status: &v1::GroupStatus) {
         render_conditions(page, &title, &member.conditions, group, &member.id);
     }
     // A group that cannot serve would repeat its condition for every resource.
-    if status.state() != v1::GroupState::Down {
+    if status.state() != v1::ServiceState::Down {
         for resource in &status.resources {
             resource.render_notes(page);
         }
@@ -118,7 +118,7 @@ fn describe_size(group: &v1::Group) -> String {
     }
 }
 
-fn describe_state(state: v1::GroupState, message: &str) -> String {
+fn describe_state(state: v1::ServiceState, message: &str) -> String {
     match message {
         "" => state.label(),
         _ => format!("{}: {message}", state.label()),
@@ -142,7 +142,7 @@ fn describe_quorum(status: &v1::GroupStatus) -> &'static str {
         false if status.members.is_empty() => {
             "no (the group cannot be configured until an agent enrolls)"
         }
-        false if status.state() == v1::GroupState::Down => "no",
+        false if status.state() == v1::ServiceState::Down => "no",
         false => "no (sessions continue, but the configuration cannot be changed)",
     }
 }
@@ -193,7 +193,7 @@ mod tests {
         };
         v1::GroupStatus {
             group: "demo".into(),
-            state: v1::GroupState::Healthy.into(),
+            state: v1::ServiceState::Healthy.into(),
             leader: "agt-1".into(),
             revision: 7,
             quorum: true,

@@ -139,7 +139,7 @@ fn customer_renders_as_table_and_json() {
 #[test]
 fn group_renders_as_table_and_json() {
     let group = |customer: &str| {
-        let state = v1::GroupState::Healthy.into();
+        let state = v1::ServiceState::Healthy.into();
         let id = "grp-1".into();
         let name = "site".into();
         let customer = customer.into();

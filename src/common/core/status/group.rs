@@ -11,7 +11,7 @@ pub const MAX_EXPECTED_AGENTS: u32 = 1_000;
 /// The health of a group, from good to bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", const_into_str)]
-pub enum GroupHealth {
+pub enum ServiceState {
     /// The group has no members yet.
     AwaitingSetup,
     Healthy,
@@ -23,7 +23,7 @@ pub enum GroupHealth {
     Down,
 }
 
-impl GroupHealth {
+impl ServiceState {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::AwaitingSetup => "Awaiting setup",
@@ -39,11 +39,11 @@ macro_rules! health_reasons {
     ($($(#[$doc:meta])* $name:ident $({ $($count:ident),+ })?: $health:ident $code:literal,)+) => {
         /// The reason for a group's health, from worst to best. Only the worst one is shown.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum GroupHealthReason {
+        pub enum StateReason {
             $($(#[$doc])* $name $({ $($count: u32),+ })?,)+
         }
 
-        impl GroupHealthReason {
+        impl StateReason {
             /// A stable reason code for API clients and metrics.
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -51,9 +51,9 @@ macro_rules! health_reasons {
                 }
             }
 
-            const fn health(self) -> GroupHealth {
+            const fn health(self) -> ServiceState {
                 match self {
-                    $(Self::$name { .. } => GroupHealth::$health,)+
+                    $(Self::$name { .. } => ServiceState::$health,)+
                 }
             }
         }
@@ -87,7 +87,7 @@ health_reasons! {
 }
 
 /// A human-readable explanation, which is empty if all members are serving.
-impl fmt::Display for GroupHealthReason {
+impl fmt::Display for StateReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let are = |count| pluralize(count, "resource is", "resources are");
         match self {
@@ -136,8 +136,8 @@ impl fmt::Display for GroupHealthReason {
 /// The health of a group, and the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupAssessment {
-    pub status: GroupHealth,
-    pub reason: GroupHealthReason,
+    pub status: ServiceState,
+    pub reason: StateReason,
 }
 
 /// The inputs from which a group's health is computed.
@@ -187,7 +187,7 @@ pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessmen
     if online < expected
         && !matches!(
             assessment.status,
-            GroupHealth::AwaitingSetup | GroupHealth::Down
+            ServiceState::AwaitingSetup | ServiceState::Down
         )
     {
         conditions.raise(
@@ -199,14 +199,14 @@ pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessmen
         member.admin_state == Some(MemberAdminState::Enabled)
     };
     let kind = match assessment.reason {
-        GroupHealthReason::NoAgentsJoined | GroupHealthReason::NoMembers => ConditionKind::NoAgents,
-        GroupHealthReason::NoAgentsServing { .. } if !observed.members.iter().any(is_enabled) => {
+        StateReason::NoAgentsJoined | StateReason::NoMembers => ConditionKind::NoAgents,
+        StateReason::NoAgentsServing { .. } if !observed.members.iter().any(is_enabled) => {
             ConditionKind::AllAgentsDrained
         }
-        GroupHealthReason::NoAgentsServing { .. } | GroupHealthReason::NoTunnel => {
+        StateReason::NoAgentsServing { .. } | StateReason::NoTunnel => {
             ConditionKind::NoAgentsServing
         }
-        GroupHealthReason::NoQuorum => ConditionKind::NoQuorum,
+        StateReason::NoQuorum => ConditionKind::NoQuorum,
         _ => return conditions,
     };
     if !conditions.contains(kind) {
@@ -224,7 +224,7 @@ pub fn assess_group(observed: &GroupObservations) -> GroupAssessment {
     }
 }
 
-fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
+fn worst_reason(observed: &GroupObservations) -> StateReason {
     let joined = || {
         observed
             .members
@@ -239,9 +239,9 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
                 .iter()
                 .any(|(member, _)| member.tunnels > 0);
         return match (observed.has_reported, may_join) {
-            (true, _) => GroupHealthReason::NoMembers,
-            (false, true) => GroupHealthReason::NoAgentsJoined,
-            (false, false) => GroupHealthReason::NoTunnel,
+            (true, _) => StateReason::NoMembers,
+            (false, true) => StateReason::NoAgentsJoined,
+            (false, false) => StateReason::NoTunnel,
         };
     }
     let serving = count(joined().filter(|(_, status)| status.is_serving()));
@@ -252,36 +252,36 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
     let expected = observed.expected_agents;
     let needs_failover = expected != 1;
     match serving {
-        0 => GroupHealthReason::NoAgentsServing { members },
-        _ if observed.raised.contains(ConditionKind::GroupLocked) => GroupHealthReason::Locked,
-        _ if !observed.quorum => GroupHealthReason::NoQuorum,
+        0 => StateReason::NoAgentsServing { members },
+        _ if observed.raised.contains(ConditionKind::GroupLocked) => StateReason::Locked,
+        _ if !observed.quorum => StateReason::NoQuorum,
         _ if observed.raised.contains(ConditionKind::ConfigRolledBack) => {
-            GroupHealthReason::ConfigRolledBack
+            StateReason::ConfigRolledBack
         }
-        _ if observed.unavailable_ports > 0 => GroupHealthReason::PortsUnavailable {
+        _ if observed.unavailable_ports > 0 => StateReason::PortsUnavailable {
             resources: observed.unavailable_ports,
         },
-        _ if observed.unreachable_resources > 0 => GroupHealthReason::ResourcesUnreachable {
+        _ if observed.unreachable_resources > 0 => StateReason::ResourcesUnreachable {
             resources: observed.unreachable_resources,
         },
-        1 if members == 1 && expected == 0 => GroupHealthReason::SingleAgent,
-        1 if members > 1 && needs_failover => GroupHealthReason::OneAgentServing { members },
+        1 if members == 1 && expected == 0 => StateReason::SingleAgent,
+        1 if members > 1 && needs_failover => StateReason::OneAgentServing { members },
         // The gateway breaks the tie between two voters, so either may fail.
         2.. if needs_failover
             && voters > 0
             && (reachable, voters) != (2, 2)
             && reachable <= voters / 2 + 1 =>
         {
-            GroupHealthReason::QuorumAtRisk { reachable, voters }
+            StateReason::QuorumAtRisk { reachable, voters }
         }
-        _ if online < expected => GroupHealthReason::FewerAgentsThanExpected { online, expected },
+        _ if online < expected => StateReason::FewerAgentsThanExpected { online, expected },
         _ if needs_failover && observed.single_agent_resources > 0 => {
-            GroupHealthReason::ResourcesAtRisk {
+            StateReason::ResourcesAtRisk {
                 resources: observed.single_agent_resources,
             }
         }
-        _ if serving == members => GroupHealthReason::AllAgentsServing,
-        _ => GroupHealthReason::SomeAgentsServing { serving, members },
+        _ if serving == members => StateReason::AllAgentsServing,
+        _ => StateReason::SomeAgentsServing { serving, members },
     }
 }
 
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn group_health_and_reason_match_each_situation() {
-        use GroupHealth::{AtRisk, AwaitingSetup, Degraded, Down, Healthy};
+        use ServiceState::{AtRisk, AwaitingSetup, Degraded, Down, Healthy};
         let three = || group(&[serving_member(), serving_member(), serving_member()]);
         let lost = |unreachable_resources, single_agent_resources| GroupObservations {
             unreachable_resources,

@@ -8,10 +8,7 @@ use std::{
 use tokio::task::yield_now;
 use warren_api::{
     convert, time,
-    v1::{
-        self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth,
-        UsageKind,
-    },
+    v1::{self, AgentStatus, GroupMember, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 use warren_core::{
     group::{
@@ -20,8 +17,8 @@ use warren_core::{
     },
     id::{AgentId, Name},
     status::{
-        Condition, ConditionKind, ConditionSet, GroupHealth, MemberAssessment,
-        MemberStatus as Status, Severity,
+        Condition, ConditionKind, ConditionSet, MemberAssessment, MemberStatus as Status,
+        ServiceState, Severity,
         host_usage::{HostUsage, UsageMetric},
     },
 };
@@ -444,13 +441,13 @@ impl GroupOverview {
     }
 }
 
-pub(crate) const fn group_health_to_proto(health: GroupHealth) -> GroupState {
+pub(crate) const fn group_health_to_proto(health: ServiceState) -> v1::ServiceState {
     match health {
-        GroupHealth::AwaitingSetup => GroupState::AwaitingSetup,
-        GroupHealth::Healthy => GroupState::Healthy,
-        GroupHealth::AtRisk => GroupState::AtRisk,
-        GroupHealth::Degraded => GroupState::Degraded,
-        GroupHealth::Down => GroupState::Down,
+        ServiceState::AwaitingSetup => v1::ServiceState::AwaitingSetup,
+        ServiceState::Healthy => v1::ServiceState::Healthy,
+        ServiceState::AtRisk => v1::ServiceState::AtRisk,
+        ServiceState::Degraded => v1::ServiceState::Degraded,
+        ServiceState::Down => v1::ServiceState::Down,
     }
 }
 

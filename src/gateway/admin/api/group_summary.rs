@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::task::yield_now;
 use warren_api::{
     time,
-    v1::{GetOverviewRequest, Group, GroupState, Overview},
+    v1::{GetOverviewRequest, Group, Overview, ServiceState},
 };
 use warren_core::id::GroupId;
 use warren_proxy::registry::HealthSummary;
@@ -29,44 +29,44 @@ pub(crate) const MAX_GROUP_IDS: usize = 1_000;
 #[derive(Clone)]
 pub(crate) struct AssessedGroup {
     pub(crate) group: ListedGroup,
-    pub(crate) state: GroupState,
+    pub(crate) state: ServiceState,
     pub(crate) online_agents: u32,
 }
 
 /// The `state` and `unhealthy` filters of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct StateFilter {
-    pub(crate) state: GroupState,
+    pub(crate) state: ServiceState,
     pub(crate) unhealthy: bool,
 }
 
 impl StateFilter {
     pub(crate) fn is_empty(self) -> bool {
-        self.state == GroupState::Unspecified && !self.unhealthy
+        self.state == ServiceState::Unspecified && !self.unhealthy
     }
 
-    pub(crate) fn matches(self, state: GroupState) -> bool {
-        [GroupState::Unspecified, state].contains(&self.state)
+    pub(crate) fn matches(self, state: ServiceState) -> bool {
+        [ServiceState::Unspecified, state].contains(&self.state)
             && (!self.unhealthy || is_unhealthy(state))
     }
 }
 
 /// Whether a group needs attention. One that no agent has joined yet has no users to fail.
-pub(crate) const fn is_unhealthy(state: GroupState) -> bool {
+pub(crate) const fn is_unhealthy(state: ServiceState) -> bool {
     matches!(
         state,
-        GroupState::Down | GroupState::Degraded | GroupState::AtRisk
+        ServiceState::Down | ServiceState::Degraded | ServiceState::AtRisk
     )
 }
 
 /// Returns a digit that sorts the most severe state first.
-pub(crate) const fn severity_rank(state: GroupState) -> u8 {
+pub(crate) const fn severity_rank(state: ServiceState) -> u8 {
     match state {
-        GroupState::Down => 0,
-        GroupState::Degraded => 1,
-        GroupState::AtRisk => 2,
-        GroupState::Healthy => 3,
-        GroupState::AwaitingSetup | GroupState::Unspecified => 4,
+        ServiceState::Down => 0,
+        ServiceState::Degraded => 1,
+        ServiceState::AtRisk => 2,
+        ServiceState::Healthy => 3,
+        ServiceState::AwaitingSetup | ServiceState::Unspecified => 4,
     }
 }
 

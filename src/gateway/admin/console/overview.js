@@ -16,7 +16,7 @@ import { t } from './i18n.js';
 const MAX_GROUPS = 10;
 const MAX_PROBLEMS = 8;
 const MAX_EVENTS = 7;
-/** @type {Partial<Record<Api.GroupState, Api.Severity>>} */
+/** @type {Partial<Record<Api.ServiceState, Api.Severity>>} */
 const SEVERITIES = { down: 'critical', degraded: 'critical', at_risk: 'warning' };
 
 // Shows the page.

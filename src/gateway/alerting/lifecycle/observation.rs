@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use warren_core::{
     group::state::HealthState,
     id::{AgentId, Name},
-    status::GroupHealth,
+    status::ServiceState,
 };
 use warren_proxy::registry::RoutingTable;
 use warren_proxy::registry::{GroupObservation, HealthEvaluation};
@@ -133,10 +133,10 @@ impl GroupReport {
     /// Higher is healthier.
     fn rank(&self) -> Option<usize> {
         let ranked = [
-            GroupHealth::Down,
-            GroupHealth::Degraded,
-            GroupHealth::AtRisk,
-            GroupHealth::Healthy,
+            ServiceState::Down,
+            ServiceState::Degraded,
+            ServiceState::AtRisk,
+            ServiceState::Healthy,
         ];
         ranked
             .iter()

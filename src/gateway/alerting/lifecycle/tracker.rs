@@ -11,7 +11,7 @@ use warren_core::{
     group::timing::{Timing, millis},
     id::{AgentId, Name},
     metadata::Metadata,
-    status::GroupHealth,
+    status::ServiceState,
 };
 
 use super::{
@@ -161,7 +161,7 @@ impl ReportedState {
     fn group_state(&self) -> &str {
         self.state
             .as_deref()
-            .unwrap_or(GroupHealth::AwaitingSetup.into_str())
+            .unwrap_or(ServiceState::AwaitingSetup.into_str())
     }
 
     /// Returns whether an agent is in its grace period, during which the group only appears to be

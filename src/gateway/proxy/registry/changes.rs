@@ -116,7 +116,7 @@ impl Registry {
 mod tests {
     use std::time::{Duration, Instant};
 
-    use warren_core::status::{ConditionKind, GroupHealth};
+    use warren_core::status::{ConditionKind, ServiceState};
     use warren_tunnel::CloseReason;
 
     use super::*;
@@ -178,12 +178,12 @@ mod tests {
                 .status
         };
         assert_eq!(fixture.count_evaluations(86_400), 0);
-        assert_eq!(state(), GroupHealth::Down);
+        assert_eq!(state(), ServiceState::Down);
         assert_eq!(health.cached_group_health(group, 2, 0), None);
 
         let agent = connect_agent(&registry, 1, echo_handler).await;
         group_at(1, &[1], &["db"]).report(&registry, &agent.tunnel);
-        assert_ne!(state(), GroupHealth::Down, "the cache is always current");
+        assert_ne!(state(), ServiceState::Down, "the cache is always current");
         fixture.assert_evaluated_once();
 
         let subject = ConditionSubject::Agent(test_agent_id(1));

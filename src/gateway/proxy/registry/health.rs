@@ -15,9 +15,9 @@ use warren_core::{
     id::{AgentId, Name},
     release::{Version, rollout::Attempt},
     status::{
-        CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment, GroupHealth,
+        CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment,
         GroupObservations, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
-        assess_group, assess_member, group_conditions,
+        ServiceState, assess_group, assess_member, group_conditions,
     },
 };
 use warren_store::AgentRecord;
@@ -676,7 +676,7 @@ pub(crate) struct HealthTracker {
     pub(crate) facts: GroupFacts,
     /// The latest result, and the number of enrolled agents at that time.
     pub(super) latest: Option<(HealthSummary, usize)>,
-    group: ChangeTracker<GroupHealth>,
+    group: ChangeTracker<ServiceState>,
     /// Not a map, whose smallest allocation is several times what a typical group needs.
     members: Vec<(AgentId, ChangeTracker<MemberStatus>)>,
 }
@@ -854,7 +854,7 @@ mod tests {
         let split = [(true, None), (true, None), (false, None)];
         assert_eq!(
             of_third(split, &["from_a_later_version"]),
-            (MemberStatus::Active, true, GroupHealth::Healthy)
+            (MemberStatus::Active, true, ServiceState::Healthy)
         );
         assert_eq!(
             of_third(split, &["disk_unwritable"]).0,
@@ -863,12 +863,12 @@ mod tests {
         let local = of_third([(true, None); 3], &["disk_unwritable"]);
         assert_eq!(
             local,
-            (MemberStatus::Active, false, GroupHealth::Healthy),
+            (MemberStatus::Active, false, ServiceState::Healthy),
             "its own tunnel decides"
         );
         assert_eq!(
             of_third([(false, None); 3], &[]),
-            (MemberStatus::NoResponse, false, GroupHealth::Down)
+            (MemberStatus::NoResponse, false, ServiceState::Down)
         );
     }
 
@@ -935,7 +935,7 @@ mod tests {
             [worst("db"), worst("web")],
             [ConditionKind::EgressDenied, ConditionKind::PortUnavailable]
         );
-        assert_eq!(evaluation.group.status, GroupHealth::Degraded);
+        assert_eq!(evaluation.group.status, ServiceState::Degraded);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use warren_core::{
     balance::OpenOutcome,
     config::GroupDocument,
     group::{signed_config::Setting, state::HealthState},
-    status::GroupHealth,
+    status::ServiceState,
 };
 use warren_tunnel::Liveness;
 
@@ -384,5 +384,5 @@ async fn draining_agent_gets_no_sessions() {
         evaluation.members[&test_agent_id(1)].status.as_str(),
         "Draining"
     );
-    assert_eq!(evaluation.group.status, GroupHealth::AtRisk);
+    assert_eq!(evaluation.group.status, ServiceState::AtRisk);
 }

@@ -25,10 +25,10 @@ use crate::{
 /// screen.
 const MAX_GROUPS: u32 = 15;
 const MAX_PROBLEM_ROWS: usize = 15;
-const UNHEALTHY_STATES: [v1::GroupState; 3] = [
-    v1::GroupState::Down,
-    v1::GroupState::Degraded,
-    v1::GroupState::AtRisk,
+const UNHEALTHY_STATES: [v1::ServiceState; 3] = [
+    v1::ServiceState::Down,
+    v1::ServiceState::Degraded,
+    v1::ServiceState::AtRisk,
 ];
 
 #[derive(Debug, Args)]
@@ -94,12 +94,12 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     let list = match args.group {
         Some(group) => {
             let group = with_deadline(api.groups().get(v1::GetGroupRequest { group })).await?;
-            let count = |states: &[v1::GroupState]| states.contains(&group.state()).into();
+            let count = |states: &[v1::ServiceState]| states.contains(&group.state()).into();
             let counts = GroupCounts {
                 total_groups: 1,
                 unhealthy_groups: count(&UNHEALTHY_STATES),
-                down_groups: count(&[v1::GroupState::Down]),
-                awaiting_setup_groups: count(&[v1::GroupState::AwaitingSetup]),
+                down_groups: count(&[v1::ServiceState::Down]),
+                awaiting_setup_groups: count(&[v1::ServiceState::AwaitingSetup]),
             };
             RankedGroups {
                 groups: vec![group],
@@ -137,7 +137,7 @@ async fn rank_groups(
     state: Option<GroupStateArg>,
 ) -> anyhow::Result<RankedGroups> {
     let request = v1::GetOverviewRequest {
-        state: state.map(v1::GroupState::from).unwrap_or_default().into(),
+        state: state.map(v1::ServiceState::from).unwrap_or_default().into(),
         page_size: MAX_GROUPS,
         ..Default::default()
     };
@@ -197,7 +197,7 @@ async fn refresh_from_other_gateways(
 impl GroupSummary {
     fn new(group: String, status: &v1::GroupStatus) -> Self {
         let mut problems = Vec::new();
-        if status.state() != v1::GroupState::Healthy {
+        if status.state() != v1::ServiceState::Healthy {
             problems.push(describe(status.state().label(), &status.message));
         }
         let gateway_conditions = status.gateway_conditions.iter();
@@ -240,7 +240,7 @@ impl GroupSummary {
             if let Some(condition) = resource
                 .conditions
                 .first()
-                .filter(|_| status.state() != v1::GroupState::Down)
+                .filter(|_| status.state() != v1::ServiceState::Down)
             {
                 problems.push(describe(
                     format!("Resource {}", resource.name),
@@ -383,7 +383,7 @@ mod tests {
     #[test]
     fn summary_counts_connected_agents_and_lists_each_problem_once() {
         let status = v1::GroupStatus {
-            state: v1::GroupState::Degraded.into(),
+            state: v1::ServiceState::Degraded.into(),
             message: "1 resource is unreachable".into(),
             members: vec![
                 member("a", v1::AgentStatus::Active, 2),

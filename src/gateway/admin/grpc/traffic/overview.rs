@@ -7,7 +7,7 @@ use std::{
 
 use warren_api::{
     time,
-    v1::{self, ConnectedGroup, GetOverviewRequest, GroupActivity, GroupState, Overview},
+    v1::{self, ConnectedGroup, GetOverviewRequest, GroupActivity, Overview, ServiceState},
 };
 use warren_core::{id::GroupId, metadata::MetadataFilter};
 use warren_proxy::sessions::traffic::{CurrentCounts, GroupHistory, HistoryRange, Marker};
@@ -262,8 +262,8 @@ fn count_groups(overview: &mut Overview, all: &mut [AssessedGroup]) {
     let count = |state| count_u32(all.iter().filter(|entry| entry.state == state));
     overview.total_size = count_u32(all.iter());
     overview.unhealthy_size = count_u32(all.iter().filter(|entry| is_unhealthy(entry.state)));
-    overview.down_size = count(GroupState::Down);
-    overview.awaiting_setup_size = count(GroupState::AwaitingSetup);
+    overview.down_size = count(ServiceState::Down);
+    overview.awaiting_setup_size = count(ServiceState::AwaitingSetup);
     overview.online_agents = all.iter().map(|entry| entry.online_agents).sum();
 }
 
