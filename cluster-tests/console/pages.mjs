@@ -162,9 +162,9 @@ await button('Menu').click();
 await link('Groups').click();
 await link('site').click();
 await page.getByRole('link', { name: /^Resources/ }).click();
-// The previous tab also says "Unavailable", and may still be on the screen.
+// The previous tab also says "Down", and may still be on the screen.
 await button('Actions for gone').waitFor();
-for (const element of [page.getByText('Unavailable', { exact: true }), button('Actions for gone')]) {
+for (const element of [page.getByRole('table').getByText('Down', { exact: true }), button('Actions for gone')]) {
   const { x, width } = await element.boundingBox();
   assert.ok(x >= 0 && x + width <= 390, `an element spans ${x} to ${x + width}`);
 }

@@ -25,7 +25,7 @@ mod timestamp;
 pub(crate) use access::{describe_max_uses, describe_port, describe_user};
 pub(crate) use condition::{describe_condition, is_agent_online};
 pub(crate) use config::{ConfigDiffView, ConfigDocumentView};
-pub(crate) use group::qualified_group_name;
+pub(crate) use group::{describe_state, qualified_group_name};
 pub(crate) use group_recovery::explain_recovery;
 pub(crate) use resource::no_auth_warning;
 pub(crate) use timestamp::{DisplayTime, ceil_millis, long_time, short_time};

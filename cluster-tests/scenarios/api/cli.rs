@@ -392,7 +392,7 @@ fn status_and_sessions_show_groups_with_their_customer() {
         (plant["agents_online"] == 0
             && plant["problems"]
                 .to_string()
-                .contains("Agent plant-1 is offline"))
+                .contains("Agent plant-1: No response"))
         .then_some(())
     });
 }

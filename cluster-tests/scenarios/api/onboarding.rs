@@ -203,10 +203,7 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     });
 
     site.run_json(&["groups", "update", GROUP, "--expected-agents", "1"]);
-    assert_eq!(
-        wait_for_reason(&site, "all_agents_serving")["state"],
-        "healthy"
-    );
+    assert_eq!(wait_for_reason(&site, "ok")["state"], "healthy");
     site.run_json(&["groups", "update", GROUP, "--expected-agents", "2"]);
     let status = wait_for_reason(&site, "fewer_agents_than_expected");
     assert_eq!(

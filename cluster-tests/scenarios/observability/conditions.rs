@@ -85,8 +85,8 @@ fn port_held_by_another_process_is_reported_and_retried() {
             .contains(&port.to_string()),
         "{found}"
     );
-    eventually("the group is degraded", TIMEOUT, || {
-        (site.status()["reason"] == "ports_unavailable").then_some(())
+    eventually("the group is down", TIMEOUT, || {
+        (site.status()["reason"] == "all_resources_down").then_some(())
     });
     let text = site.run_text(&["groups", "status", GROUP]).stdout;
     assert!(
@@ -322,10 +322,12 @@ fn advice_stays_true_while_a_group_loses_its_agents() {
     site.create_resource_with("pinned", target::echo(), &["--agents", "agent-3"]);
     site.run(&["agents", "drain", "agent-3", "--force"])
         .assert_success();
-    wait_for_resource_condition(&site, "pinned", "no_selected_agent");
+    eventually("the resource is disabled", TIMEOUT, || {
+        (site.resource("pinned")["state"] == "disabled").then_some(())
+    });
     let text = site.run_text(&["groups", "status", GROUP]).stdout;
     expect(
-        text.contains("agent-3 is drained") && !text.contains("unreachable"),
+        text.contains("drained") && !text.contains("unreachable"),
         &text,
     );
 

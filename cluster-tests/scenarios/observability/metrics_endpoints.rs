@@ -73,7 +73,7 @@ fn exported_metrics_match_documentation() {
     }
     for name in [
         "warren_gateway_tunnels",
-        "warren_gateway_agents",
+        "warren_gateway_agent_status",
         "warren_gateway_sessions",
         "warren_gateway_sessions_total",
         "warren_gateway_session_open_duration_seconds",
@@ -115,7 +115,11 @@ fn exported_metrics_match_documentation() {
         2.0
     );
     assert_eq!(
-        http::sum_samples(&scrapes[0], "warren_gateway_agents", "status=\"active\""),
+        http::sum_samples(
+            &scrapes[0],
+            "warren_gateway_agent_status",
+            "status=\"active\""
+        ),
         1.0,
         "{}",
         scrapes[0]

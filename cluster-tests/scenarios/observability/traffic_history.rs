@@ -336,6 +336,6 @@ fn history_of_two_gateways_agrees_with_their_metrics_and_respects_scopes() {
     eventually("the outage is ranked before the sign-up", TIMEOUT, || {
         let status = site.run(&["status"]).try_json()?;
         let states = items(&status["groups"]).iter().map(|group| &group["state"]);
-        (states.eq(["down", "awaiting_setup"]) && status["unhealthy_groups"] == 1).then_some(())
+        (states.eq(["down", "awaiting_setup"]) && status["down_groups"] == 1).then_some(())
     });
 }

@@ -214,7 +214,7 @@ fn agent_that_died_while_the_gateway_was_down_is_reported() {
     site.kill_gateway();
     site.agents[0].process.kill();
     site.restart_gateway();
-    wait_for_event(&hook, "group.state_changed", "down");
+    wait_for_event(&hook, "agent.disconnected", "disconnected");
     assert_eq!(
         received_types(&hook),
         ["agent.connected", "resource.down", "agent.disconnected"]

@@ -42,7 +42,7 @@ use warren_core::{
         self, MAX_BINARY_BYTES, Version,
         rollout::{AttemptReport, UpdateState},
     },
-    status::{ConditionKind, Severity},
+    status::ConditionKind,
 };
 use warren_net::conditions::ProcessConditions;
 
@@ -379,8 +379,7 @@ impl UpdateTask {
     fn find_problem(&self, passing: &BTreeSet<Name>) -> Option<String> {
         let conditions = self.conditions.current();
         let fault = conditions.iter().find(|condition| {
-            condition.kind.severity() == Severity::Critical
-                || condition.kind == ConditionKind::RaftStopped
+            condition.kind.stops_service() || condition.kind == ConditionKind::RaftStopped
         });
         if !passing.is_empty() && self.health.borrow().progress.revision == 0 {
             return Some("it has not checked its resources".to_owned());

@@ -279,9 +279,9 @@ pub enum Severity {
     Unspecified = 0,
     /// No action is needed.
     Info = 1,
-    /// Needs attention.
+    /// One more failure could affect callers, or changes are blocked.
     Warning = 2,
-    /// Sessions cannot be served.
+    /// Callers fail now, or will at a known time.
     Critical = 3,
 }
 impl Severity {
@@ -304,6 +304,66 @@ impl Severity {
             "SEVERITY_INFO" => Some(Self::Info),
             "SEVERITY_WARNING" => Some(Self::Warning),
             "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+/// What callers can expect from a resource, a group or the deployment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ServiceState {
+    Unspecified = 0,
+    /// No agent has joined the group yet.
+    AwaitingSetup = 1,
+    /// Fully operational.
+    Healthy = 2,
+    /// Operational, but one more failure would cause an outage or a loss of quorum.
+    AtRisk = 3,
+    /// Some sessions fail, or changes are blocked.
+    Degraded = 4,
+    /// Most or all sessions fail.
+    Down = 5,
+    /// The site has paused its agents.
+    Paused = 6,
+    /// An operator has locked access.
+    Locked = 7,
+    /// An operator has drained or disabled the agents.
+    Disabled = 8,
+    /// There is no recent evidence.
+    Unknown = 9,
+}
+impl ServiceState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SERVICE_STATE_UNSPECIFIED",
+            Self::AwaitingSetup => "SERVICE_STATE_AWAITING_SETUP",
+            Self::Healthy => "SERVICE_STATE_HEALTHY",
+            Self::AtRisk => "SERVICE_STATE_AT_RISK",
+            Self::Degraded => "SERVICE_STATE_DEGRADED",
+            Self::Down => "SERVICE_STATE_DOWN",
+            Self::Paused => "SERVICE_STATE_PAUSED",
+            Self::Locked => "SERVICE_STATE_LOCKED",
+            Self::Disabled => "SERVICE_STATE_DISABLED",
+            Self::Unknown => "SERVICE_STATE_UNKNOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SERVICE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SERVICE_STATE_AWAITING_SETUP" => Some(Self::AwaitingSetup),
+            "SERVICE_STATE_HEALTHY" => Some(Self::Healthy),
+            "SERVICE_STATE_AT_RISK" => Some(Self::AtRisk),
+            "SERVICE_STATE_DEGRADED" => Some(Self::Degraded),
+            "SERVICE_STATE_DOWN" => Some(Self::Down),
+            "SERVICE_STATE_PAUSED" => Some(Self::Paused),
+            "SERVICE_STATE_LOCKED" => Some(Self::Locked),
+            "SERVICE_STATE_DISABLED" => Some(Self::Disabled),
+            "SERVICE_STATE_UNKNOWN" => Some(Self::Unknown),
             _ => None,
         }
     }
@@ -3952,6 +4012,18 @@ pub struct Resource {
     /// continue until they close or are terminated.
     #[prost(uint32, tag = "112")]
     pub outdated_sessions: u32,
+    /// What callers can expect, judged by their recent sessions at all gateways and by health checks.
+    #[prost(enumeration = "ServiceState", tag = "113")]
+    pub state: i32,
+    /// The effect of the state on callers.
+    #[prost(enumeration = "Severity", tag = "114")]
+    pub severity: i32,
+    /// Stable code that explains the state.
+    #[prost(string, tag = "115")]
+    pub reason: ::prost::alloc::string::String,
+    /// Human-readable explanation of the state.
+    #[prost(string, tag = "116")]
+    pub message: ::prost::alloc::string::String,
     #[prost(oneof = "resource::Settings", tags = "14, 15, 16, 17, 18, 19, 20")]
     pub settings: ::core::option::Option<resource::Settings>,
 }
@@ -4403,6 +4475,9 @@ pub struct Group {
     /// Stable code that explains the state.
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
+    /// The effect of the state on callers.
+    #[prost(enumeration = "Severity", tag = "74")]
+    pub severity: i32,
     /// Human-readable explanation of the state.
     #[prost(string, tag = "7")]
     pub message: ::prost::alloc::string::String,
@@ -4637,6 +4712,9 @@ pub struct GroupStatus {
     /// Stable code that explains the state.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// The effect of the state on callers.
+    #[prost(enumeration = "Severity", tag = "74")]
+    pub severity: i32,
     /// Human-readable explanation of the state.
     #[prost(string, tag = "5")]
     pub message: ::prost::alloc::string::String,
@@ -5853,6 +5931,9 @@ pub struct Overview {
     /// Number of those groups that no agent has joined yet. They count as neither healthy nor unhealthy.
     #[prost(uint32, tag = "16")]
     pub awaiting_setup_size: u32,
+    /// Number of groups that are healthy.
+    #[prost(uint32, tag = "40")]
+    pub healthy_size: u32,
     /// Number of agents, excluding revoked agents.
     #[prost(uint32, tag = "3")]
     pub agents: u32,
@@ -6076,6 +6157,15 @@ pub struct ListGatewaysResponse {
     /// Sorted by ID.
     #[prost(message, repeated, tag = "1")]
     pub gateways: ::prost::alloc::vec::Vec<Gateway>,
+    /// The state of the gateways together.
+    #[prost(enumeration = "ServiceState", tag = "2")]
+    pub state: i32,
+    /// The effect of the state on callers.
+    #[prost(enumeration = "Severity", tag = "3")]
+    pub severity: i32,
+    /// Human-readable explanation of the state.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetUpdateStatusRequest {}
@@ -7043,50 +7133,6 @@ pub struct ListAuditResponse {
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
 }
-/// Overall health of a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ServiceState {
-    Unspecified = 0,
-    /// No agent has joined the group yet.
-    AwaitingSetup = 1,
-    /// The group is fully operational.
-    Healthy = 2,
-    /// The group is operational, but one more failure would cause an outage or a loss of quorum.
-    AtRisk = 3,
-    /// The config cannot be changed, or a resource is unreachable.
-    Degraded = 4,
-    /// No sessions can be opened.
-    Down = 5,
-}
-impl ServiceState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SERVICE_STATE_UNSPECIFIED",
-            Self::AwaitingSetup => "SERVICE_STATE_AWAITING_SETUP",
-            Self::Healthy => "SERVICE_STATE_HEALTHY",
-            Self::AtRisk => "SERVICE_STATE_AT_RISK",
-            Self::Degraded => "SERVICE_STATE_DEGRADED",
-            Self::Down => "SERVICE_STATE_DOWN",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SERVICE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "SERVICE_STATE_AWAITING_SETUP" => Some(Self::AwaitingSetup),
-            "SERVICE_STATE_HEALTHY" => Some(Self::Healthy),
-            "SERVICE_STATE_AT_RISK" => Some(Self::AtRisk),
-            "SERVICE_STATE_DEGRADED" => Some(Self::Degraded),
-            "SERVICE_STATE_DOWN" => Some(Self::Down),
-            _ => None,
-        }
-    }
-}
 /// An agent's role in its group's Raft cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -7188,6 +7234,8 @@ pub enum AgentStatus {
     Disabled = 7,
     /// Permanently denied access.
     Revoked = 8,
+    /// Paused by the site.
+    Paused = 9,
 }
 impl AgentStatus {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7205,6 +7253,7 @@ impl AgentStatus {
             Self::Draining => "AGENT_STATUS_DRAINING",
             Self::Disabled => "AGENT_STATUS_DISABLED",
             Self::Revoked => "AGENT_STATUS_REVOKED",
+            Self::Paused => "AGENT_STATUS_PAUSED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7219,6 +7268,7 @@ impl AgentStatus {
             "AGENT_STATUS_DRAINING" => Some(Self::Draining),
             "AGENT_STATUS_DISABLED" => Some(Self::Disabled),
             "AGENT_STATUS_REVOKED" => Some(Self::Revoked),
+            "AGENT_STATUS_PAUSED" => Some(Self::Paused),
             _ => None,
         }
     }

@@ -1,14 +1,21 @@
-//! Computes the status of members and groups that the CLI and console show.
+//! Decides the state of agents, resources, groups and the deployment.
 //!
-//! The inputs are the gateway's view of its tunnels and the reports of the group's members. The
-//! gateway's own view takes precedence: a member without a tunnel is shown as not responding, and
-//! its peers' reports explain why.
+//! ```text
+//! intent ────────────┐
+//! session outcomes ──┼─▶ reasons ─▶ state and severity
+//! health checks ─────┘
+//! ```
+//! Conditions explain a state, and say what to do about it.
 
 mod change_time;
 mod condition;
+mod deployment;
 mod group;
 pub mod host_usage;
 mod member;
+mod outcomes;
+mod resource;
+mod state;
 pub mod target_health;
 pub mod target_usage;
 #[cfg(test)]
@@ -18,15 +25,20 @@ pub use change_time::ChangeTracker;
 pub use condition::{
     Condition, ConditionKind, ConditionScope, ConditionSet, MAX_CONDITION_DETAIL_LEN, Severity,
 };
-pub use group::{
-    GroupAssessment, GroupObservations, MAX_EXPECTED_AGENTS, ServiceState, StateReason,
-    assess_group, group_conditions,
-};
+pub use deployment::assess_deployment;
+pub use group::{GroupObservations, MAX_EXPECTED_AGENTS, assess_group, group_conditions};
 pub use member::{
     CertificateState, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
     assess_member,
 };
+pub use outcomes::{CallerOutcome, OutcomeSummary, OutcomeWindow};
+pub use resource::{ResourceObservations, assess_resource};
+pub use state::{ServiceState, StateReason, decide_state};
 
 fn pluralize(count: u32, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
+}
+
+fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
 }

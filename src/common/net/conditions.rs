@@ -31,10 +31,10 @@ impl ProcessConditions {
         let condition = kind.code();
         let advice = kind.advice();
         match (was_raised, detail) {
-            (false, Some(detail)) if kind.severity() == Severity::Warning => {
+            (false, Some(detail)) if kind.severity() > Severity::Info && !kind.stops_service() => {
                 tracing::warn!(condition, detail, advice, "condition raised");
             }
-            // Critical conditions are a normal part of startup and shutdown. Their owners log the
+            // Not being ready is a normal part of startup and shutdown. Their owners log the
             // errors.
             (false, Some(detail)) => tracing::info!(condition, detail, "condition raised"),
             (true, None) => tracing::info!(condition, "condition cleared"),

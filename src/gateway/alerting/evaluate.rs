@@ -222,8 +222,11 @@ impl GroupRules<'_> {
             .evaluation
             .resources
             .iter()
-            .filter_map(|(resource, conditions)| {
-                let cause = conditions.worst().filter(|_| !conditions.is_ready())?;
+            .filter_map(|(resource, status)| {
+                let cause = status
+                    .conditions
+                    .worst()
+                    .filter(|_| status.reason.severity() == Severity::Critical)?;
                 let reason = if cause.kind == ConditionKind::TargetDown {
                     cause.detail.clone()
                 } else {

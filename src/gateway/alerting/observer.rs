@@ -219,7 +219,11 @@ impl Observer {
             lifecycle: lifecycle.has_tunnels().then_some(lifecycle),
             agents: describe_local_agents(&group, &health.evaluation),
             usage: registry.own_usage(id),
+            outcomes: registry.own_outcomes(id),
         };
-        (published.lifecycle.is_some() || !published.usage.is_empty()).then_some(published)
+        (published.lifecycle.is_some()
+            || !published.usage.is_empty()
+            || !published.outcomes.is_empty())
+        .then_some(published)
     }
 }

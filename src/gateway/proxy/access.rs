@@ -63,6 +63,11 @@ impl Access {
             .unwrap_or_default()
     }
 
+    /// Returns the number by which session outcomes tell this caller from others.
+    pub(crate) fn caller_id(&self) -> u64 {
+        crate::registry::identify_caller(&self.caller_name(), self.request.from)
+    }
+
     /// Returns the tenant that the resource belongs to.
     pub(crate) fn tenant(&self) -> Tenant {
         Tenant::of_group(self.request.key.group, self.policy.borrow().customer)

@@ -9,19 +9,19 @@ use std::{collections::BTreeMap, time::Instant};
 use warren_core::{
     id::{AgentId, GroupId, Name},
     metric_description::MetricKind,
-    status::{ConditionKind, ConditionSet, MemberStatus},
+    status::{ConditionKind, ConditionSet, Severity, StateReason},
 };
 use warren_store::clock::now_ms;
 use warren_tunnel::Liveness;
 
 use crate::{
     metrics::{
-        AGENT_CONDITION, AGENT_SERVING, AGENTS, BUCKETS_SECONDS, CATALOG, CLONED_AGENTS,
-        CONFIG_REVISION, EXPECTED_AGENTS, GROUP_CONDITION, GROUP_STATE, GROUP_STATE_CHANGE,
-        PEER_SESSIONS, RESOURCE_CONDITION, SESSION_BYTES_TOTAL, SESSION_OPEN_DURATION, SESSIONS,
+        AGENT_CONDITION, AGENT_SESSIONS, AGENT_STATUS, BUCKETS_SECONDS, CATALOG, CONFIG_REVISION,
+        GROUP_CONDITION, GROUP_QUORUM, GROUP_STATE, PEER_SESSIONS, READY, RESOURCE_CONDITION,
+        RESOURCE_STATE, RESOURCES, SESSION_BYTES_TOTAL, SESSION_OPEN_DURATION, SESSIONS,
         SESSIONS_TOTAL, TUNNELS,
     },
-    registry::{GroupHealthReport, GroupObservation, Registry},
+    registry::{GroupObservation, HealthEvaluation, Registry},
     sessions::{OpenSessions, SessionLog, SessionOutcome, SessionTotals},
 };
 
@@ -51,9 +51,9 @@ impl GroupMetrics {
         let conditions = self.registry.health().gateway_conditions().current();
         let mut scrape = Scrape {
             has_group_labels: shared.is_none(),
-            is_store_unreachable: conditions.contains(ConditionKind::StoreUnreachable),
             ..Scrape::default()
         };
+        scrape.add_gauge(READY, &[], conditions.is_ready().into());
         let open = self.sessions.open_sessions_by_group();
         for group in self.registry.directory().stored_group_ids() {
             self.add_group(&mut scrape, group, open.get(&group).copied(), now);
@@ -79,25 +79,29 @@ impl GroupMetrics {
         let Some((observed, report)) = health.evaluate_stored_group(group, now_ms()) else {
             return;
         };
-        if scrape.has_group_labels {
-            let totals = self
-                .registry
-                .get_group(group)
-                .and_then(|entry| entry.session_counters.scrape(open.is_some(), now));
-            if let Some(totals) = totals {
-                scrape.add_session_totals(&observed.label, &totals);
-                scrape.add_open_sessions(&observed.label, open.unwrap_or_default());
-            }
-        } else if !self.registry.has_tunnels(group) && self.registry.has_member_at_peer(group) {
-            // The group only appears to be down here, which a query could not tell from a sum.
+        let Some(entry) = self.registry.get_group(group) else {
             return;
-        } else if scrape.is_store_unreachable {
-            // Peers report through the store, so an agent that is connected to one would look down.
-            return scrape.add_tunnels(&observed);
+        };
+        let evaluation = &report.evaluation;
+        // Without group labels, sums need every series.
+        let mut is_idle =
+            scrape.has_group_labels && evaluation.usage.values().all(|usage| usage.sessions == 0);
+        if scrape.has_group_labels
+            && let Some(totals) = entry.session_counters.scrape(open.is_some(), now)
+        {
+            scrape.add_session_totals(&observed.label, &totals);
+            scrape.add_open_sessions(&observed.label, open.unwrap_or_default());
+            is_idle = false;
+        }
+        // That peer reports the group's health, as it does in the API.
+        if !entry.can_serve_locally() && self.registry.has_member_at_peer(group) {
+            return;
         }
         scrape.add_tunnels(&observed);
-        scrape.add_group(&observed, &report);
-        scrape.add_agents(&observed.label, &report, &health.agent_names(group));
+        scrape.add_group(&observed, evaluation, is_idle);
+        if evaluation.group != StateReason::AgentsElsewhere {
+            scrape.add_agents(&observed, evaluation, &health.agent_names(group), is_idle);
+        }
     }
 }
 
@@ -105,7 +109,7 @@ impl GroupMetrics {
 #[derive(Debug, Default)]
 struct Scrape {
     has_group_labels: bool,
-    is_store_unreachable: bool,
+
     /// The lines of each metric, which the text format requires to be together.
     lines: BTreeMap<&'static str, String>,
     /// Without group labels, the value of each gauge by its name and remaining labels.
@@ -120,31 +124,33 @@ impl Scrape {
         self.add_gauge(TUNNELS, &[group], alive.count() as f64);
     }
 
-    fn add_group(&mut self, observed: &GroupObservation, report: &GroupHealthReport) {
-        let evaluation = &report.evaluation;
+    fn add_group(
+        &mut self,
+        observed: &GroupObservation,
+        evaluation: &HealthEvaluation,
+        is_idle: bool,
+    ) {
         let group = ("group", &*observed.label);
-        let state = ("state", evaluation.group.status.into_str());
-        let reason = ("reason", evaluation.group.reason.as_str());
-        self.add_gauge(GROUP_STATE, &[group, state, reason], 1.0);
-        for status in MemberStatus::ALL {
-            let members = evaluation.members.values();
-            let count = members.filter(|member| member.status == status).count();
-            self.add_count(AGENTS, &[group, ("status", status.into_str())], count);
-        }
-        self.add_count(CLONED_AGENTS, &[group], evaluation.cloned_agents);
+        self.add_state(GROUP_STATE, &[group], evaluation.group);
         self.add_conditions(GROUP_CONDITION, &[group], &evaluation.conditions);
-        for (resource, conditions) in &evaluation.resources {
+        for (resource, status) in &evaluation.resources {
             let labels = [group, ("resource", resource.as_str())];
-            self.add_conditions(RESOURCE_CONDITION, &labels, conditions);
+            self.add_conditions(RESOURCE_CONDITION, &labels, &status.conditions);
+            // The group's own series stands for the resources that only share its state.
+            if !is_idle
+                || status.reason.severity() > Severity::Info && status.reason != evaluation.group
+            {
+                self.add_state(RESOURCE_STATE, &labels, status.reason);
+            }
         }
         // The sum of these would mean nothing.
-        if self.has_group_labels {
-            let expected = evaluation.expected_agents as usize;
-            self.add_count(EXPECTED_AGENTS, &[group], expected);
-            self.add_gauge(GROUP_STATE_CHANGE, &[group], report.since_ms as f64 / 1e3);
-            if let Some(view) = &observed.view {
-                self.add_gauge(CONFIG_REVISION, &[group], view.revision as f64);
-            }
+        if let Some(view) = &observed.view
+            && self.has_group_labels
+            && evaluation.online_agents > 0
+        {
+            self.add_gauge(GROUP_QUORUM, &[group], view.quorum.into());
+            self.add_gauge(RESOURCES, &[group], evaluation.resources.len() as f64);
+            self.add_gauge(CONFIG_REVISION, &[group], view.revision as f64);
         }
     }
 
@@ -152,11 +158,12 @@ impl Scrape {
     /// arbitrary names.
     fn add_agents(
         &mut self,
-        group: &str,
-        report: &GroupHealthReport,
+        observed: &GroupObservation,
+        evaluation: &HealthEvaluation,
         names: &BTreeMap<AgentId, Name>,
+        is_idle: bool,
     ) {
-        let evaluation = &report.evaluation;
+        let group = &*observed.label;
         for (id, name) in evaluation.awaiting_approval.iter().take(MAX_AGENT_SERIES) {
             let id = id.to_string();
             let labels = [("group", group), ("agent", name.as_str()), ("id", &id)];
@@ -166,12 +173,27 @@ impl Scrape {
             .iter()
             .filter_map(|(id, name)| Some((id, name, evaluation.members.get(id)?)));
         for (id, name, member) in enrolled.take(MAX_AGENT_SERIES) {
+            let role = observed
+                .view
+                .as_ref()
+                .and_then(|view| match view.leader == Some(*id) {
+                    true => Some("leader"),
+                    false => Some(view.members.get(id)?.role?.into_str()),
+                });
+            let sessions = evaluation.usage.get(id).map_or(0, |usage| usage.sessions);
             let id = id.to_string();
-            let labels = [("group", group), ("agent", name.as_str()), ("id", &id)];
-            self.add_conditions(AGENT_CONDITION, &labels, &member.conditions);
-            let is_serving = member.status.is_serving();
-            if self.has_group_labels && (is_serving || member.status == MemberStatus::NoResponse) {
-                self.add_gauge(AGENT_SERVING, &labels, f64::from(is_serving));
+            let labels = [
+                ("group", group),
+                ("agent", name.as_str()),
+                ("id", &id),
+                ("status", member.status.into_str()),
+                ("role", role.unwrap_or("none")),
+            ];
+            let agent = &labels[..3];
+            self.add_gauge(AGENT_STATUS, &labels, 1.0);
+            self.add_conditions(AGENT_CONDITION, agent, &member.conditions);
+            if !is_idle {
+                self.add_gauge(AGENT_SESSIONS, agent, sessions.into());
             }
         }
     }
@@ -227,11 +249,13 @@ impl Scrape {
         self.add_gauge(name, &labels, 1.0);
     }
 
-    /// Adds a gauge that has no series while it is 0.
-    fn add_count(&mut self, name: &'static str, labels: &Labels<'_>, count: usize) {
-        if count > 0 {
-            self.add_gauge(name, labels, count as f64);
-        }
+    fn add_state(&mut self, name: &'static str, subject: &Labels<'_>, reason: StateReason) {
+        let state = [
+            ("state", reason.state().into_str()),
+            ("severity", reason.severity().into_str()),
+            ("reason", reason.as_str()),
+        ];
+        self.add_gauge(name, &[subject, &state].concat(), 1.0);
     }
 
     fn add_gauge(&mut self, name: &'static str, labels: &Labels<'_>, value: f64) {

@@ -19,10 +19,12 @@ pub const BUCKETS_SECONDS: [f64; 16] = [
 
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
-/// Number of agents, by status.
-pub const AGENTS: &str = "warren_gateway_agents";
-/// Whether each agent accepts sessions.
-pub const AGENT_SERVING: &str = "warren_gateway_agent_serving";
+/// Whether this gateway is ready.
+pub const READY: &str = "warren_gateway_ready";
+/// The status and Raft role of each agent.
+pub const AGENT_STATUS: &str = "warren_gateway_agent_status";
+/// The open sessions of each agent.
+pub const AGENT_SESSIONS: &str = "warren_gateway_agent_sessions";
 /// The current conditions of each agent.
 pub const AGENT_CONDITION: &str = "warren_gateway_agent_condition";
 /// The current conditions of each group.
@@ -31,10 +33,12 @@ pub const GROUP_CONDITION: &str = "warren_gateway_group_condition";
 pub const RESOURCE_CONDITION: &str = "warren_gateway_resource_condition";
 /// The group's state, and the reason for it.
 pub const GROUP_STATE: &str = "warren_gateway_group_state";
-/// Number of agents that the group should have.
-pub const EXPECTED_AGENTS: &str = "warren_gateway_expected_agents";
-/// Time of the group's last state change.
-pub const GROUP_STATE_CHANGE: &str = "warren_gateway_group_state_change_timestamp_seconds";
+/// Whether the group has quorum.
+pub const GROUP_QUORUM: &str = "warren_gateway_group_quorum";
+/// Number of the group's resources.
+pub const RESOURCES: &str = "warren_gateway_resources";
+/// Each resource's state, and the reason for it.
+pub const RESOURCE_STATE: &str = "warren_gateway_resource_state";
 /// Sessions that are open or being opened.
 pub const SESSIONS: &str = "warren_gateway_sessions";
 /// Sessions that peer gateways have forwarded to this one.
@@ -71,8 +75,6 @@ pub const EPOCH_GRANTS_TOTAL: &str = "warren_gateway_epoch_grants_total";
 pub const IDENTITY_EVENTS_TOTAL: &str = "warren_gateway_identity_events_total";
 /// Managed updates that have ended, by result.
 pub const AGENT_UPDATES_TOTAL: &str = "warren_gateway_agent_updates_total";
-/// Agents whose identity has been cloned.
-pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 /// Resource listeners that are refusing connections.
 pub const UNAVAILABLE_LISTENERS: &str = "warren_gateway_unavailable_listeners";
 /// Dedicated ports, by state.
@@ -129,16 +131,22 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of tunnels to this gateway that are connected and verified.",
     ),
     metric(
-        AGENTS,
+        READY,
         Gauge,
-        &["group", "status"],
-        "Number of agents known to this gateway, by status. A status without agents has no series.",
+        &[],
+        "Whether this gateway is ready for callers (1) or not (0).",
     ),
     metric(
-        AGENT_SERVING,
+        AGENT_STATUS,
+        Gauge,
+        &["group", "agent", "id", "status", "role"],
+        "The agent's status and its Raft role (leader, voter, learner or none). The value is 1.",
+    ),
+    metric(
+        AGENT_SESSIONS,
         Gauge,
         &["group", "agent", "id"],
-        "Whether the agent accepts sessions from this gateway (1) or is not responding (0). Not reported while the agent is draining, disabled or stopping. If you run multiple gateways, use the maximum value.",
+        "Number of open sessions on the agent, through all gateways. Not reported while the group is idle. If you run multiple gateways, use the maximum value.",
     ),
     metric(
         AGENT_CONDITION,
@@ -161,20 +169,26 @@ pub const CATALOG: &[MetricInfo] = &[
     metric(
         GROUP_STATE,
         Gauge,
-        &["group", "state", "reason"],
-        "The group's current state (awaiting_setup, healthy, at_risk, degraded or down) and the reason for it, such as quorum_at_risk. The value is 1.",
+        &["group", "state", "severity", "reason"],
+        "The group's state, its severity and the reason for it. The value is 1. If a group's agents are all connected to other gateways, only those gateways report the group's health.",
     ),
     metric(
-        EXPECTED_AGENTS,
+        GROUP_QUORUM,
         Gauge,
         &["group"],
-        "Number of agents that the group should have. Not reported unless that is set.",
+        "Whether the group has quorum (1) or not (0). Not reported while no agent is online.",
     ),
     metric(
-        GROUP_STATE_CHANGE,
+        RESOURCES,
         Gauge,
         &["group"],
-        "Unix timestamp, in seconds, of the group's last state change as seen by this gateway.",
+        "Number of resources in the group. Not reported while no agent is online.",
+    ),
+    metric(
+        RESOURCE_STATE,
+        Gauge,
+        &["group", "resource", "state", "severity", "reason"],
+        "The resource's state, its severity and the reason for it. The value is 1. While the group is idle, only a warning or critical state that differs from the group's is reported.",
     ),
     metric(
         SESSIONS,
@@ -307,12 +321,6 @@ pub const CATALOG: &[MetricInfo] = &[
         Counter,
         &["event"],
         "Number of changes that the gateway detected or made to agent identities, by event: cloned, restored, certificate_adopted, agent_adopted, group_adopted, revocation_relearned, renewed_late or swept.",
-    ),
-    metric(
-        CLONED_AGENTS,
-        Gauge,
-        &["group"],
-        "Number of agents whose identity is in use on more than one host. Revoked agents are not counted. Not reported while there are none.",
     ),
     metric(
         CONFIG_REVISION,

@@ -45,6 +45,7 @@ mod health_registry;
 mod heartbeat;
 mod inbound_pacing;
 mod locks;
+mod outcomes;
 mod quotas;
 mod remote_agents;
 mod report_budget;
@@ -63,13 +64,16 @@ pub use directory::GroupDirectory;
 pub(crate) use group::AgentLiveness;
 pub(crate) use group::GroupEntry;
 pub use health::{
-    EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, evaluate_group,
+    EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, ResourceStatus,
+    evaluate_group,
 };
 use health_registry::GatewayHealthFacts;
 pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
 pub(crate) use locks::GroupLocks;
+pub use outcomes::ResourceOutcomes;
+pub(crate) use outcomes::identify_caller;
 pub use quotas::QuotaTable;
-pub use remote_agents::{RemoteAgent, TargetReport, describe_local_agents};
+pub use remote_agents::{PeerGroupReports, RemoteAgent, TargetReport, describe_local_agents};
 pub(crate) use report_budget::{ReportBudget, ReservedBytes};
 pub(crate) use routing::{
     AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult,

@@ -51,6 +51,7 @@ pub mod traffic;
 
 pub use access_log::AccessLog;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
+pub(crate) use live_record::{MIN_CALLER_WAIT, MIN_IDLE_TIMEOUT};
 pub use metric_handles::SessionMeters;
 pub(crate) use metric_handles::{SessionCounters, SessionTotals};
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};

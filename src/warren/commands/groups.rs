@@ -134,6 +134,10 @@ pub(crate) enum GroupStateArg {
     AtRisk,
     Healthy,
     AwaitingSetup,
+    Paused,
+    Locked,
+    Disabled,
+    Unknown,
 }
 
 impl From<GroupStateArg> for v1::ServiceState {
@@ -144,6 +148,10 @@ impl From<GroupStateArg> for v1::ServiceState {
             GroupStateArg::AtRisk => Self::AtRisk,
             GroupStateArg::Healthy => Self::Healthy,
             GroupStateArg::AwaitingSetup => Self::AwaitingSetup,
+            GroupStateArg::Paused => Self::Paused,
+            GroupStateArg::Locked => Self::Locked,
+            GroupStateArg::Disabled => Self::Disabled,
+            GroupStateArg::Unknown => Self::Unknown,
         }
     }
 }

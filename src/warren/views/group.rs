@@ -103,11 +103,13 @@ fn render_group_conditions(page: &mut TextPage, status: &v1::GroupStatus) {
         let title = format!("agent {} ({})", member.name, member.id);
         render_conditions(page, &title, &member.conditions, group, &member.id);
     }
-    // A group that cannot serve would repeat its condition for every resource.
-    if status.state() != v1::ServiceState::Down {
-        for resource in &status.resources {
-            resource.render_notes(page);
-        }
+    // A resource that shares the group's state would repeat its condition.
+    for resource in status.resources.iter().filter(|one| {
+        !one.conditions
+            .iter()
+            .all(|own| status.conditions.contains(own))
+    }) {
+        resource.render_notes(page);
     }
 }
 
@@ -118,7 +120,7 @@ fn describe_size(group: &v1::Group) -> String {
     }
 }
 
-fn describe_state(state: v1::ServiceState, message: &str) -> String {
+pub(crate) fn describe_state(state: v1::ServiceState, message: &str) -> String {
     match message {
         "" => state.label(),
         _ => format!("{}: {message}", state.label()),
@@ -142,7 +144,18 @@ fn describe_quorum(status: &v1::GroupStatus) -> &'static str {
         false if status.members.is_empty() => {
             "no (the group cannot be configured until an agent enrolls)"
         }
-        false if status.state() == v1::ServiceState::Down => "no",
+        false
+            if matches!(
+                status.state(),
+                v1::ServiceState::Down
+                    | v1::ServiceState::Paused
+                    | v1::ServiceState::Locked
+                    | v1::ServiceState::Disabled
+                    | v1::ServiceState::Unknown
+            ) =>
+        {
+            "no"
+        }
         false => "no (sessions continue, but the configuration cannot be changed)",
     }
 }

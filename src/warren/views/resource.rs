@@ -17,6 +17,7 @@ impl TableRow for v1::Resource {
         "TYPE",
         "LISTEN",
         "AUTH",
+        "STATE",
         "HEALTHY",
         "TARGET",
         "POLICY",
@@ -40,6 +41,7 @@ impl TableRow for v1::Resource {
             self.r#type().json_name(),
             self.listen(),
             describe_auth(self),
+            self.state().label(),
             healthy,
             target,
             effective_policy(self),
@@ -86,6 +88,7 @@ impl View for v1::Resource {
         );
         page.field("policy", effective_policy(self));
         render_other_settings(page, &spec);
+        page.field("state", super::describe_state(self.state(), &self.message));
         render_health(page, self, &spec);
         page.field("revision", self.revision);
         self.render_notes(page);

@@ -171,14 +171,15 @@ fn resource_renders_as_table_and_json() {
         policy: v1::BalancingPolicy::P2c.into(),
         listen: Some("127.0.0.1:5432".into()),
         revision: 4,
+        state: v1::ServiceState::Healthy.into(),
         healthy_agents: 2,
         total_agents: 3,
         ..Default::default()
     };
     assert_eq!(
         render_table(resource()),
-        "RESOURCE  GROUP  TYPE  LISTEN          AUTH  HEALTHY  TARGET        POLICY  REVISION  DESCRIPTION\n\
-         db        site   tcp   127.0.0.1:5432  none  2/3      db.corp:5432  p2c     4         -\n"
+        "RESOURCE  GROUP  TYPE  LISTEN          AUTH  STATE    HEALTHY  TARGET        POLICY  REVISION  DESCRIPTION\n\
+         db        site   tcp   127.0.0.1:5432  none  Healthy  2/3      db.corp:5432  p2c     4         -\n"
     );
     assert!(render_page(&resource()).contains("healthy agents  2 of 3\n"));
     assert_eq!(

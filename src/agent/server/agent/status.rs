@@ -11,7 +11,7 @@ use warren_core::{
         view::GroupView,
     },
     id::{AgentId, GroupId},
-    status::{Condition, ConditionScope, ConditionSet, MemberStatus, Severity},
+    status::{Condition, ConditionKind, ConditionScope, ConditionSet, MemberStatus, Severity},
 };
 
 use crate::{
@@ -297,10 +297,15 @@ fn member_status(
         MemberAdminState::Enabled => {}
     }
     if id == view.me {
+        if let Some(pause) = own.get(ConditionKind::Paused) {
+            return (MemberStatus::Paused, pause.to_string());
+        }
         let mut own = own
             .iter()
             .filter(|condition| condition.kind.scope() == ConditionScope::Agent);
-        return match own.find(|condition| condition.kind.severity() > Severity::Info) {
+        return match own
+            .find(|one| one.kind.stops_service() || one.kind.severity() > Severity::Info)
+        {
             None => with_message(MemberStatus::Active, "this agent"),
             Some(condition) => (MemberStatus::Degraded, condition.to_string()),
         };

@@ -168,9 +168,12 @@ fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
     let message = format!("{condition} ({})", kind.code());
     Some(match kind.severity() {
         _ if kind == ConditionKind::NoQuorum => return None,
-        Severity::Critical => CheckKind::Agent.failed(message, kind.advice()),
-        Severity::Warning => CheckKind::Agent.warning(message, kind.advice()),
-        Severity::Info => CheckKind::Agent.passed(message).with_hint(kind.advice()),
+        _ if kind.stops_service() => CheckKind::Agent.failed(message, kind.advice()),
+        // A site admin who runs this expects the agent to serve.
+        Severity::Info if kind != ConditionKind::Paused => {
+            CheckKind::Agent.passed(message).with_hint(kind.advice())
+        }
+        _ => CheckKind::Agent.warning(message, kind.advice()),
     })
 }
 

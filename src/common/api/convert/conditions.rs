@@ -1,19 +1,42 @@
-//! Encodes and decodes conditions.
+//! Encodes states and severities, and encodes and decodes conditions.
 
-use warren_core::status::{Condition, ConditionKind, ConditionScope, ConditionSet, Severity};
+use warren_core::status::{
+    Condition, ConditionKind, ConditionScope, ConditionSet, ServiceState, Severity,
+};
 
 use crate::v1;
+
+impl From<Severity> for v1::Severity {
+    fn from(value: Severity) -> Self {
+        match value {
+            Severity::Info => Self::Info,
+            Severity::Warning => Self::Warning,
+            Severity::Critical => Self::Critical,
+        }
+    }
+}
+
+impl From<ServiceState> for v1::ServiceState {
+    fn from(value: ServiceState) -> Self {
+        match value {
+            ServiceState::AwaitingSetup => Self::AwaitingSetup,
+            ServiceState::Paused => Self::Paused,
+            ServiceState::Locked => Self::Locked,
+            ServiceState::Disabled => Self::Disabled,
+            ServiceState::Unknown => Self::Unknown,
+            ServiceState::Healthy => Self::Healthy,
+            ServiceState::AtRisk => Self::AtRisk,
+            ServiceState::Degraded => Self::Degraded,
+            ServiceState::Down => Self::Down,
+        }
+    }
+}
 
 /// Encodes conditions for the admin API.
 pub fn conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::Condition> {
     let encode = |condition: &Condition| v1::Condition {
         code: condition.kind.code().to_owned(),
-        severity: match condition.kind.severity() {
-            Severity::Info => v1::Severity::Info,
-            Severity::Warning => v1::Severity::Warning,
-            Severity::Critical => v1::Severity::Critical,
-        }
-        .into(),
+        severity: v1::Severity::from(condition.kind.severity()).into(),
         message: condition.to_string(),
         advice: condition.kind.advice().to_owned(),
     };

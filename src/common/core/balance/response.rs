@@ -59,7 +59,7 @@ impl Response {
     /// Classifies a target's first bytes, which arrived `after` the attempt began. An unknown
     /// protocol counts as an answer.
     pub fn from_first_bytes(bytes: &[u8], after: Duration) -> Self {
-        if is_refusal(bytes) {
+        if is_refusal(bytes) || is_database_full(bytes) {
             Self::Failed(PathFault::Refused)
         } else if bytes.starts_with(b"HTTP/1.") && bytes.get(8..10) == Some(b" 5") {
             Self::Failed(PathFault::ServerError)
@@ -94,6 +94,18 @@ fn is_refusal(bytes: &[u8]) -> bool {
     is_error_reply || prefixes.iter().any(|prefix| bytes.starts_with(prefix))
 }
 
+/// Whether the bytes answer a login with "too many connections": SQLSTATE 53300 in PostgreSQL, which
+/// may follow AuthenticationOk, or error 1040 in MySQL.
+fn is_database_full(bytes: &[u8]) -> bool {
+    match bytes.strip_prefix(b"R\0\0\0\x08\0\0\0\0").unwrap_or(bytes) {
+        [b'E', 0, 0, _, _, fields @ ..] => fields
+            .split(|byte| *byte == 0)
+            .take(3)
+            .any(|field| field == b"C53300"),
+        other => matches!(other, [_, 0, 0, _, 0xff, 0x10, 0x04, ..]),
+    }
+}
+
 /// Whether the bytes are exactly an SSH identification line (RFC 4253, section 4.2). A client may
 /// send it before the server's greeting, and it has no effect on the server.
 pub fn is_ssh_identification(bytes: &[u8]) -> bool {
@@ -107,6 +119,17 @@ pub fn is_ssh_identification(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn full_database_is_a_refusal_but_a_wrong_login_is_not() {
+        let is_refused = |bytes: &[u8]| {
+            Response::from_first_bytes(bytes, Duration::ZERO)
+                == Response::Failed(PathFault::Refused)
+        };
+        assert!(is_refused(b"E\0\0\0\x1aSFATAL\0VFATAL\0C53300\0\0"));
+        assert!(is_refused(b"\x17\0\0\0\xff\x10\x04Too many connections"));
+        assert!(!is_refused(b"E\0\0\0\x1aSFATAL\0VFATAL\0C3D000\0\0"));
+    }
 
     #[test]
     fn first_bytes_are_classified() {

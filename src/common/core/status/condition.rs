@@ -10,15 +10,15 @@ use crate::message_formatting::truncate;
 /// Maximum length of a condition's detail, in bytes. Longer details are truncated.
 pub const MAX_CONDITION_DETAIL_LEN: usize = 500;
 
-/// How a condition affects its subject, from harmless to worst.
+/// The effect of a state or a condition on callers. Everything that shows one uses this as it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Severity {
     /// Nothing needs to be repaired.
     Info,
-    /// The subject still serves sessions, but needs attention.
+    /// One more failure could affect callers, or changes are blocked.
     Warning,
-    /// The subject cannot serve sessions. An agent or gateway with such a condition is not ready.
+    /// Callers fail now, or will at a known time.
     Critical,
 }
 
@@ -33,10 +33,13 @@ pub enum ConditionScope {
 }
 
 macro_rules! condition_kinds {
+    (@stops) => { false };
+    (@stops Stops) => { true };
     (@command) => { None };
     (@command $command:literal) => { Some($command) };
     ($($scope:ident {
-        $($name:ident: $severity:ident $code:literal, $summary:literal, $advice:literal $(, $command:literal)?;)+
+        $($name:ident: $severity:ident $(+ $stops:ident)? $code:literal,
+            $summary:literal, $advice:literal $(, $command:literal)?;)+
     })+) => {
         /// A reason why something cannot serve or is degraded. Within a scope, causes come before
         /// their symptoms.
@@ -67,6 +70,14 @@ macro_rules! condition_kinds {
                 }
             }
 
+            /// Whether the subject serves no sessions. An agent or gateway is then not ready, which
+            /// need not affect callers.
+            pub const fn stops_service(self) -> bool {
+                match self {
+                    $($(Self::$name => condition_kinds!(@stops $($stops)?),)+)+
+                }
+            }
+
             /// What is wrong, as a phrase that can follow the subject's name and a colon.
             pub const fn summary(self) -> &'static str {
                 match self {
@@ -93,46 +104,46 @@ macro_rules! condition_kinds {
     };
 }
 
-// Each row: variant, severity, code, summary, advice and an optional command.
+// Each row: variant, severity, whether it stops service, code, summary, advice and an optional command.
 condition_kinds! {
     Agent {
-        Revoked: Critical "revoked", "revoked",
+        Revoked: Info + Stops "revoked", "revoked",
             "to use this host again, empty the agent's data directory and enroll it with a new token";
-        AwaitingApproval: Critical "awaiting_approval", "awaiting approval",
+        AwaitingApproval: Info + Stops "awaiting_approval", "awaiting approval",
             "check that the agent is yours, then approve it", "warren agents approve {agent}";
-        NotEnrolled: Critical "not_enrolled", "not enrolled yet",
+        NotEnrolled: Warning + Stops "not_enrolled", "not enrolled yet",
             "check the gateway URL, the CA certificate and the registration token", "warren doctor";
-        Replaced: Critical "replaced", "offline, and replaced by a newer agent with the same name",
+        Replaced: Warning + Stops "replaced", "offline, and replaced by a newer agent with the same name",
             "if its data directory is gone for good, revoke the old agent by its ID",
             "warren agents revoke {agent}";
-        BeingReplaced: Critical "being_replaced", "offline, and being replaced by a newer ephemeral agent",
+        BeingReplaced: Info + Stops "being_replaced", "offline, and being replaced by a newer ephemeral agent",
             "wait for the gateway to remove the old agent, which takes up to a minute";
-        CertificateExpired: Critical "certificate_expired", "certificate expired",
+        CertificateExpired: Warning + Stops "certificate_expired", "certificate expired",
             "check that the agent is running and its clock is correct; after the renewal grace period, approve \
              the agent or give it a new registration token",
             "warren agents approve {agent}";
-        ProxyRejected: Critical "proxy_rejected", "the proxy rejected the connection to the gateway",
+        ProxyRejected: Warning + Stops "proxy_rejected", "the proxy rejected the connection to the gateway",
             "check the proxy's credentials and allow the gateway's address in the proxy", "warren doctor";
-        IdentityInUse: Critical "identity_in_use", "another process is connected with this agent's identity",
+        IdentityInUse: Warning + Stops "identity_in_use", "another process is connected with this agent's identity",
             "stop one of the two; if this one is a copy, empty its data directory and enroll it with a new token";
-        VersionMismatch: Critical "version_mismatch", "no protocol version in common with the gateway",
+        VersionMismatch: Warning + Stops "version_mismatch", "no protocol version in common with the gateway",
             "upgrade the agent or the gateway, whichever is older";
-        ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
-        NoTunnel: Critical "no_tunnel", "no tunnel",
+        ShuttingDown: Info + Stops "shutting_down", "shutting down", "wait for the agent to restart";
+        NoTunnel: Warning + Stops "no_tunnel", "no tunnel",
             "check that the agent is running and can connect to the gateway", "warren doctor";
-        RelayApprovalRequired: Critical "relay_approval_required",
+        RelayApprovalRequired: Warning + Stops "relay_approval_required",
             "cannot reach its group directly, and needs approval to join through the gateway's relay",
             "check that the agent is yours, then approve it; or let it reach the other agents' peer port",
             "warren agents approve {agent}";
-        ReplacementApprovalRequired: Critical "replacement_approval_required",
+        ReplacementApprovalRequired: Warning + Stops "replacement_approval_required",
             "needs approval to replace the group's revoked agents",
             "check that the agent is yours, then approve it; it receives the group's config and sessions",
             "warren agents approve {agent}";
-        NotJoined: Critical "not_joined", "has not joined its group yet",
+        NotJoined: Warning + Stops "not_joined", "has not joined its group yet",
             "check that the group's other agents are running and have quorum", "warren groups status {group}";
-        CatchingUp: Critical "catching_up", "catching up with its group after a restart",
+        CatchingUp: Info + Stops "catching_up", "catching up with its group after a restart",
             "wait before you restart another agent; this takes at most 45 seconds";
-        Paused: Warning "paused", "paused by the site",
+        Paused: Info "paused", "paused by the site",
             "ask the site's admin to resume the agent, which is possible only on its host";
         Disabled: Info "disabled", "disabled by an operator",
             "enable the agent to return it to service", "warren agents enable {agent}";
@@ -198,20 +209,20 @@ condition_kinds! {
             "this is normal behind a load balancer; a tunnel to every gateway avoids the extra hop, but does not scale to many agents";
     }
     Group {
-        NoAgents: Critical "no_agents", "no agent has joined the group",
+        NoAgents: Info + Stops "no_agents", "no agent has joined the group",
             "create a registration token and start an agent with it", "warren tokens create --group {group}";
-        AllAgentsDrained: Critical "all_agents_drained", "every agent is drained or disabled",
+        AllAgentsDrained: Info + Stops "all_agents_drained", "every agent is drained or disabled",
             "enable at least one agent", "warren agents list --group {group}";
-        AllAgentsBeingReplaced: Critical "all_agents_being_replaced", "every ephemeral agent is being replaced",
+        AllAgentsBeingReplaced: Critical + Stops "all_agents_being_replaced", "every ephemeral agent is being replaced",
             "wait for the gateway to remove the old agents and restore the config, which takes up to a minute";
-        LogHoldersOffline: Critical "log_holders_offline",
+        LogHoldersOffline: Critical + Stops "log_holders_offline",
             "new agents cannot join, because every agent that has the group's config is offline",
             "start one of the offline agents; if they are gone for good, revoke each of them, and the gateway \
              restores the config on the new agents", "warren agents revoke ID";
-        NoAgentsServing: Critical "no_agents_serving", "no agent is serving sessions",
+        NoAgentsServing: Critical + Stops "no_agents_serving", "no agent is serving sessions",
             "repair at least one agent, starting with the conditions that it shows",
             "warren agents list --group {group}";
-        GroupLocked: Warning "group_locked", "locked by an operator: all sessions are refused",
+        GroupLocked: Info "group_locked", "locked by an operator: all sessions are refused",
             "unlock the group or its customer when access should resume", "warren lock list";
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
             "wait for the gateway to restore the newest config; if the gateway's store is unavailable, repair it first";
@@ -229,50 +240,53 @@ condition_kinds! {
             "start the group's agents; the changes take effect as soon as the group has quorum";
     }
     Resource {
-        ResourceLocked: Warning "resource_locked", "locked by an operator: all sessions are refused",
+        ResourceLocked: Info "resource_locked", "locked by an operator: all sessions are refused",
             "unlock the resource when access should resume", "warren unlock resource {group}/{resource}";
-        PortUnavailable: Critical "port_unavailable", "port is not listening",
+        PortUnavailable: Critical + Stops "port_unavailable", "port is not listening",
             "stop the process that holds the port, or move the resource to another port; the gateway keeps \
              retrying";
-        NoSelectedAgent: Critical "no_selected_agent", "none of the selected agents is serving",
+        NoSelectedAgent: Critical + Stops "no_selected_agent", "none of the selected agents is serving",
             "start or enable a selected agent, or change the resource's agent selection",
             "warren agents list --group {group}";
-        EgressDenied: Critical "egress_denied", "target is denied by an egress policy",
+        EgressDenied: Critical + Stops "egress_denied", "target is denied by an egress policy",
             "allow the target in the group's destination rules and in each agent's egress policy";
-        SecretUnavailable: Critical "secret_unavailable", "secret is missing or unreadable",
+        SecretUnavailable: Critical + Stops "secret_unavailable", "secret is missing or unreadable",
             "set the secret for the group, or repair its source on each agent",
             "warren secrets list --group {group}";
-        SecretNotAllowed: Critical "secret_not_allowed", "the secret's policy does not allow this use",
+        SecretNotAllowed: Critical + Stops "secret_not_allowed", "the secret's policy does not allow this use",
             "set the secret again with a policy that allows this target, or correct the resource",
             "warren secrets list --group {group}";
-        LoginFailed: Critical "login_failed", "login or TLS handshake with the target failed",
+        LoginFailed: Critical + Stops "login_failed", "login or TLS handshake with the target failed",
             "check the account, its password and the resource's TLS settings",
             "warren resources test {resource} --group {group}";
-        ServiceMissing: Critical "service_missing", "folder or command is unavailable",
+        ServiceMissing: Critical + Stops "service_missing", "folder or command is unavailable",
             "declare it in each agent's config file, and check that its path exists";
-        WrongFolder: Critical "wrong_folder", "folder is not mounted, or was replaced",
+        WrongFolder: Critical + Stops "wrong_folder", "folder is not mounted, or was replaced",
             "mount the share; if it was replaced on purpose, accept the new directory on each agent's host",
             "warren agent accept-folder FOLDER";
         FoldersDiffer: Warning "folders_differ", "some agents do not serve the folder, because they have another directory",
             "mount the same share on the agents that are named, or select only the agents that have it",
             "warren resources test {resource} --group {group}";
-        TargetNotWritable: Critical "target_not_writable", "database does not accept writes",
+        TargetNotWritable: Critical + Stops "target_not_writable", "database does not accept writes",
             "promote a standby, turn off the server's read-only mode, or add the primary to the resource's targets",
             "warren resources test {resource} --group {group}";
-        HealthCheckFailed: Critical "health_check_failed", "target accepts connections, but fails its health check",
+        HealthCheckFailed: Critical + Stops "health_check_failed", "target accepts connections, but fails its health check",
             "check the application's log, and the resource's health check settings",
             "warren resources test {resource} --group {group}";
-        TargetDown: Critical "target_down", "target is unreachable",
+        TargetDown: Critical + Stops "target_down", "target is unreachable",
             "start the target, or check its address and the firewall between it and the agents",
             "warren resources test {resource} --group {group}";
+        SessionsFailing: Critical "sessions_failing", "sessions fail for a reason that health checks do not show",
+            "check the failed sessions, the target's log, and any firewall or proxy before the target",
+            "warren sessions list --group {group} --resource {resource}";
         SomeTargetsDown: Warning "some_targets_down", "a target is down, and sessions use the others",
             "repair the target, or remove it from the resource",
             "warren resources test {resource} --group {group}";
     }
     Gateway {
-        NotAccepting: Critical "not_accepting", "not accepting connections",
+        NotAccepting: Info + Stops "not_accepting", "not accepting connections",
             "wait for the gateway to finish starting or restarting";
-        Isolated: Critical "isolated", "has no route to any agent",
+        Isolated: Warning + Stops "isolated", "has no route to any agent",
             "repair the network between this gateway and the other gateways, and check their `internal_url`; the \
              load balancer should send callers to them meanwhile";
         ResourcePortsUnavailable: Warning "resource_ports_unavailable", "some resource ports are not listening",
@@ -422,8 +436,7 @@ impl ConditionSet {
         self.0.values()
     }
 
-    /// Returns the conditions that no other one in the set causes. The worst severity stays the
-    /// same.
+    /// Returns the conditions that no other one in the set causes. Readiness stays the same.
     #[must_use]
     pub fn without_symptoms(&self) -> Self {
         let is_symptom = |kind| self.0.keys().any(|cause| cause.causes(kind));
@@ -433,16 +446,17 @@ impl ConditionSet {
             .collect()
     }
 
-    /// Returns the first condition of the worst severity, which is the likeliest cause.
+    /// Returns the likeliest cause: the first condition that stops service, or else the first one of
+    /// the worst severity.
     pub fn worst(&self) -> Option<&Condition> {
         let severity = self.severity()?;
-        self.iter()
-            .find(|condition| condition.kind.severity() == severity)
+        let stopping = self.iter().find(|one| one.kind.stops_service());
+        stopping.or_else(|| self.iter().find(|one| one.kind.severity() == severity))
     }
 
     /// Returns whether the subject can serve sessions, as far as its conditions say.
     pub fn is_ready(&self) -> bool {
-        self.severity() != Some(Severity::Critical)
+        !self.0.keys().any(|kind| kind.stops_service())
     }
 
     /// Returns the worst severity, or `None` if the set is empty.
@@ -453,15 +467,16 @@ impl ConditionSet {
 
 /// The text that `/readyz` serves, which `doctor` reads back.
 impl ConditionSet {
-    /// Returns `ready` unless there is a critical condition, then each condition with its code and
+    /// Returns `ready` unless a condition stops service, then each condition with its code and
     /// advice, worst first.
     pub fn to_readiness_text(&self) -> String {
         let mut conditions: Vec<_> = self.iter().collect();
-        conditions.sort_by_key(|condition| std::cmp::Reverse(condition.kind.severity()));
+        conditions
+            .sort_by_key(|one| std::cmp::Reverse((one.kind.stops_service(), one.kind.severity())));
         let lines = conditions.into_iter().map(|condition| {
             let kind = condition.kind;
             let severity = condition.kind.severity();
-            let prefix = if severity == Severity::Critical {
+            let prefix = if kind.stops_service() {
                 "not ready"
             } else {
                 severity.into_str()
@@ -547,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn hiding_symptoms_never_lowers_the_severity() {
+    fn hiding_symptoms_never_changes_readiness() {
         let set = |kinds: [ConditionKind; 2]| {
             ConditionSet::from_iter(kinds.map(|kind| Condition::new(kind, "")))
         };
@@ -555,14 +570,25 @@ mod tests {
             for &other in ConditionKind::ALL {
                 let both = set([one, other]);
                 assert_eq!(
-                    both.without_symptoms().severity(),
-                    both.severity(),
+                    both.without_symptoms().is_ready(),
+                    both.is_ready(),
                     "{both:?}"
                 );
             }
         }
         let revoked = set([ConditionKind::Revoked, ConditionKind::NoTunnel]).without_symptoms();
         assert!(!revoked.contains(ConditionKind::NoTunnel));
+    }
+
+    /// Its group's state says whether callers fail.
+    #[test]
+    fn no_condition_of_a_single_agent_is_critical() {
+        for kind in ConditionKind::ALL {
+            assert!(
+                kind.scope() != ConditionScope::Agent || kind.severity() < Severity::Critical,
+                "{kind:?}"
+            );
+        }
     }
 
     /// Revocation is permanent.
@@ -588,7 +614,7 @@ mod tests {
             let text = set.to_readiness_text();
             assert_eq!(
                 text.starts_with("not ready: "),
-                kind.severity() == Severity::Critical,
+                kind.stops_service(),
                 "{text}"
             );
             assert!(text.contains(kind.advice()), "{text}");
@@ -610,7 +636,7 @@ mod tests {
             set.iter()
                 .all(|condition| condition.detail.len() <= MAX_CONDITION_DETAIL_LEN)
         );
-        assert_eq!(set.severity(), Some(Severity::Critical));
+        assert_eq!(set.severity(), Some(Severity::Warning));
         assert!(set.set(ConditionKind::NoTunnel, None) && set.clear(kind) && !set.clear(kind));
         assert_eq!(set.severity(), None);
     }

@@ -25,18 +25,11 @@ pub enum MemberStatus {
     Draining,
     /// Disabled by an operator.
     Disabled,
+    /// Paused by the site.
+    Paused,
 }
 
 impl MemberStatus {
-    pub const ALL: [Self; 6] = [
-        Self::AwaitingSetup,
-        Self::Active,
-        Self::Degraded,
-        Self::NoResponse,
-        Self::Draining,
-        Self::Disabled,
-    ];
-
     /// The name shown to users.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -46,6 +39,7 @@ impl MemberStatus {
             Self::NoResponse => "No response",
             Self::Draining => "Draining",
             Self::Disabled => "Disabled",
+            Self::Paused => "Paused",
         }
     }
 
@@ -287,7 +281,7 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
         .get(ConditionKind::Paused)
         .filter(|_| is_connected)
     {
-        return Some((MemberStatus::Disabled, pause.clone()));
+        return Some((MemberStatus::Paused, pause.clone()));
     }
     match observed.admin_state {
         None if is_connected => with(

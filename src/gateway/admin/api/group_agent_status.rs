@@ -18,7 +18,6 @@ use warren_core::{
     id::{AgentId, Name},
     status::{
         Condition, ConditionKind, ConditionSet, MemberAssessment, MemberStatus as Status,
-        ServiceState, Severity,
         host_usage::{HostUsage, UsageMetric},
     },
 };
@@ -167,12 +166,12 @@ impl GroupOverview {
         let mut conditions = evaluation
             .resources
             .get(resource)
-            .cloned()
+            .map(|status| status.conditions.clone())
             .unwrap_or_default();
         let of_group = evaluation
             .conditions
             .iter()
-            .filter(|one| one.kind.severity() == Severity::Critical);
+            .filter(|one| one.kind.stops_service());
         conditions.extend(of_group.cloned());
         convert::conditions_to_proto(&conditions)
     }
@@ -217,7 +216,7 @@ impl GroupOverview {
     /// Returns whether a gateway has ejected the agent from load balancing for `resource`.
     pub(crate) fn is_ejected(&self, agent: AgentId, resource: &Name) -> bool {
         let usage = self.health.evaluation.usage.get(&agent);
-        usage.is_some_and(|usage| usage.fails_to_open || usage.ejected.contains_key(resource))
+        usage.is_some_and(|usage| usage.is_ejected(resource))
     }
 
     pub(crate) fn accepts_sessions(&self, agent: AgentId) -> bool {
@@ -305,9 +304,10 @@ impl GroupOverview {
         GroupStatus {
             group: self.group.name.to_string(),
             group_id: self.group.id.to_string(),
-            state: group_health_to_proto(health.status).into(),
-            reason: health.reason.as_str().to_owned(),
-            message: health.reason.to_string(),
+            state: v1::ServiceState::from(health.state()).into(),
+            severity: v1::Severity::from(health.severity()).into(),
+            reason: health.as_str().to_owned(),
+            message: health.to_string(),
             since_time: time::from_millis(self.health.since_ms),
             leader: view
                 .and_then(|view| view.leader)
@@ -441,16 +441,6 @@ impl GroupOverview {
     }
 }
 
-pub(crate) const fn group_health_to_proto(health: ServiceState) -> v1::ServiceState {
-    match health {
-        ServiceState::AwaitingSetup => v1::ServiceState::AwaitingSetup,
-        ServiceState::Healthy => v1::ServiceState::Healthy,
-        ServiceState::AtRisk => v1::ServiceState::AtRisk,
-        ServiceState::Degraded => v1::ServiceState::Degraded,
-        ServiceState::Down => v1::ServiceState::Down,
-    }
-}
-
 fn agent_health_to_proto(health: Option<&MemberAssessment>) -> AgentStatus {
     match health.map_or(Status::AwaitingSetup, |health| health.status) {
         Status::AwaitingSetup => AgentStatus::AwaitingSetup,
@@ -459,6 +449,7 @@ fn agent_health_to_proto(health: Option<&MemberAssessment>) -> AgentStatus {
         Status::NoResponse => AgentStatus::NoResponse,
         Status::Draining => AgentStatus::Draining,
         Status::Disabled => AgentStatus::Disabled,
+        Status::Paused => AgentStatus::Paused,
     }
 }
 

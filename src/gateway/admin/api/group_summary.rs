@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::task::yield_now;
 use warren_api::{
     time,
-    v1::{GetOverviewRequest, Group, Overview, ServiceState},
+    v1::{GetOverviewRequest, Group, Overview, ServiceState, Severity},
 };
 use warren_core::id::GroupId;
 use warren_proxy::registry::HealthSummary;
@@ -16,7 +16,7 @@ use warren_store::clock::now_ms;
 
 use super::{
     ScopedApi,
-    group_agent_status::{GROUPS_PER_YIELD, GroupOverview, group_health_to_proto},
+    group_agent_status::{GROUPS_PER_YIELD, GroupOverview},
     pagination::count_u32,
     scoped_store::ListedGroup,
 };
@@ -65,8 +65,10 @@ pub(crate) const fn severity_rank(state: ServiceState) -> u8 {
         ServiceState::Down => 0,
         ServiceState::Degraded => 1,
         ServiceState::AtRisk => 2,
-        ServiceState::Healthy => 3,
-        ServiceState::AwaitingSetup | ServiceState::Unspecified => 4,
+        ServiceState::Unknown => 3,
+        ServiceState::Paused | ServiceState::Locked | ServiceState::Disabled => 4,
+        ServiceState::Healthy => 5,
+        ServiceState::AwaitingSetup | ServiceState::Unspecified => 6,
     }
 }
 
@@ -119,7 +121,7 @@ impl ScopedApi {
             }
             all.push(AssessedGroup {
                 group,
-                state: group_health_to_proto(summary.group.status),
+                state: summary.group.state().into(),
                 online_agents: summary.online_agents,
             });
         }
@@ -177,15 +179,16 @@ impl GroupOverview {
                 .map(|customer| customer.name.to_string())
                 .unwrap_or_default(),
             create_time: time::from_seconds(group.created_s),
-            state: group_health_to_proto(health.status).into(),
+            state: ServiceState::from(health.state()).into(),
+            severity: Severity::from(health.severity()).into(),
             agents: count_u32(self.agents.iter().filter(|agent| !agent.is_revoked())),
             online_agents,
             expected_agents: group.expected_agents,
             display_name: group.metadata.display_name.clone(),
             external_id: group.metadata.external_id.clone(),
             labels: group.metadata.labels.clone().into_iter().collect(),
-            reason: health.reason.as_str().to_owned(),
-            message: health.reason.to_string(),
+            reason: health.as_str().to_owned(),
+            message: health.to_string(),
         }
     }
 }

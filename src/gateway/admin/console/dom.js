@@ -63,7 +63,7 @@ export function table(caption, columns, rows, empty) {
 const BADGE_KINDS = {
   good: ['Healthy', 'Active', 'open', 'ok'],
   warn: ['At risk', 'Degraded', 'Draining', 'Awaiting approval'],
-  neutral: ['closed', 'Disabled', 'Awaiting setup', 'Revoked'],
+  neutral: ['closed', 'Disabled', 'Paused', 'Awaiting setup', 'Revoked'],
 };
 
 // Returns the color of a state such as "At risk": `good`, `warn`, `bad` or `neutral`.
@@ -89,6 +89,18 @@ export const stateLabel = (state) => (state === 'no_response' ? 'Offline' : sent
 // A badge for an enum value of the API.
 /** @param {string} state */
 export const stateBadge = (state) => badge(stateLabel(state));
+
+// The color of a severity. The API alone decides how severe something is.
+/** @param {Api.Severity} severity */
+export const severityKind = (severity) => ({ critical: 'bad', warning: 'warn', info: 'info' })[severity];
+
+// The color of a group's or a resource's state.
+/** @param {{state: Api.ServiceState, severity: Api.Severity}} subject */
+export const serviceKind = ({ state, severity }) => (state === 'healthy' ? 'good' : severityKind(severity));
+
+// A badge for a group's or a resource's state.
+/** @param {{state: Api.ServiceState, severity: Api.Severity}} subject */
+export const serviceBadge = (subject) => colorBadge(serviceKind(subject), translate(stateLabel(subject.state)));
 
 // Formats a duration of the API, such as "0.001500s".
 /** @param {string | undefined} duration */

@@ -1,7 +1,7 @@
 // The home page: current traffic, what needs attention, the groups and recent events, from one API call.
 
-import { failureProblem, isOngoing, problemKind } from './groups/diagnosis.js';
-import { el } from './dom.js';
+import { failureProblem, isOngoing } from './groups/diagnosis.js';
+import { el, severityKind } from './dom.js';
 import { eventsCard } from './groups/events.js';
 import { createGroupButton, groupName, groupTable, noGroups } from './groups/group-table.js';
 import { card, pageHeader } from './ui/layout.js';
@@ -16,8 +16,6 @@ import { t } from './i18n.js';
 const MAX_GROUPS = 10;
 const MAX_PROBLEMS = 8;
 const MAX_EVENTS = 7;
-/** @type {Partial<Record<Api.ServiceState, Api.Severity>>} */
-const SEVERITIES = { down: 'critical', degraded: 'critical', at_risk: 'warning' };
 
 // Shows the page.
 export function show() {
@@ -34,8 +32,9 @@ export function show() {
 /** @param {Api.Overview} overview */
 function content(overview) {
   const { groups, total_size: total, unhealthy_size: unhealthy, online_agents: online, agents } = overview;
-  const { awaiting_setup_size: waiting } = overview;
+  const { awaiting_setup_size: waiting, healthy_size: healthy } = overview;
   const health = (unhealthy && t`${unhealthy} of ${total - waiting} groups unhealthy`) ||
+    (healthy < total - waiting && t`${healthy} of ${total - waiting} groups healthy`) ||
     (total > waiting ? t`All groups healthy` : t`No agent has joined yet`);
   const problems = findProblems(overview);
   const hasMore = problems.length > MAX_PROBLEMS || unhealthy > groups.length;
@@ -63,11 +62,11 @@ function findProblems({ groups, failures }) {
     problems.set(id, { ...problem, title: `${name}: ${problem.title}`, links: [[t`Diagnose`, href('groups', id)]] });
   for (const { group } of groups) {
     const offline = group.agents - group.online_agents;
-    const severity = SEVERITIES[group.state];
-    if (!severity && !offline) continue;
+    const { severity } = group;
+    if (severity === 'info' && !offline) continue;
     const isOutage = severity === 'critical';
     const isDown = group.state === 'down';
-    const kind = problemKind(offline ? 'no_tunnel' : '', severity);
+    const kind = severityKind(severity);
     const agents = offline > 0 && group.agents > 1 && t`${offline} of ${group.agents} agents offline`;
     // An outage leads with its effect, and a risk with its cause.
     const message = group.message.split(': ');
@@ -84,6 +83,6 @@ function findProblems({ groups, failures }) {
     else problems.set(title, { kind, title, count, time, links });
   }
   /** @param {RankedProblem} problem */
-  const rank = ({ isDown, isOutage, kind }) => (isOutage ? 2 + Number(isDown) : Number(kind === 'bad'));
+  const rank = ({ isDown, isOutage, kind }) => (isOutage ? 2 + Number(isDown) : Number(kind === 'warn'));
   return [...problems.values()].sort((a, b) => rank(b) - rank(a) || a.title.localeCompare(b.title));
 }

@@ -7,9 +7,11 @@ use warren_api::{
     convert::{self, string_or_empty},
     time,
     v1::{
-        Gateway, GatewayState, ListGatewaysRequest, ListGatewaysResponse, gateways_server::Gateways,
+        Gateway, GatewayState, ListGatewaysRequest, ListGatewaysResponse, ServiceState, Severity,
+        gateways_server::Gateways,
     },
 };
+use warren_core::status::{Condition, ConditionKind, ConditionSet, assess_deployment};
 use warren_store::{GatewayRecord, clock::now_s};
 
 use super::{AdminServices, RpcResult};
@@ -44,10 +46,25 @@ impl Gateways for AdminServices {
                     .or_insert_with(|| describe_silent_gateway(record, &failures));
             }
         }
+        let conditions: Vec<_> = gateways.values().map(known_conditions).collect();
+        let reason = assess_deployment(&conditions);
         Ok(Response::new(ListGatewaysResponse {
+            state: ServiceState::from(reason.state()).into(),
+            severity: Severity::from(reason.severity()).into(),
+            message: reason.to_string(),
             gateways: gateways.into_values().collect(),
         }))
     }
+}
+
+/// Returns a gateway's conditions, or `None` if it did not respond.
+fn known_conditions(gateway: &Gateway) -> Option<ConditionSet> {
+    let kinds = gateway
+        .conditions
+        .iter()
+        .filter_map(|one| ConditionKind::from_code(&one.code));
+    (gateway.state() == GatewayState::Online)
+        .then(|| kinds.map(|kind| Condition::new(kind, "")).collect())
 }
 
 fn describe_own_gateway(api: &ScopedApi) -> Gateway {

@@ -22,6 +22,7 @@ use warren_core::{
     id::Name,
     message_formatting::redact_address,
     metadata::{Metadata, MetadataUpdate},
+    status::StateReason,
     status::target_usage::device_warning,
 };
 use warren_gateway_config::config::IngressConfig;
@@ -425,8 +426,18 @@ pub(crate) fn resource_to_proto(
     let config = &api.context.config;
     let own_port = listen.map(|listen| (config.host_for_port(listen.ip()), listen.port()));
     let host = resource_host_name(api, &overview.group, name, resource).or(own_port);
-    let failing_targets = overview.health.evaluation.failing_targets.get(name);
+    let evaluation = &overview.health.evaluation;
+    let status = evaluation.resources.get(name);
+    let reason = match status {
+        Some(status) => status.reason,
+        None if evaluation.group.state().is_intended() => evaluation.group,
+        None => StateReason::NotChecked,
+    };
     v1::Resource {
+        state: v1::ServiceState::from(reason.state()).into(),
+        severity: v1::Severity::from(reason.severity()).into(),
+        reason: reason.as_str().to_owned(),
+        message: reason.to_string(),
         name: name.to_string(),
         group: overview.group.label(),
         display_name: Some(metadata.display_name.clone()),
@@ -444,7 +455,9 @@ pub(crate) fn resource_to_proto(
             .unwrap_or_default(),
         warnings,
         problems: overview.errors_for_resource(name),
-        failing_targets: failing_targets.cloned().unwrap_or_default(),
+        failing_targets: status
+            .map(|status| status.failing_targets.clone())
+            .unwrap_or_default(),
         conditions: overview.resource_conditions(name),
         config_revision: overview.table.revision,
         ..settings_to_proto(resource)

@@ -102,6 +102,7 @@ impl GroupReport {
                 let conditions = health
                     .resources
                     .get(name)
+                    .map(|status| &status.conditions)
                     .filter(|conditions| !conditions.is_ready());
                 let cause = conditions.and_then(|conditions| conditions.worst());
                 if cause.is_some() || !is_reached() {
@@ -116,11 +117,8 @@ impl GroupReport {
             agents: connected()
                 .map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some()))
                 .collect(),
-            state: health.group.status.into_str().to_owned(),
-            cause: Cause::new(
-                health.group.reason.as_str(),
-                &health.group.reason.to_string(),
-            ),
+            state: health.group.state().into_str().to_owned(),
+            cause: Cause::new(health.group.as_str(), &health.group.to_string()),
             revision: view.map(|view| view.revision),
             not_up,
         }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 use warren_core::id::{AgentId, GatewayId, GroupId};
-use warren_proxy::registry::{AgentUsage, ChangedGroups, PortErrors, RemoteAgent};
+use warren_proxy::registry::{
+    AgentUsage, ChangedGroups, PeerGroupReports, PortErrors, RemoteAgent, ResourceOutcomes,
+};
 use warren_store::{ObservationVersion, Result};
 
 use super::{Observer, yield_periodically};
@@ -38,6 +40,7 @@ pub(super) struct PublishedGroup {
     pub lifecycle: Option<GroupReport>,
     pub agents: BTreeMap<AgentId, RemoteAgent>,
     pub usage: BTreeMap<AgentId, AgentUsage>,
+    pub outcomes: ResourceOutcomes,
 }
 
 /// This gateway's copy of what one peer has published.
@@ -252,23 +255,27 @@ impl<'a> Exchange<'a> {
     }
 
     fn apply_group(&self, group: GroupId) {
-        let mut agents = BTreeMap::<AgentId, RemoteAgent>::new();
-        let mut usage = BTreeMap::<AgentId, AgentUsage>::new();
+        let mut all = PeerGroupReports::default();
         for (gateway, peer) in self.observer.peers.read().iter() {
             let Some(report) = peer.groups.get(&group) else {
                 continue;
             };
             for (id, part) in &report.usage {
-                usage.entry(*id).or_default().merge(part);
+                all.usage.entry(*id).or_default().merge(part);
             }
-            if self.available.contains(gateway) {
+            for (name, part) in &report.outcomes {
+                all.outcomes.entry(name.clone()).or_default().merge(part);
+            }
+            if !self.available.contains(gateway) {
+                all.unreachable_agents.extend(report.agents.keys());
+            } else {
                 for (id, agent) in &report.agents {
                     // Of two peers that have the agent, each gets half of such agents.
                     let rank = |gateway: GatewayId| gateway.number() ^ id.number();
-                    let chosen = agents.get(id).and_then(|known| known.gateway);
+                    let chosen = all.agents.get(id).and_then(|known| known.gateway);
                     if chosen.map(rank) < Some(rank(*gateway)) {
                         let gateway = Some(*gateway);
-                        agents.insert(
+                        all.agents.insert(
                             *id,
                             RemoteAgent {
                                 gateway,
@@ -279,10 +286,7 @@ impl<'a> Exchange<'a> {
                 }
             }
         }
-        self.observer
-            .task
-            .registry
-            .set_peer_reports(group, agents, usage);
+        self.observer.task.registry.set_peer_reports(group, all);
     }
 }
 

@@ -445,7 +445,11 @@ impl SessionOpener<'_> {
         };
         match self.caller {
             EarlyDataSource::Request(_) => slot.observer = Some(Box::new(observer)),
-            _ if self.options.is_observed => observer.spawn_for_stream(&stream),
+            _ if self.options.is_observed => {
+                // A peer that has chosen the agent observes the response itself.
+                let is_own = self.options.only_agent.is_none();
+                observer.spawn_for_stream(&stream, is_own.then(|| self.access.caller_id()));
+            }
             _ => {}
         }
         OpenedSession {

@@ -1,4 +1,4 @@
-//! Tells the load balancer how the target responds to a session, for outlier detection.
+//! Observes how the target responds to a session, for outlier detection and the resource's state.
 
 use std::{
     pin::pin,
@@ -7,10 +7,16 @@ use std::{
 };
 
 use tokio::time::{sleep, timeout};
-use warren_core::balance::{PathFault, Response, ResponseExpectation, RoutedSession};
+use warren_core::{
+    balance::{PathFault, Response, ResponseExpectation, RoutedSession},
+    status::CallerOutcome,
+};
 use warren_tunnel::{FirstRead, ResetReason, SessionMeter, SessionStream};
 
-use crate::registry::GroupEntry;
+use crate::{
+    registry::GroupEntry,
+    sessions::{MIN_CALLER_WAIT, MIN_IDLE_TIMEOUT},
+};
 
 /// How many deadlines may pass while the caller is idle or still sending. After that, the session
 /// says nothing about its agent.
@@ -57,15 +63,68 @@ impl ResponseObserver {
         result
     }
 
-    /// Spawns a task that observes the first bytes of a stream that is about to be proxied.
-    pub(super) fn spawn_for_stream(self, stream: &SessionStream) {
+    /// Spawns a task that observes the first bytes of a stream that is about to be proxied. `caller`
+    /// is `None` if a peer gateway records the session's outcome.
+    pub(super) fn spawn_for_stream(self, stream: &SessionStream, caller: Option<u64>) {
         let first_read = stream.watch_first_read();
         tokio::spawn(async move {
             let observed = self.observe(first_read, |read, after| {
                 self.classify(read.as_ref().ok()?, after)
             });
-            drop(timeout(FIRST_READ_TIMEOUT, observed).await);
+            let mut observed = pin!(observed);
+            let record = |read| {
+                if let Some((caller, outcome)) = caller.zip(self.caller_outcome(read)) {
+                    self.group
+                        .record_outcome(&self.session.resource, caller, outcome);
+                }
+            };
+            tokio::select! {
+                read = &mut observed => return record(read.ok()),
+                () = self.wait_until_abandoned() => record(None),
+            }
+            if let Ok(Ok(late @ FirstRead::Data(_))) = timeout(FIRST_READ_TIMEOUT, observed).await {
+                record(Some(late));
+            }
         });
+    }
+
+    /// Resolves once the caller has closed its side, or has sent nothing for [`FIRST_READ_TIMEOUT`]. A
+    /// target that hangs never ends the session.
+    async fn wait_until_abandoned(&self) {
+        let mut silence = Duration::ZERO;
+        while silence < FIRST_READ_TIMEOUT {
+            let sent = self.meter.sent();
+            sleep(MIN_IDLE_TIMEOUT).await;
+            if self.meter.is_finished() {
+                return;
+            }
+            silence = if self.meter.sent() == sent {
+                silence + MIN_IDLE_TIMEOUT
+            } else {
+                Duration::ZERO
+            };
+        }
+    }
+
+    /// Returns what the first read, or the lack of one, says about the resource.
+    fn caller_outcome(&self, read: Option<FirstRead>) -> Option<CallerOutcome> {
+        let waited = self.started.elapsed();
+        let has_sent = self.meter.sent() > 0;
+        let is_waiting = has_sent || waited < MIN_IDLE_TIMEOUT && !self.meter.is_finished();
+        let response = read.as_ref().and_then(|read| self.classify(read, waited));
+        let is_late = waited >= MIN_CALLER_WAIT && self.meter.is_finished();
+        match (response, read) {
+            (Some(Response::Answered { .. }), _) if is_late => Some(CallerOutcome::Late),
+            (Some(Response::Answered { .. }), _) => Some(CallerOutcome::Answered { has_sent }),
+            (Some(Response::Failed(fault)), _) if is_waiting => {
+                Some(CallerOutcome::Failed(fault.into_str()))
+            }
+            // The session's record accounts for this.
+            (None, Some(FirstRead::Reset(reason))) if reason != ResetReason::CallerDisconnected => {
+                None
+            }
+            _ => (waited >= MIN_CALLER_WAIT).then_some(CallerOutcome::Unanswered { has_sent }),
+        }
     }
 
     /// Returns `None` if the read says nothing about the target.

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    registry::{EnrolledAgent, RemoteAgent},
+    registry::{EnrolledAgent, PeerGroupReports, RemoteAgent},
     testing::{
         add_offline_group, connect_agent, echo_handler, group_at, name, test_agent_id,
         test_group_id,
@@ -59,13 +59,22 @@ fn series_without_group_labels_are_sums() {
         meters.count_ended("closed");
     }
     let at_peer = [(test_agent_id(1), RemoteAgent::default())].into();
-    registry.set_peer_reports(groups[0], at_peer, BTreeMap::new());
+    registry.set_peer_reports(
+        groups[0],
+        PeerGroupReports {
+            agents: at_peer,
+            ..Default::default()
+        },
+    );
     registry.confirm_peer_reports();
     registry.remove_group(groups[1], warren_tunnel::CloseReason::Revoked);
 
     let all = samples(&metrics);
     assert!(all.iter().all(|line| !line.contains("group=")), "{all:#?}");
-    assert_has(&all, &format!("{AGENTS}{{status=\"no_response\"}} 2"));
+    assert_has(
+        &all,
+        &format!("{AGENT_STATUS}{{status=\"no_response\",role=\"voter\"}} 2"),
+    );
     assert_has(&all, &format!("{SESSIONS_TOTAL}{{result=\"closed\"}} 4"));
     assert_has(
         &all,
@@ -78,30 +87,54 @@ fn series_without_group_labels_are_sums() {
 }
 
 #[test]
-fn sums_omit_health_while_the_store_is_unreachable() {
+fn group_at_a_peer_gateway_is_never_reported_as_down() {
     let metrics = new_metrics();
     let registry = &metrics.registry;
-    registry.drop_group_labels();
     add_offline_group(registry, test_group_id());
-    let has_series = |name| samples(&metrics).iter().any(|line| line.starts_with(name));
-    assert_eq!([GROUP_STATE, AGENTS, TUNNELS].map(has_series), [true; 3]);
+    let state = || {
+        samples(&metrics)
+            .into_iter()
+            .find(|line| line.starts_with(GROUP_STATE))
+    };
+    assert!(state().unwrap().contains("critical"));
 
-    let conditions = registry.health().gateway_conditions();
-    conditions.raise(ConditionKind::StoreUnreachable, "");
-    assert_eq!(
-        [GROUP_STATE, AGENTS, TUNNELS].map(has_series),
-        [false, false, true]
+    let agents = [(test_agent_id(1), RemoteAgent::default())].into();
+    registry.set_peer_reports(
+        test_group_id(),
+        PeerGroupReports {
+            agents,
+            ..Default::default()
+        },
     );
+    registry.confirm_peer_reports();
+    assert_eq!(state(), None);
+
+    registry.expire_peer_reports(Instant::now() + Duration::from_secs(60));
+    assert!(
+        state().unwrap().contains("unknown"),
+        "the store is unavailable"
+    );
+
+    let unreachable_agents = vec![test_agent_id(1)];
+    registry.set_peer_reports(
+        test_group_id(),
+        PeerGroupReports {
+            unreachable_agents,
+            ..Default::default()
+        },
+    );
+    registry.confirm_peer_reports();
+    assert!(state().unwrap().contains("unknown"), "the peer is cut off");
 }
 
 #[test]
-fn serving_gauge_covers_a_limited_number_of_enrolled_agents() {
+fn status_gauge_covers_a_limited_number_of_enrolled_agents() {
     let metrics = new_metrics();
     let registry = &metrics.registry;
     let count_serving = || {
         let all = samples(&metrics);
         all.iter()
-            .filter(|line| line.starts_with(AGENT_SERVING))
+            .filter(|line| line.starts_with(AGENT_STATUS))
             .count()
     };
     add_offline_group(registry, test_group_id());

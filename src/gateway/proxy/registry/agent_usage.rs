@@ -53,6 +53,11 @@ impl AgentUsage {
         self.slow.extend(other.slow.clone());
     }
 
+    /// Returns whether a gateway has ejected the agent from load balancing for `resource`.
+    pub fn is_ejected(&self, resource: &Name) -> bool {
+        self.fails_to_open || self.ejected.contains_key(resource)
+    }
+
     /// Returns the detail of the agent's `ejected` condition, if it has one.
     pub(super) fn describe_ejection(&self) -> Option<String> {
         if self.fails_to_open {

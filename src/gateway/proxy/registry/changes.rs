@@ -121,7 +121,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        registry::{ConditionSubject, RemoteAgent, remote_agents::MAX_REPORT_AGE},
+        registry::{
+            ConditionSubject, PeerGroupReports, RemoteAgent, remote_agents::MAX_REPORT_AGE,
+        },
         testing::{
             add_offline_group, connect_agent, echo_handler, group_at, name, test_agent_id,
             test_group_id,
@@ -175,7 +177,7 @@ mod tests {
                 .cached_group_health(group, 1, 0)
                 .unwrap()
                 .group
-                .status
+                .state()
         };
         assert_eq!(fixture.count_evaluations(86_400), 0);
         assert_eq!(state(), ServiceState::Down);
@@ -256,7 +258,13 @@ mod tests {
         let registry = fixture.registry.clone();
         let group = test_group_id();
         let agents = [(test_agent_id(1), RemoteAgent::default())].into();
-        registry.set_peer_reports(group, agents, BTreeMap::new());
+        registry.set_peer_reports(
+            group,
+            PeerGroupReports {
+                agents,
+                ..Default::default()
+            },
+        );
         for _ in 0..2 {
             registry.confirm_peer_reports();
             assert!(registry.has_member_at_peer(group));

@@ -34,6 +34,7 @@ use super::{
     changes::GroupMarks,
     health::HealthTracker,
     inbound_pacing::InboundPacing,
+    outcomes::GroupOutcomes,
     remote_agents::PeerReportClock,
     routing_table::LocalReports,
     tunnel::{MAX_LINGERING_TUNNELS_PER_AGENT, MAX_TUNNELS_PER_AGENT},
@@ -73,9 +74,12 @@ pub(super) struct GroupEntryState {
     pub(super) pacing: InboundPacing,
     pub(super) balancer: Balancer,
     pub(super) usage: GroupUsage,
+    pub(super) outcomes: GroupOutcomes,
     retry_budget: RetryBudget,
     /// The agents that are connected to peer gateways. They count while `peer_reports` is recent.
     pub(super) remote_agents: BTreeMap<AgentId, RemoteAgent>,
+    /// See [`super::PeerGroupReports::unreachable_agents`].
+    pub(super) unreachable_agents: Vec<AgentId>,
     pub(super) peer_reports: Arc<PeerReportClock>,
 }
 
@@ -108,6 +112,8 @@ impl GroupEntry {
             balancer: Balancer::default(),
             usage: GroupUsage::new(registry.peer_reports.clone(), now),
             retry_budget: RetryBudget::new(now),
+            outcomes: GroupOutcomes::new(now),
+            unreachable_agents: Vec::new(),
             remote_agents: BTreeMap::new(),
             peer_reports: registry.peer_reports.clone(),
         };
@@ -629,6 +635,7 @@ impl GroupEntryState {
         );
         if table.config.version() != self.table.config.version() {
             self.pacing.apply_config(&table);
+            self.outcomes.apply_config(&table);
             self.balancer
                 .retain_resources(|resource| table.resources.contains_key(resource));
         }

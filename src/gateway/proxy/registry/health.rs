@@ -5,33 +5,31 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use warren_api::{convert, v1::FailingTarget};
+use warren_api::convert;
 use warren_core::{
-    config::{HealthCheckMode, Resource},
-    group::{
-        state::{HealthState, MemberAdminState},
-        view::MembershipRole,
-    },
+    group::{state::HealthState, view::MembershipRole},
     id::{AgentId, Name},
     release::{Version, rollout::Attempt},
     status::{
-        CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment,
-        GroupObservations, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
-        ServiceState, assess_group, assess_member, group_conditions,
+        CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupObservations,
+        MemberAssessment, MemberObservations, MemberStatus, PeerReachability, ServiceState,
+        StateReason, assess_group, assess_member, group_conditions,
     },
 };
 use warren_store::AgentRecord;
 
 use super::{
     AgentObservation, AgentUsage, ConditionSubject, ConditionsBySubject, GroupObservation,
-    RemoteAgent, RoutingTable, state_copies::count_u32,
+    RemoteAgent, ResourceOutcomes, RoutingTable, state_copies::count_u32,
 };
 use crate::sessions::traffic::GroupStateSample;
 
 mod failing_targets;
+mod resources;
 mod versions;
 
-use failing_targets::{collect_failing_targets, describe_down_targets};
+pub use resources::ResourceStatus;
+use resources::{Expectation, ResourceEvaluator};
 
 /// How long an agent may still appear to be online after its successor has enrolled, in seconds.
 /// Two agents that overlap for longer are different hosts with the same name.
@@ -90,6 +88,12 @@ pub struct GroupFacts {
     pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// What all gateways have seen of each agent by routing sessions to it.
     pub usage: BTreeMap<AgentId, AgentUsage>,
+    /// See [`GroupObservations::is_view_partial`].
+    pub is_view_partial: bool,
+    /// What the callers at all gateways have recently experienced.
+    pub outcomes: ResourceOutcomes,
+    /// The last evaluation's expectation for each resource in `outcomes`.
+    pub expectations: BTreeMap<Name, Expectation>,
     /// The version that an operator has set for the group.
     pub wanted_version: Option<Box<Version>>,
     /// The update that has stopped the group's other updates.
@@ -148,6 +152,17 @@ impl GroupFacts {
             .flat_map(|expired_s| [expired_s.saturating_sub(self.renewal_overdue_s), expired_s])
             .filter(|at_s| *at_s > self.now_s)
             .min()
+    }
+
+    /// Returns whether a resource's state depends on its sessions, because some of them or its
+    /// health checks fail.
+    pub(super) fn is_in_question(&self, resource: &Name) -> bool {
+        let outage = self.expectations.get(resource).and_then(|last| last.outage);
+        outage == Some(StateReason::HealthChecksFailing)
+            || self
+                .outcomes
+                .get(resource)
+                .is_some_and(|all| all.has_ongoing_failures())
     }
 
     fn raised_for(&self, subject: &ConditionSubject) -> ConditionSet {
@@ -214,9 +229,7 @@ impl GroupFacts {
 /// The health of a group and of each of its agents and resources.
 #[derive(Debug, Clone)]
 pub struct HealthEvaluation {
-    pub group: GroupAssessment,
-    /// The number of agents that the group should have, or 0 if that is not set.
-    pub expected_agents: u32,
+    pub group: StateReason,
     /// The conditions of the group as a whole.
     pub conditions: ConditionSet,
     /// The status of every agent that is a Raft member, connected or enrolled.
@@ -227,16 +240,12 @@ pub struct HealthEvaluation {
     pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// See [`GroupFacts::usage`].
     pub usage: BTreeMap<AgentId, AgentUsage>,
-    /// The conditions of the resources that have any.
-    pub resources: BTreeMap<Name, ConditionSet>,
-    /// Which targets fail from which agent, for the resources that have several.
-    pub failing_targets: BTreeMap<Name, Vec<FailingTarget>>,
+    /// Empty until an agent has joined the group.
+    pub resources: BTreeMap<Name, ResourceStatus>,
     /// The names of the agents that are awaiting approval.
     pub awaiting_approval: BTreeMap<AgentId, Name>,
     /// The number of agents that have a working tunnel.
     pub online_agents: u32,
-    /// The number of admitted agents whose identity is in use on more than one host.
-    pub cloned_agents: usize,
     /// The parts of the state whose changes the traffic history marks.
     pub marked_state: GroupStateSample,
 }
@@ -244,7 +253,7 @@ pub struct HealthEvaluation {
 /// The part of a [`HealthEvaluation`] that a list of groups shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HealthSummary {
-    pub group: GroupAssessment,
+    pub group: StateReason,
     /// The number of agents that have a working tunnel.
     pub online_agents: u32,
 }
@@ -293,30 +302,31 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
         .iter()
         .filter(|(_, (_, health))| health.status.is_serving());
     let serving: BTreeSet<AgentId> = serving.map(|(id, _)| *id).collect();
-    let resources = view
-        .map(|view| evaluate_resources(view, seen, facts, &serving))
-        .unwrap_or_default();
     let inputs = GroupObservations {
         members: health
             .values()
             .map(|(member, health)| (member.clone(), health.status))
             .collect(),
-        has_reported: view.is_some(),
+        is_view_partial: facts.is_view_partial,
         quorum: view.is_some_and(|view| view.quorum),
-        unreachable_resources: resources.unreachable,
-        single_agent_resources: resources.single_agent,
-        unavailable_ports: resources.unavailable_ports,
         raised: facts.raised_for_group(view, seen),
         expected_agents: facts.expected_agents,
     };
-    let group = assess_group(&inputs);
+    let evaluator = view.map(|view| ResourceEvaluator {
+        view,
+        seen,
+        facts,
+        group: &inputs,
+        serving: &serving,
+    });
+    let resources = evaluator.map(|all| all.evaluate_all()).unwrap_or_default();
+    let group = assess_group(&inputs, resources.values().map(|status| status.reason));
     let online = health
         .values()
         .filter(|(member, health)| member.tunnels > 0 && health.status != MemberStatus::NoResponse);
     HealthEvaluation {
         group,
         online_agents: count_u32(online),
-        cloned_agents: facts.enrolled.values().filter(|agent| agent.cloned).count(),
         marked_state: GroupStateSample {
             agents: health
                 .iter()
@@ -326,8 +336,7 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
             leader: view.and_then(|view| view.leader),
             quorum: inputs.quorum,
         },
-        expected_agents: facts.expected_agents,
-        conditions: group_conditions(&inputs, group),
+        conditions: group_conditions(&inputs),
         reachability: health
             .iter()
             .map(|(id, (member, _))| (*id, member.reachability))
@@ -338,8 +347,7 @@ pub fn evaluate_group(observed: &GroupObservation, facts: &GroupFacts) -> Health
             .collect(),
         remote_agents,
         usage: facts.usage.clone(),
-        resources: resources.conditions,
-        failing_targets: resources.failing_targets,
+        resources,
         awaiting_approval: facts.awaiting_approval.clone(),
     }
 }
@@ -529,147 +537,6 @@ fn count_unreachable_resources_by_agent(
     path_failures
 }
 
-/// The conditions of a group's resources, and the counts that the group's health depends on.
-#[derive(Debug, Default)]
-struct ResourceEvaluation {
-    conditions: BTreeMap<Name, ConditionSet>,
-    failing_targets: BTreeMap<Name, Vec<FailingTarget>>,
-    /// Resources that no serving agent can serve.
-    unreachable: u32,
-    /// Resources that only one of several selected agents can reach.
-    single_agent: u32,
-    unavailable_ports: u32,
-}
-
-fn evaluate_resources(
-    view: &RoutingTable,
-    seen: &ObservedAgents,
-    facts: &GroupFacts,
-    serving: &BTreeSet<AgentId>,
-) -> ResourceEvaluation {
-    let mut result = ResourceEvaluation::default();
-    let down_by_resource = agents_down_by_resource(view);
-    result.failing_targets = collect_failing_targets(view, seen, &facts.remote_agents, serving);
-    for (name, known) in view.resources.iter() {
-        let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
-        conditions.set(
-            ConditionKind::ResourceLocked,
-            facts.locked_resources.contains(name).then_some(""),
-        );
-        // Callers do not use a port that is closed on purpose.
-        if let Some(error) = facts
-            .port_errors
-            .get(name)
-            .filter(|_| !known.resource.is_port_closed())
-        {
-            conditions.raise(ConditionKind::PortUnavailable, error);
-            result.unavailable_ports += 1;
-        }
-        let selected = selected_agents(view, name, serving);
-        // A resource that selects a single agent has no failover by design.
-        let has_failover = || {
-            view.members
-                .keys()
-                .filter(|id| view.selects(**id, name))
-                .nth(1)
-                .is_some()
-        };
-        let is_down = |id: &&AgentId| match known.resource.probe {
-            // Without health checks, a failed session makes a target suspect, and nothing makes it
-            // down.
-            HealthCheckMode::Off => view.resource_status(**id, name) != HealthState::Up,
-            _ => down_by_resource
-                .get(name)
-                .is_some_and(|down| down.contains(*id)),
-        };
-        conditions.set(
-            ConditionKind::FoldersDiffer,
-            describe_wrong_folders(view, seen, name, &selected).as_deref(),
-        );
-        match selected.len() - selected.iter().filter(is_down).count() {
-            // The group's own condition covers every resource.
-            _ if serving.is_empty() => {}
-            0 => {
-                result.unreachable += 1;
-                if selected.is_empty() {
-                    conditions.raise(
-                        ConditionKind::NoSelectedAgent,
-                        &describe_selection(view, name, &known.resource),
-                    );
-                }
-                for id in selected {
-                    let kind = reported_condition(seen, id, name);
-                    let health = view.resource_health.get(&(id, name.clone()));
-                    let detail = health.map_or("", |health| health.detail.as_str());
-                    conditions.raise(kind.unwrap_or(ConditionKind::TargetDown), detail);
-                }
-            }
-            1 if serving.len() > 1 && has_failover() => result.single_agent += 1,
-            _ => {}
-        }
-        if let Some(failing) = result
-            .failing_targets
-            .get(name)
-            .filter(|_| conditions.is_ready())
-        {
-            conditions.set(
-                ConditionKind::SomeTargetsDown,
-                describe_down_targets(failing).as_deref(),
-            );
-        }
-        if !conditions.is_empty() {
-            result.conditions.insert(name.clone(), conditions);
-        }
-    }
-    result
-}
-
-/// Returns the condition that agent `id` reports for a resource.
-fn reported_condition(
-    seen: &ObservedAgents,
-    id: AgentId,
-    resource: &Name,
-) -> Option<ConditionKind> {
-    let report = &seen.get(&id)?.snapshot.as_ref()?.self_report;
-    ConditionKind::from_code(report.resource_conditions.get(resource.as_str())?)
-}
-
-/// Names the agents among `selected` that report the wrong directory for a folder, unless none or
-/// all of them do.
-fn describe_wrong_folders(
-    view: &RoutingTable,
-    seen: &ObservedAgents,
-    resource: &Name,
-    selected: &[AgentId],
-) -> Option<String> {
-    let mut names = Vec::new();
-    for id in selected {
-        if reported_condition(seen, *id, resource) == Some(ConditionKind::WrongFolder) {
-            names.extend(view.members.get(id).map(|member| member.name.as_str()));
-        }
-    }
-    (!names.is_empty() && names.len() < selected.len()).then(|| names.join(", "))
-}
-
-/// Names the agents that a resource selects, none of which is serving, and says why.
-fn describe_selection(view: &RoutingTable, name: &Name, resource: &Resource) -> String {
-    let selected = view
-        .members
-        .iter()
-        .filter(|(id, _)| view.selects(**id, name));
-    let describe = selected.map(|(_, member)| match member.admin_state {
-        MemberAdminState::Enabled => format!("{} is unavailable", member.name),
-        MemberAdminState::Draining => format!("{} is drained", member.name),
-        MemberAdminState::Disabled => format!("{} is disabled", member.name),
-    });
-    let agents: Vec<String> = describe.collect();
-    if agents.is_empty() {
-        format!("no agent matches `{}`", resource.agents)
-    } else {
-        agents.join(", ")
-    }
-}
-
 /// What the gateway remembers between health evaluations of a group.
 #[derive(Debug, Default)]
 pub(crate) struct HealthTracker {
@@ -693,7 +560,11 @@ impl HealthTracker {
             ConditionSubject::Resource(name) => evaluation.resources.contains_key(name),
             ConditionSubject::Group => true,
         });
-        let since_ms = self.group.record(&evaluation.group.status, now_ms);
+        let used = self.facts.outcomes.keys();
+        self.facts.expectations = used
+            .filter_map(|name| Some((name.clone(), evaluation.resources.get(name)?.expectation)))
+            .collect();
+        let since_ms = self.group.record(&evaluation.group.state(), now_ms);
         let mut previous: BTreeMap<_, _> = std::mem::take(&mut self.members).into_iter().collect();
         self.members.reserve_exact(evaluation.members.len());
         let members = evaluation.members.iter().map(|(id, health)| {
@@ -848,7 +719,7 @@ mod tests {
             (
                 third.status,
                 third.conditions.contains(ConditionKind::ViaPeerGateway),
-                evaluation.group.status,
+                evaluation.group.state(),
             )
         };
         let split = [(true, None), (true, None), (false, None)];
@@ -901,12 +772,11 @@ mod tests {
                 &Default::default(),
             )
             .group
-            .reason
             .as_str()
         };
-        assert_eq!(of(&[1]), "all_agents_serving");
+        assert_eq!(of(&[1]), "ok");
         assert_eq!(of(&[1, 2]), "resources_at_risk");
-        assert_eq!(of(&[1, 2, 3]), "resources_unreachable");
+        assert_eq!(of(&[1, 2, 3]), "all_resources_down");
     }
 
     #[test]
@@ -930,12 +800,18 @@ mod tests {
             ..Default::default()
         };
         let evaluation = evaluate_group(&observed_group(&view, [(true, None); 3]), &facts);
-        let worst = |resource| evaluation.resources[&name(resource)].worst().unwrap().kind;
+        let worst = |resource| {
+            evaluation.resources[&name(resource)]
+                .conditions
+                .worst()
+                .unwrap()
+                .kind
+        };
         assert_eq!(
             [worst("db"), worst("web")],
             [ConditionKind::EgressDenied, ConditionKind::PortUnavailable]
         );
-        assert_eq!(evaluation.group.status, ServiceState::Degraded);
+        assert_eq!(evaluation.group.state(), ServiceState::Down);
     }
 
     #[test]
@@ -965,11 +841,11 @@ mod tests {
                 });
             let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
             let evaluation = evaluate_group(&observed, &Default::default());
-            let worst = evaluation
-                .resources
-                .get(&name("db"))
-                .map(|set| set.worst().unwrap().kind);
-            (evaluation.failing_targets.values().flatten().count(), worst)
+            let status = &evaluation.resources[&name("db")];
+            (
+                status.failing_targets.len(),
+                status.conditions.worst().map(|one| one.kind),
+            )
         };
         assert_eq!(
             evaluate("target_down", true),

@@ -197,8 +197,14 @@ impl<'a> HealthRegistry<'a> {
                 .into_iter()
                 .chain([LockTarget::Group(group.id)]);
             let facts = &mut tracker.facts;
-            facts.usage = group.state.lock().total_usage(Instant::now());
-            facts.remote_agents = group.state.lock().agents_at_peers(Instant::now());
+            let mut state = group.state.lock();
+            let now = Instant::now();
+            let has_peer_reports = state.has_recent_peer_reports(now);
+            facts.usage = state.total_usage(now);
+            facts.remote_agents = state.agents_at_peers(now);
+            facts.is_view_partial = state.is_view_partial(now);
+            facts.outcomes = state.outcomes.summarize(has_peer_reports);
+            drop(state);
             facts.locked_by = covering
                 .find(|target| policy.locks.contains(target))
                 .map(|target| target.kind());
@@ -217,7 +223,13 @@ impl<'a> HealthRegistry<'a> {
                     .mark_group_at(group.id, at_s.saturating_mul(1_000));
             }
             let evaluation = evaluate_group(&observed, facts);
-            (observed, tracker.record(evaluation, now_ms))
+            let report = tracker.record(evaluation, now_ms);
+            // Outcomes expire without any other change.
+            let facts = &tracker.facts;
+            if facts.outcomes.keys().any(|name| facts.is_in_question(name)) {
+                group.mark_changed();
+            }
+            (observed, report)
         })
     }
 

@@ -21,8 +21,8 @@ use warren_core::{
 };
 
 use super::{
-    AgentUsage, GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable,
-    group::GroupEntryState,
+    AgentUsage, GroupEntry, GroupObservation, HealthEvaluation, Registry, ResourceOutcomes,
+    RoutingTable, group::GroupEntryState,
 };
 use crate::peering::PeerGateway;
 
@@ -40,6 +40,17 @@ impl PeerReportClock {
     pub(super) fn is_recent(&self, now: Instant) -> bool {
         self.0.read().is_some_and(|at| now < at + MAX_REPORT_AGE)
     }
+}
+
+/// What all peer gateways together report about one group.
+#[derive(Debug, Default)]
+pub struct PeerGroupReports {
+    /// The agents at the peers to which this gateway can forward sessions.
+    pub agents: BTreeMap<AgentId, RemoteAgent>,
+    /// The agents at the other peers, which serve only those peers' callers.
+    pub unreachable_agents: Vec<AgentId>,
+    pub usage: BTreeMap<AgentId, AgentUsage>,
+    pub outcomes: ResourceOutcomes,
 }
 
 /// What a gateway publishes about an agent that has a working tunnel to it.
@@ -196,22 +207,27 @@ impl Registry {
         peers
     }
 
-    /// Replaces what the peer gateways report about a group: the `agents` of those to which this
-    /// gateway can forward sessions, and the sum of all their `usage`. Call it again after a local
-    /// agent has disconnected, because the load balancer then forgets that agent.
-    pub fn set_peer_reports(
-        &self,
-        group: GroupId,
-        agents: BTreeMap<AgentId, RemoteAgent>,
-        usage: BTreeMap<AgentId, AgentUsage>,
-    ) {
+    /// Replaces what the peer gateways report about a group. Call it again after a local agent has
+    /// disconnected, because the load balancer then forgets that agent.
+    pub fn set_peer_reports(&self, group: GroupId, reports: PeerGroupReports) {
+        let PeerGroupReports {
+            agents,
+            unreachable_agents,
+            usage,
+            outcomes,
+        } = reports;
         let Some(entry) = self.get_group(group) else {
             return;
         };
         let mut state = entry.state.lock();
         let ids = agents.keys().copied().collect();
         state.balancer.set_remote_members(ids, Instant::now());
-        if state.usage.peers != usage {
+        if state.usage.peers != usage
+            || state.outcomes.peers != outcomes
+            || state.unreachable_agents != unreachable_agents
+        {
+            state.outcomes.peers = outcomes;
+            state.unreachable_agents = unreachable_agents;
             state.usage.peers = usage;
             entry.mark_changed();
         }
@@ -271,6 +287,20 @@ impl GroupEntryState {
     fn has_member_at_peer(&self) -> bool {
         self.recent_remote_agents(Instant::now())
             .any(|(id, _)| self.is_member(*id))
+    }
+
+    /// Returns whether agents may be serving at peer gateways, without counting in this gateway's
+    /// evaluation.
+    pub(super) fn is_view_partial(&self, now: Instant) -> bool {
+        if !self.has_recent_peer_reports(now) {
+            // The last reports are the best guess. A group that was down stays down.
+            let mut reported = self.remote_agents.keys().chain(&self.unreachable_agents);
+            return reported.any(|id| !self.is_connected(*id));
+        }
+        let is_hidden =
+            |id: &AgentId| !self.is_connected(*id) && !self.remote_agents.contains_key(id);
+        let has_member = self.connected_agents().any(|(id, _)| self.is_member(*id));
+        self.unreachable_agents.iter().any(is_hidden) || !has_member && self.has_member_at_peer()
     }
 
     pub(super) fn has_recent_peer_reports(&self, now: Instant) -> bool {

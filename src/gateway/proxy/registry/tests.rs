@@ -74,7 +74,13 @@ async fn running_version_overrides_the_recorded_one_at_every_gateway() {
     let agent = connect_agent(&local, 1, echo_handler).await;
     group.report(&local, &agent.tunnel);
     let published = placement::published_agents(&local);
-    peer.set_peer_reports(test_group_id(), published, BTreeMap::new());
+    peer.set_peer_reports(
+        test_group_id(),
+        PeerGroupReports {
+            agents: published,
+            ..Default::default()
+        },
+    );
     peer.confirm_peer_reports();
     for registry in [local, peer] {
         let observed = registry.observe_group(test_group_id()).unwrap();
@@ -384,5 +390,5 @@ async fn draining_agent_gets_no_sessions() {
         evaluation.members[&test_agent_id(1)].status.as_str(),
         "Draining"
     );
-    assert_eq!(evaluation.group.status, ServiceState::AtRisk);
+    assert_eq!(evaluation.group.state(), ServiceState::AtRisk);
 }

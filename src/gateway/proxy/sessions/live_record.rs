@@ -1,11 +1,19 @@
 //! The record and byte counters of a session that has not ended yet.
 
-use std::{num::NonZeroU64, sync::Arc};
+use std::{num::NonZeroU64, sync::Arc, time::Duration};
 
-use warren_core::{id::GroupId, trace::SpanId};
-use warren_tunnel::SessionMeter;
+use warren_core::{id::GroupId, status::CallerOutcome, trace::SpanId};
+use warren_tunnel::{OpenResult, ResetReason, SessionMeter};
 
-use super::{SessionAttempt, SessionMeters, SessionRecord, SessionUsage, spans::TracedSession};
+use super::{
+    SessionAttempt, SessionFailure, SessionMeters, SessionOutcome, SessionRecord, SessionUsage,
+    spans::TracedSession,
+};
+
+/// A caller that leaves sooner has not waited for a response.
+pub(crate) const MIN_CALLER_WAIT: Duration = Duration::from_millis(500);
+/// A target that closes an older connection may just have found it idle.
+pub(crate) const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session that is open or being opened.
 #[derive(Debug)]
@@ -48,6 +56,59 @@ impl ActiveSession {
             self.record.member.is_none()
         } else {
             !self.is_local()
+        }
+    }
+
+    /// Returns what the end of this session says about its resource. The target's first response is
+    /// judged when it arrives.
+    pub(super) fn caller_outcome(&self) -> Option<CallerOutcome> {
+        use {OpenResult as Open, SessionFailure as Failure};
+        let record = &self.record;
+        let code = record.outcome.as_str();
+        let duration = record
+            .closed?
+            .duration_since(record.opened)
+            .unwrap_or_default();
+        match record.outcome {
+            // Anyone can cause the first three.
+            SessionOutcome::NotOpened(
+                Failure::CallerDenied
+                | Failure::Rejected(_)
+                | Failure::UnknownResource
+                | Failure::Stopping,
+            ) => None,
+            SessionOutcome::NotOpened(Failure::CallerDisconnected) => {
+                (duration >= MIN_CALLER_WAIT).then_some(CallerOutcome::Failed("no_response"))
+            }
+            SessionOutcome::NotOpened(
+                Failure::SessionLimit
+                | Failure::AgentRejected(
+                    Open::LoginFailed
+                    | Open::Denied
+                    | Open::SecretNotAllowed
+                    | Open::MaxSessions
+                    | Open::Internal,
+                ),
+            ) => Some(CallerOutcome::Failed(code)),
+            SessionOutcome::NotOpened(_) => Some(CallerOutcome::Unserved(code)),
+            SessionOutcome::Reset(ResetReason::TargetReset) => {
+                let is_cut_short = record.bytes_down > 0
+                    && duration < MIN_IDLE_TIMEOUT
+                    && !self.meter.as_ref()?.is_finished();
+                is_cut_short.then_some(CallerOutcome::Reset)
+            }
+            SessionOutcome::Reset(
+                ResetReason::CallerDisconnected
+                | ResetReason::Draining
+                | ResetReason::Revoked
+                | ResetReason::Disabled
+                | ResetReason::Terminated
+                | ResetReason::Retired,
+            )
+            | SessionOutcome::Open
+            | SessionOutcome::Closed
+            | SessionOutcome::Retired => None,
+            SessionOutcome::Reset(_) => Some(CallerOutcome::Unserved(code)),
         }
     }
 

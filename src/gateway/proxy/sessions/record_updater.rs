@@ -20,6 +20,7 @@ use super::{
     ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome,
     failed_sessions_file, live_record::ActiveSession,
 };
+use crate::registry::identify_caller;
 
 /// A handle for updating a running session's record. Dropping it without calling
 /// [`SessionRecorder::end`] records a gateway shutdown or a caller disconnect.
@@ -237,12 +238,29 @@ impl SessionRecorder {
             let caller = record.caller_name.clone().filter(|name| !name.is_empty());
             (record.resource.clone(), caller, record.detail.clone())
         });
+        let judged = active.caller_outcome().filter(|_| active.is_local());
+        let judged = judged.and_then(|outcome| {
+            let record = &active.record;
+            let caller = identify_caller(
+                record.caller_name.as_deref().unwrap_or_default(),
+                record.caller,
+            );
+            Some((
+                log.registry.get_group(record.group)?,
+                record.resource.clone(),
+                caller,
+                outcome,
+            ))
+        });
         let oldest = if is_listed {
             log.add_ended(active.record)
         } else {
             None
         };
         drop(log);
+        if let Some((group, resource, caller, outcome)) = judged {
+            group.record_outcome(&resource, caller, outcome);
+        }
         if let Some((resource, caller, detail)) = failure {
             sampled!(
                 in failed_session_sampler(caller.is_some()),

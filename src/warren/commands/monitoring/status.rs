@@ -1,7 +1,5 @@
 //! `warren status`: an overview of the gateway, its groups and their problems.
 
-use std::collections::BTreeSet;
-
 use clap::Args;
 use futures_util::future::try_join_all;
 use serde::Serialize;
@@ -18,18 +16,15 @@ use crate::{
     client::{AdminClient, ConnectionArgs, with_deadline},
     exit::Exit,
     output::{OutputFormat, TextPage, View},
-    views::{DisplayTime, describe_condition, qualified_group_name},
+    views::{
+        DisplayTime, describe_condition, describe_state, is_agent_online, qualified_group_name,
+    },
 };
 
 /// Maximum number of groups to show. Each costs a request, and the overview should fit on one
 /// screen.
 const MAX_GROUPS: u32 = 15;
 const MAX_PROBLEM_ROWS: usize = 15;
-const UNHEALTHY_STATES: [v1::ServiceState; 3] = [
-    v1::ServiceState::Down,
-    v1::ServiceState::Degraded,
-    v1::ServiceState::AtRisk,
-];
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
@@ -45,7 +40,9 @@ pub(crate) struct StatusArgs {
 #[derive(Debug, Serialize)]
 struct StatusOverview {
     gateway: GatewayInfo,
-    gateway_problems: BTreeSet<String>,
+    /// The state of the gateways together. Only users with global scope get it.
+    deployment: Option<String>,
+    gateway_problems: Vec<String>,
     #[serde(flatten)]
     counts: GroupCounts,
     /// Whether `groups` omits some that were asked for.
@@ -58,8 +55,7 @@ struct StatusOverview {
 #[derive(Debug, Serialize)]
 struct GroupCounts {
     total_groups: u32,
-    /// Down, degraded or at risk.
-    unhealthy_groups: u32,
+    healthy_groups: u32,
     down_groups: u32,
     awaiting_setup_groups: u32,
 }
@@ -76,15 +72,13 @@ struct GroupSummary {
     /// `GROUP` or `CUSTOMER/GROUP`.
     group: String,
     state: String,
+    severity: String,
     since_time: DisplayTime,
     /// Agents with a tunnel to any gateway.
     agents_online: usize,
     agents: usize,
     resources: usize,
     problems: Vec<String>,
-    /// The conditions of the gateway, which are the same for every group.
-    #[serde(skip)]
-    gateway_problems: Vec<String>,
 }
 
 pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -94,12 +88,12 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
     let list = match args.group {
         Some(group) => {
             let group = with_deadline(api.groups().get(v1::GetGroupRequest { group })).await?;
-            let count = |states: &[v1::ServiceState]| states.contains(&group.state()).into();
+            let count = |state| (group.state() == state).into();
             let counts = GroupCounts {
                 total_groups: 1,
-                unhealthy_groups: count(&UNHEALTHY_STATES),
-                down_groups: count(&[v1::ServiceState::Down]),
-                awaiting_setup_groups: count(&[v1::ServiceState::AwaitingSetup]),
+                healthy_groups: count(v1::ServiceState::Healthy),
+                down_groups: count(v1::ServiceState::Down),
+                awaiting_setup_groups: count(v1::ServiceState::AwaitingSetup),
             };
             RankedGroups {
                 groups: vec![group],
@@ -110,25 +104,30 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
         None => rank_groups(&api, args.state).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
-    let gateway_problems = groups.iter().flat_map(|group| &group.gateway_problems);
-    let mut gateway_problems: BTreeSet<_> = gateway_problems.cloned().collect();
-    if groups.is_empty() {
-        let listed = with_deadline(api.gateways().list(v1::ListGatewaysRequest {})).await;
-        let gateways = match listed {
-            // Only users with global scope may list the gateways.
-            Err(error) if error.exit_code() == Exit::Refused => Vec::new(),
-            listed => listed?.gateways,
-        };
-        let conditions = gateways.iter().flat_map(|gateway| &gateway.conditions);
-        gateway_problems.extend(conditions.map(|it| describe_condition(it, "", "")));
-    }
+    let deployment = match with_deadline(api.gateways().list(v1::ListGatewaysRequest {})).await {
+        // Only users with global scope may list the gateways.
+        Err(error) if error.exit_code() == Exit::Refused => None,
+        listed => Some(listed?),
+    };
+    let gateways = deployment.iter().flat_map(|all| &all.gateways);
     format.show(&StatusOverview {
         gateway,
-        gateway_problems,
+        gateway_problems: gateways.flat_map(list_gateway_problems).collect(),
+        deployment: deployment.map(|all| describe_state(all.state(), &all.message)),
         counts: list.counts,
         has_more: list.has_more,
         groups,
     })
+}
+
+fn list_gateway_problems(gateway: &v1::Gateway) -> impl Iterator<Item = String> {
+    let silence = (gateway.state() != v1::GatewayState::Online)
+        .then(|| describe(gateway.state().label(), &gateway.message));
+    let conditions = gateway.conditions.iter();
+    let problems = silence
+        .into_iter()
+        .chain(conditions.map(|one| describe_condition(one, "", "")));
+    problems.map(|problem| format!("{}: {problem}", gateway.id))
 }
 
 /// Lists up to [`MAX_GROUPS`] groups, starting with those that are down.
@@ -145,7 +144,7 @@ async fn rank_groups(
     Ok(RankedGroups {
         counts: GroupCounts {
             total_groups: overview.total_size,
-            unhealthy_groups: overview.unhealthy_size,
+            healthy_groups: overview.healthy_size,
             down_groups: overview.down_size,
             awaiting_setup_groups: overview.awaiting_setup_size,
         },
@@ -162,112 +161,45 @@ async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result
     let request = v1::GetGroupStatusRequest {
         group: group.id.clone(),
     };
-    let mut status = with_deadline(api.groups().get_status(request)).await?;
-    let disconnected = status
-        .members
-        .iter_mut()
-        .filter(|member| member.tunnels == 0);
-    try_join_all(disconnected.map(|member| refresh_from_other_gateways(api, member))).await?;
+    let status = with_deadline(api.groups().get_status(request)).await?;
     Ok(GroupSummary::new(qualified_group_name(group), &status))
-}
-
-/// Updates the tunnel count and status of `member` if it is connected to any gateway. This is
-/// needed because a group's status includes only the tunnels of the gateway that reported it.
-async fn refresh_from_other_gateways(
-    api: &AdminClient,
-    member: &mut v1::GroupMember,
-) -> anyhow::Result<()> {
-    let agent = with_deadline(api.agents().get(v1::GetAgentRequest {
-        agent: member.id.clone(),
-    }))
-    .await?;
-    if agent.tunnels > 0 {
-        member.tunnels = agent.tunnels;
-        member.status = agent.status;
-        let messages: Vec<_> = agent
-            .conditions
-            .into_iter()
-            .map(|condition| condition.message)
-            .collect();
-        member.message = messages.join(", ");
-    }
-    Ok(())
 }
 
 impl GroupSummary {
     fn new(group: String, status: &v1::GroupStatus) -> Self {
         let mut problems = Vec::new();
         if status.state() != v1::ServiceState::Healthy {
-            problems.push(describe(status.state().label(), &status.message));
+            problems.push(describe_state(status.state(), &status.message));
         }
-        let gateway_conditions = status.gateway_conditions.iter();
-        let gateway_problems = gateway_conditions
-            .map(|condition| describe_condition(condition, &group, ""))
-            .collect();
         for member in &status.members {
-            let condition = match member.status() {
-                v1::AgentStatus::AwaitingApproval => "is awaiting approval",
-                v1::AgentStatus::Revoked => {
-                    "is revoked but has not been removed from the group yet"
-                }
-                _ if member.tunnels == 0 => "is offline",
-                v1::AgentStatus::NoResponse => "is not responding",
-                v1::AgentStatus::AwaitingSetup => "has not joined the group yet",
-                v1::AgentStatus::Degraded => "is degraded",
-                v1::AgentStatus::Draining => "is draining",
-                v1::AgentStatus::Disabled => "is disabled",
-                v1::AgentStatus::Active | v1::AgentStatus::Unspecified => continue,
-            };
-            problems.push(describe(
-                format!("Agent {} {condition}", member.name),
-                &member.message,
-            ));
+            if member.status() != v1::AgentStatus::Active {
+                let subject = format!("Agent {}: {}", member.name, member.status().label());
+                problems.push(describe(subject, &member.message));
+            }
         }
         for resource in &status.resources {
-            // The health checks of an offline agent are out of date.
-            let online = status.members.iter().filter(|member| member.tunnels > 0);
-            let failing = online.filter_map(|member| {
-                let problem = member
-                    .problems
-                    .iter()
-                    .find(|problem| problem.resource == resource.name)?;
-                Some((
-                    member.name.as_str(),
-                    problem.health.as_ref().map_or("", |health| &health.message),
-                ))
-            });
-            let (agents, messages): (Vec<_>, Vec<_>) = failing.unzip();
-            if let Some(condition) = resource
-                .conditions
-                .first()
-                .filter(|_| status.state() != v1::ServiceState::Down)
-            {
-                problems.push(describe(
-                    format!("Resource {}", resource.name),
-                    &describe_condition(condition, &group, &resource.name),
-                ));
-            } else if let Some(message) = messages.first() {
-                let subject = format!(
-                    "Resource {} is failing health checks on {}",
-                    resource.name,
-                    agents.join(", ")
-                );
-                problems.push(describe(subject, message));
+            // The group's row stands for the resources that share its state.
+            if resource.state() != v1::ServiceState::Healthy && resource.reason != status.reason {
+                let explanation = match resource.conditions.first() {
+                    Some(condition) => describe_condition(condition, &group, &resource.name),
+                    None => describe_state(resource.state(), &resource.message),
+                };
+                problems.push(format!("Resource {}: {explanation}", resource.name));
             }
         }
         Self {
             group,
             state: status.state().json_name(),
+            severity: status.severity().json_name(),
             since_time: DisplayTime::from(status.since_time),
             agents_online: status
                 .members
                 .iter()
-                .filter(|member| member.tunnels > 0)
+                .filter(|member| is_agent_online(member.tunnels, &member.conditions))
                 .count(),
             agents: status.members.len(),
             resources: status.resources.len(),
             problems,
-            gateway_problems,
         }
     }
 
@@ -295,9 +227,7 @@ impl GroupCounts {
         if self.total_groups == 0 {
             return "0".to_owned();
         }
-        let healthy = self
-            .total_groups
-            .saturating_sub(self.unhealthy_groups + self.awaiting_setup_groups);
+        let healthy = self.healthy_groups;
         let mut text = format!("{} ({healthy} healthy", self.total_groups);
         for (count, state) in [
             (self.down_groups, "down"),
@@ -314,6 +244,7 @@ impl GroupCounts {
 impl View for StatusOverview {
     fn render(&self, page: &mut TextPage) {
         page.field("gateway", self.gateway.summary());
+        page.field("gateways", self.deployment.as_deref().unwrap_or_default());
         for problem in &self.gateway_problems {
             page.field("gateway problem", problem);
         }
@@ -362,20 +293,10 @@ mod tests {
     use super::*;
 
     fn member(name: &str, status: v1::AgentStatus, tunnels: u32) -> v1::GroupMember {
-        let health = Some(v1::Health {
-            message: "connection refused".into(),
-            ..Default::default()
-        });
-        let problems = vec![v1::ResourceHealth {
-            resource: "db".into(),
-            health,
-            ..Default::default()
-        }];
         v1::GroupMember {
             name: name.into(),
             status: status.into(),
             tunnels,
-            problems,
             ..Default::default()
         }
     }
@@ -392,6 +313,9 @@ mod tests {
             ],
             resources: vec![v1::Resource {
                 name: "db".into(),
+                state: v1::ServiceState::Down.into(),
+                reason: "sessions_failing".into(),
+                message: "most sessions are failing".into(),
                 ..Default::default()
             }],
             ..Default::default()
@@ -402,9 +326,9 @@ mod tests {
             summary.problems,
             [
                 "Degraded: 1 resource is unreachable",
-                "Agent b is draining",
-                "Agent c is offline",
-                "Resource db is failing health checks on a, b: connection refused",
+                "Agent b: Draining",
+                "Agent c: Disabled",
+                "Resource db: Down: most sessions are failing",
             ]
         );
     }

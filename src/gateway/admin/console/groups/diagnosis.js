@@ -3,6 +3,7 @@
 // A problem is { kind, title, detail, fix, links, resources, count, time }. `kind` is a color, `links` are
 // [label, href], and `resources` names the resources that the problem affects.
 
+import { severityKind } from '../dom.js';
 import { likelyFix, REJECTED_LOGIN } from './fixes.js';
 import { href } from '../router.js';
 import { outcomeLabel } from '../tables.js';
@@ -10,7 +11,6 @@ import { t } from '../i18n.js';
 
 /** @typedef {Omit<Api.Condition, 'code'> & Partial<Api.Condition>} Symptom */
 
-const KINDS = { critical: 'bad', warning: 'warn', info: 'info' };
 // These repeat what the problems of the agents and resources say.
 const SUMMARY_CONDITIONS = ['no_agents', 'no_agents_serving', 'targets_unreachable'];
 // Sessions fail in these ways because an agent is offline.
@@ -43,11 +43,6 @@ function groupBy(items, keyOf) {
   return [...groups.values()];
 }
 
-// The color of a problem on every page: red if an agent, a resource or the quorum is down.
-/** @param {string} code @param {Api.Severity | undefined} severity */
-export const problemKind = (code, severity) =>
-  (['no_quorum', 'no_tunnel'].includes(code) ? 'bad' : KINDS[/** @type {Api.Severity} */ (severity)]);
-
 // Returns the console's own summary of a condition, if it has one.
 /** @param {string} code @param {string} detail */
 function specificSummary(code, detail) {
@@ -64,7 +59,7 @@ export function conditionProblem({ code = '', severity, message, advice: fix }, 
   const title = subject ? `${subject}: ${summary}` : capitalize(summary);
   const hasExited = code === 'no_tunnel' && detail.startsWith('process exited');
   const restart = t`Restart the agent, and check its log on the host for why it exited.`;
-  return { kind: problemKind(code, severity), title, detail, fix: hasExited ? restart : advice(fix) };
+  return { kind: severityKind(severity), title, detail, fix: hasExited ? restart : advice(fix) };
 }
 
 /** @param {Api.GroupMember[]} members */
@@ -92,7 +87,8 @@ function groupProblems({ group_id: id, conditions, gateway_conditions: ofGateway
 /** @param {Api.GroupStatus} status */
 function agentProblems({ members }) {
   const found = members.flatMap((member) => member.conditions
-    .filter(({ code, severity }) => severity !== 'info' && !SUMMARY_CONDITIONS.includes(code))
+    .filter(({ code, severity }) => (severity !== 'info' || code === 'awaiting_approval') &&
+      !SUMMARY_CONDITIONS.includes(code))
     .map((condition) => ({ member, condition })));
   return groupBy(found, ({ condition }) => condition.code).map((same) => {
     const agents = same.map(({ member }) => member);
@@ -113,13 +109,18 @@ function agentProblems({ members }) {
 
 // Returns the distinct errors of one resource: its conditions, or else the health checks that fail on some agents.
 /** @param {Api.GroupStatus} status @param {Api.Resource} resource @returns {Symptom[]} */
-function resourceErrors({ members, conditions: ofGroup }, resource) {
+function resourceErrors({ members, reason, conditions: ofGroup }, resource) {
   if (resource.conditions.length) {
     return resource.conditions.filter(({ code }) => !ofGroup.some((other) => other.code === code));
   }
+  // The checks of a paused site fail on purpose.
+  if (resource.state === 'paused') return [];
   const checks = members.filter(({ status }) => status !== 'no_response').flatMap((member) => member.problems
     .filter((problem) => problem.resource === resource.name)
     .map(({ health }) => ({ member, error: /** @type {Api.Health} */ (health).message })));
+  if (!checks.length && resource.severity !== 'info' && resource.reason !== reason) {
+    return [{ severity: resource.severity, message: resource.message, advice: t`check the resource’s recent sessions` }];
+  }
   return groupBy(checks, ({ error }) => error).map((same) => ({
     severity: 'warning',
     message: `${t`health checks fail on ${listNames(same.map(({ member }) => member.name))}`}: ${same[0].error}`,

@@ -11,7 +11,7 @@ import { t } from '../i18n.js';
 export const EVENTS = {
   quorum_lost: { kind: 'bad', label: t`Quorum lost`, text: () => t`Quorum lost` },
   agent_offline: { kind: 'bad', label: t`Failover`, text: (agent) => t`${agent} went offline` },
-  agent_drained: { kind: 'warn', label: t`Drain`, text: (agent) => t`${agent} was drained` },
+  agent_drained: { kind: 'warn', label: t`Drain`, text: (agent) => t`${agent} stopped taking sessions` },
   config_changed: { kind: 'info', label: t`Config change`, text: (_, revision) => t`Config revision ${revision}` },
   agent_online: { kind: 'good', label: t`Agent in service`, text: (agent) => t`${agent} came online` },
   agent_resumed: { kind: 'good', label: t`Agent in service`, text: (agent) => t`${agent} returned to service` },

@@ -1,7 +1,7 @@
 // The table of groups that the overview and the group list share, and the dialog that creates a group.
 
 import { post } from '../api.js';
-import { actionButton, el, stateBadge, table } from '../dom.js';
+import { actionButton, el, serviceBadge, table } from '../dom.js';
 import { emptyState } from '../ui/layout.js';
 import { formatThroughput, sparkline, throughput } from '../ui/rates.js';
 import { go, href } from '../router.js';
@@ -21,8 +21,9 @@ export function groupTable(activities, empty, { hasDetails = false } = {}) {
     [t`Group`, (group) => [
       el('a', { href: href('groups', group.id) }, groupName(group)), el('div', { class: 'soft' }, group.display_name),
     ]],
-    [t`Status`, ({ state, message }) =>
-      [stateBadge(state), hasDetails && state !== 'healthy' && el('div', { class: 'soft' }, message)]],
+    [t`Status`, ({ state, severity, message }) =>
+      [serviceBadge({ state, severity }),
+         hasDetails && state !== 'healthy' && el('div', { class: 'soft' }, message)]],
     [t`Agents`, ({ online_agents: online, agents }) =>
       el('span', { class: online < agents ? 'nowrap shortfall' : 'nowrap' },
         agents ? t`${online}/${agents} online` : t`None`)],

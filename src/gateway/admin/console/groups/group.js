@@ -2,7 +2,7 @@
 
 import { encodePath, get } from '../api.js';
 import { diagnose } from './diagnosis.js';
-import { actionButton, el, stateBadge } from '../dom.js';
+import { actionButton, el, serviceBadge } from '../dom.js';
 import { eventsCard } from './events.js';
 import { readGroup } from './group-data.js';
 import { groupName } from './group-table.js';
@@ -51,12 +51,12 @@ function header(group, current, status) {
   const counts = { agents: status?.members.length, resources: status?.resources.length };
   const addAgent = async () => (await import('../agents/add-agent.js')).addAgent(group);
   // The overview tab lists the causes of these states in full.
-  const isListed = group.state === 'healthy' || (!current && group.state !== 'at_risk');
+  const isListed = group.state === 'healthy' || (!current && ['down', 'degraded', 'awaiting_setup'].includes(group.state));
   const online = t`${group.online_agents}/${group.agents} agents online`;
   return [
     pageHeader(groupName(group), {
       crumbs: [[t`Groups`, href('groups')]],
-      status: stateBadge(group.state),
+      status: serviceBadge(group),
       description:
         [group.display_name, group.agents > 0 && online, !isListed && group.message].filter(Boolean).join(' · '),
       actions: [

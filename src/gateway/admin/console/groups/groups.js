@@ -10,7 +10,7 @@ import { currentRange } from '../ui/rates.js';
 import { query } from '../router.js';
 import { t, translate } from '../i18n.js';
 
-const STATES = ['down', 'degraded', 'at_risk', 'healthy', 'awaiting_setup'];
+const STATES = ['down', 'degraded', 'at_risk', 'unknown', 'paused', 'locked', 'disabled', 'healthy', 'awaiting_setup'];
 
 /** @param {PageQuery} query */
 const filters = ({ search, customer, unhealthy, state }) => ({ search, customer, unhealthy, state });

@@ -1,6 +1,6 @@
 // The gateways page.
 
-import { colorBadge, el, relativeTime, table } from '../dom.js';
+import { colorBadge, el, relativeTime, severityKind, table } from '../dom.js';
 import { callout, card, emptyState, pageHeader, richText } from '../ui/layout.js';
 import { liveView } from '../live.js';
 import { can } from '../user.js';
@@ -25,8 +25,8 @@ export function show() {
 }
 
 /** @param {string} gateway @param {Api.Condition} condition */
-const conditionCallout = (gateway, { message, advice }) =>
-  callout('warn', el('p', {}, el('strong', {}, `${gateway}: `), richText(message)),
+const conditionCallout = (gateway, { severity, message, advice }) =>
+  callout(severityKind(severity), el('p', {}, el('strong', {}, `${gateway}: `), richText(message)),
     advice && el('p', {}, richText(advice)));
 
 /** @param {Api.Gateway[]} gateways */

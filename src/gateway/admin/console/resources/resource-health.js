@@ -1,15 +1,16 @@
 // The health of a resource, overall and on one agent.
 
-import { colorBadge } from '../dom.js';
-import { t } from '../i18n.js';
+import { colorBadge, serviceKind, stateLabel } from '../dom.js';
+import { t, translate } from '../i18n.js';
 
-// Returns the color and the text that sum up from how many agents a resource is reachable.
+// Returns the color and the text of a resource's state. For one that works, the text counts its agents.
 /** @param {Api.Resource} resource */
-export function reachability({ healthy_agents: up, total_agents: total, pending_agents: pending, conditions }) {
-  if (conditions.some(({ severity }) => severity === 'critical')) return { kind: 'bad', text: t`Unavailable` };
-  if (!up && pending) return { kind: 'neutral', text: t`Checking` };
-  const text = total === 1 ? t`${up} of 1 agent` : t`${up} of ${total} agents`;
-  return { kind: (!up && 'bad') || (up < total && 'warn') || 'good', text };
+export function reachability(resource) {
+  const { state, healthy_agents: up, total_agents: total, pending_agents: pending } = resource;
+  const kind = serviceKind(resource);
+  if (state === 'unknown' && pending) return { kind, text: t`Checking` };
+  if (state !== 'healthy' && state !== 'at_risk') return { kind, text: translate(stateLabel(state)) };
+  return { kind, text: total === 1 ? t`${up} of 1 agent` : t`${up} of ${total} agents` };
 }
 
 // A badge for `reachability`.

@@ -262,6 +262,7 @@ fn count_groups(overview: &mut Overview, all: &mut [AssessedGroup]) {
     let count = |state| count_u32(all.iter().filter(|entry| entry.state == state));
     overview.total_size = count_u32(all.iter());
     overview.unhealthy_size = count_u32(all.iter().filter(|entry| is_unhealthy(entry.state)));
+    overview.healthy_size = count(ServiceState::Healthy);
     overview.down_size = count(ServiceState::Down);
     overview.awaiting_setup_size = count(ServiceState::AwaitingSetup);
     overview.online_agents = all.iter().map(|entry| entry.online_agents).sum();

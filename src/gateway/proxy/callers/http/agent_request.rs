@@ -20,6 +20,7 @@ use tracing::debug;
 use warren_core::{
     balance::{self, PathFault},
     message_formatting::truncate,
+    status::CallerOutcome,
 };
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
@@ -157,6 +158,12 @@ impl HttpConnection {
             None => request.map(Body::new).into_parts(),
         };
         let result = self.send_with_retries(head, body, &access, preface).await;
+        let key = &access.request.key;
+        if let Some(outcome) = caller_outcome(&result, &policy)
+            && let Some(group) = self.services().dispatcher.registry.get_group(key.group)
+        {
+            group.record_outcome(&key.resource, access.caller_id(), outcome);
+        }
         // The caller may or may not send a body that was never asked for, so no request can follow
         // it.
         let close = continued.filter(|continued| !continued.is_cancelled());
@@ -554,6 +561,30 @@ async fn observe_response<T>(
         Some(observer) => observer.observe(response, classify).await,
         None => response.await,
     }
+}
+
+/// Returns what a request's result after all retries says about its resource.
+fn caller_outcome(
+    result: &Result<UpstreamResponse, UpstreamError>,
+    policy: &RequestPolicy,
+) -> Option<CallerOutcome> {
+    let status = match result {
+        Ok(upstream) => upstream.response.status().as_u16(),
+        // The session's record accounts for this.
+        Err(UpstreamError::Refused(_)) => return None,
+        Err(_) => return Some(CallerOutcome::Failed("no_response")),
+    };
+    let is_failure = match status {
+        // The command has run, and this is its result.
+        500 => !policy.has_commands,
+        // The request has an unsupported method or version (RFC 9110, section 15.6).
+        501 | 505 => false,
+        _ => status > 500,
+    };
+    Some(match is_failure {
+        true => CallerOutcome::Failed(PathFault::ServerError.into_str()),
+        false => CallerOutcome::Answered { has_sent: true },
+    })
 }
 
 fn classify_result(

@@ -29,6 +29,7 @@ use crate::{
     access::loopback_access,
     dispatch::{DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
     peering::{PeerGateways, format_resource_path, parse_resource_path},
+    registry::PeerGroupReports,
     registry::Registry,
     sessions::{ResourceKey, SessionFailure, SessionLog, SessionOutcome, SessionRecord},
     testing::*,
@@ -424,9 +425,13 @@ async fn peer_that_has_reported_the_group_is_tried_first_unless_closed() {
             ..RemoteAgent::default()
         };
         let agents = (1..).map(test_agent_id).zip(gateways.iter().map(at));
-        local
-            .registry
-            .set_peer_reports(test_group_id(), agents.collect(), [].into());
+        local.registry.set_peer_reports(
+            test_group_id(),
+            PeerGroupReports {
+                agents: agents.collect(),
+                ..Default::default()
+            },
+        );
     };
     local.registry.get_or_create_group(test_group_id());
     assert_eq!(order(None), [second.id, third.id]);

@@ -148,7 +148,13 @@ async fn compare_with_one_gateway(agents: &[PlacedAgent], policy: Policy) {
             .enumerate()
             .filter(|(peer, _)| *peer != index);
         let at_peers = of_peers.flat_map(|(_, agents)| agents.clone()).collect();
-        registry.set_peer_reports(test_group_id(), at_peers, BTreeMap::new());
+        registry.set_peer_reports(
+            test_group_id(),
+            PeerGroupReports {
+                agents: at_peers,
+                ..Default::default()
+            },
+        );
         registry.confirm_peer_reports();
         // The first attempt, and each retry.
         let mut tried = Vec::new();

@@ -151,7 +151,7 @@ impl AgentPhase {
         let next = match status {
             MemberStatus::AwaitingSetup => Self::Joining,
             MemberStatus::Active | MemberStatus::Degraded => Self::Serving,
-            MemberStatus::Draining | MemberStatus::Disabled => Self::Drained,
+            MemberStatus::Draining | MemberStatus::Disabled | MemberStatus::Paused => Self::Drained,
             MemberStatus::NoResponse if *self == Self::Unseen => Self::Unseen,
             MemberStatus::NoResponse => Self::Offline,
         };

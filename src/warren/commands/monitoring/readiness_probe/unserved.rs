@@ -11,12 +11,12 @@ use crate::telemetry::metrics_catalog::CONDITION;
 
 /// Returns one line for each subject that no process can serve. `pages` has each process's metrics.
 ///
-/// A gateway judges only by the agents that are connected to it, so all gateways must agree. An
-/// agent reports only the resources that select it, so one healthy report is enough.
+/// A gateway reports only the groups that it can judge, so one failing report is enough. An agent
+/// speaks only for itself, so one healthy report is enough.
 pub(super) fn find(pages: &[String]) -> Vec<String> {
-    let mut failing = BTreeMap::<String, (&str, BTreeSet<usize>)>::new();
+    let mut failing = BTreeMap::new();
     let mut healthy = BTreeSet::new();
-    for (process, page) in pages.iter().enumerate() {
+    for page in pages {
         for line in page.lines() {
             let Some((name, rest)) = line.split_once('{') else {
                 continue;
@@ -30,34 +30,26 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
             let get = |key| label(labels, key).unwrap_or_default();
             let group = get("group");
             let resource = get("resource");
-            let is_critical = get("severity") == "critical";
-            let (subject, reporters) = match name {
-                GROUP_CONDITION if is_critical => (format!("group {group}"), process..process + 1),
-                RESOURCE_CONDITION if is_critical => {
-                    (format!("resource {group}/{resource}"), process..process + 1)
-                }
+            let kind = ConditionKind::from_code(get("condition"));
+            let is_unserved =
+                get("severity") == "critical" || kind.is_some_and(ConditionKind::stops_service);
+            let subject = match name {
+                GROUP_CONDITION if is_unserved => format!("group {group}"),
+                RESOURCE_CONDITION if is_unserved => format!("resource {group}/{resource}"),
                 // What the file declares does not exist, so nothing else reports it.
-                CONDITION if get("condition") == ConditionKind::ApplyFailed.code() => {
-                    ("gateway".to_owned(), 0..pages.len())
-                }
-                AGENT_RESOURCE_CONDITION => (format!("resource {resource}"), 0..pages.len()),
+                CONDITION if kind == Some(ConditionKind::ApplyFailed) => "gateway".to_owned(),
+                AGENT_RESOURCE_CONDITION => format!("resource {resource}"),
                 RESOURCE_HEALTH => {
                     healthy.insert(format!("resource {resource}"));
                     continue;
                 }
                 _ => continue,
             };
-            failing
-                .entry(subject)
-                .or_insert_with(|| (get("condition"), BTreeSet::new()))
-                .1
-                .extend(reporters);
+            failing.entry(subject).or_insert(get("condition"));
         }
     }
-    failing.retain(|subject, (_, reporters)| {
-        reporters.len() == pages.len() && !healthy.contains(subject)
-    });
-    let describe = |(subject, (code, _)): (String, (&str, _))| {
+    failing.retain(|subject, _| !healthy.contains(subject));
+    let describe = |(subject, code): (String, &str)| {
         format!(
             "{subject}: {} [{code}]",
             ConditionKind::from_code(code).map_or("down", ConditionKind::summary)
@@ -81,7 +73,8 @@ mod tests {
 
     #[test]
     fn subject_fails_only_if_no_process_serves_it() {
-        let group = r#"warren_gateway_group_condition{group="a",condition="no_agents",severity="critical"} 1"#;
+        let group =
+            r#"warren_gateway_group_condition{group="a",condition="no_agents",severity="info"} 1"#;
         let warning = r#"warren_gateway_group_condition{group="a",condition="no_quorum",severity="warning"} 1"#;
         let down = r#"warren_agent_resource_condition{resource="db",condition="target_down"} 1"#;
         let up = r#"warren_agent_resource_health{resource="db"} 1"#;
@@ -93,10 +86,9 @@ mod tests {
                 "gateway: cannot apply its declarative setup file [apply_failed]",
             ),
             (
-                [group, group],
+                [group, ""],
                 "group a: no agent has joined the group [no_agents]",
             ),
-            ([group, ""], ""),
             ([warning, warning], ""),
             (
                 [down, ""],

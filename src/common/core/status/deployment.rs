@@ -1,0 +1,50 @@
+//! The state of the gateways together.
+
+use super::{ConditionSet, Severity, StateReason, count, decide_state};
+
+/// Decides the state of the deployment from each gateway's conditions, which are `None` for one that
+/// does not respond.
+pub fn assess_deployment(gateways: &[Option<ConditionSet>]) -> StateReason {
+    let responding = || gateways.iter().flatten();
+    let total = count(gateways.iter());
+    let impaired = total - count(responding().filter(|own| own.severity() <= Some(Severity::Info)));
+    let is_critical = responding().any(|own| own.severity() == Some(Severity::Critical));
+    decide_state([
+        (!responding().any(ConditionSet::is_ready)).then_some(StateReason::NoGatewayReady),
+        is_critical.then_some(StateReason::OutageImminent),
+        (impaired > 0).then_some(StateReason::GatewaysImpaired {
+            impaired,
+            gateways: total,
+        }),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::{Condition, ConditionKind};
+
+    #[test]
+    fn deployment_is_critical_only_without_a_ready_gateway() {
+        let healthy = || Some(ConditionSet::default());
+        let with = |kind| Some(ConditionSet::from_iter([Condition::new(kind, "")]));
+        for (gateways, severity) in [
+            (
+                [healthy(), with(ConditionKind::NotAccepting)],
+                Severity::Info,
+            ),
+            ([healthy(), None], Severity::Warning),
+            (
+                [healthy(), with(ConditionKind::Isolated)],
+                Severity::Warning,
+            ),
+            ([None, with(ConditionKind::Isolated)], Severity::Critical),
+        ] {
+            assert_eq!(
+                assess_deployment(&gateways).severity(),
+                severity,
+                "{gateways:?}"
+            );
+        }
+    }
+}
