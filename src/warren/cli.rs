@@ -8,7 +8,7 @@ use crate::{
         ApiCommand,
         access::{ca, callers, contexts, locks, login, tokens, users},
         agents, apply, config, connect, customers, groups,
-        monitoring::{audit, events, notifications, readiness_probe, status, webhooks},
+        monitoring::{audit, events, gateways, notifications, readiness_probe, status, webhooks},
         resources, secrets, sessions,
         site::{doctor, site_key},
         updates, version,
@@ -114,6 +114,8 @@ pub(crate) enum CliCommand {
     Groups(ApiCommand<groups::GroupsCommand>),
     /// Manage the agents of any site, through the gateway
     Agents(ApiCommand<agents::AgentsCommand>),
+    /// Show the status of all gateways
+    Gateways(ApiCommand<gateways::GatewaysCommand>),
     /// Update the agents of sites that have opted in
     Updates(ApiCommand<updates::UpdatesCommand>),
     /// Manage resources (the private services that agents expose)

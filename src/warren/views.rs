@@ -11,6 +11,7 @@ mod access;
 mod agent;
 mod condition;
 mod config;
+mod gateway;
 mod group;
 mod group_recovery;
 mod member;
@@ -48,6 +49,7 @@ lists! {
     ListCallersResponse.callers,
     ListCustomersResponse.customers,
     ListDeliveriesResponse.deliveries,
+    ListGatewaysResponse.gateways,
     ListGroupsResponse.groups,
     ListLifecycleEventsResponse.events,
     ListLocksResponse.locks,

@@ -50,6 +50,7 @@ api_enums!(
     BalancingPolicy,
     ChangeAction,
     DeliveryState,
+    GatewayState,
     ServiceState,
     HealthStatus,
     LockKind,

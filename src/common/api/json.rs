@@ -85,6 +85,7 @@ serializable!(
     ListCustomersResponse,
     CustomerUsage,
     ListDeliveriesResponse,
+    ListGatewaysResponse,
     ListGroupsResponse,
     ListLifecycleEventsResponse,
     ListLocksResponse,

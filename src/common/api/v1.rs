@@ -4816,7 +4816,7 @@ pub struct GroupMember {
     /// TCP statistics of each tunnel from this gateway to the site.
     #[prost(message, repeated, tag = "51")]
     pub inbound_tcp: ::prost::alloc::vec::Vec<TcpStats>,
-    /// The gateway URLs that the agent has dialed for its tunnels. Empty if the agent is not connected.
+    /// The gateway URLs that the agent has dialed for its tunnels. An offline agent keeps its last ones.
     #[prost(string, repeated, tag = "80")]
     pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The agent's health as observed by its peers. Absent until the agent has joined the group.
@@ -4925,7 +4925,7 @@ pub struct Agent {
     /// The operating system and CPU architecture that the agent reports, such as `linux/x86_64`. Empty if unknown.
     #[prost(string, tag = "16")]
     pub platform: ::prost::alloc::string::String,
-    /// The gateway URLs that the agent has dialed for its tunnels. Empty if the agent is not connected.
+    /// The gateway URLs that the agent has dialed for its tunnels. An offline agent keeps its last ones.
     #[prost(string, repeated, tag = "80")]
     pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Why the agent cannot serve or is degraded, causes first.

@@ -49,6 +49,7 @@ mod forward_throttle;
 pub mod forwarded_api;
 mod forwarded_name;
 pub(crate) mod forwarded_tunnel;
+mod lost_peers;
 pub mod peer_listener;
 pub(crate) mod port_sync;
 mod predecessors;

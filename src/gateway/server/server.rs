@@ -458,9 +458,10 @@ impl Gateway {
         ));
         // Only a shared store has other gateways.
         let dialing = CancellationToken::new();
-        let peering_task = store
-            .is_shared()
-            .then(|| tokio::spawn(connector.run(dialing.clone())));
+        let peering_task = store.is_shared().then(|| {
+            let conditions = components.registry.health().gateway_conditions();
+            tokio::spawn(connector.run(conditions.clone(), dialing.clone()))
+        });
         let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
         let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
         info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");

@@ -188,6 +188,7 @@ static TABLES: [TableSchema; 22] = [
             ("previous_boot_id", Number),
             ("other_boot_id", Number),
             ("other_serial", Text),
+            ("gateway_urls", Text),
             ("restored_s", Number),
             ("last_seen_s", Number),
             ("renewal_approval", Number),

@@ -195,6 +195,8 @@ pub struct AgentHistory {
     pub other_boot_id: u64,
     /// The serial of that copy's certificate, if it differs from the holder's.
     pub other_serial: String,
+    /// The gateway URLs that the agent last reported.
+    pub gateway_urls: Vec<String>,
     /// When the agent's data directory was last found to have gone back in time.
     pub restored_s: Option<u64>,
     /// When a gateway last had a tunnel from the agent. Up to five minutes old while the agent is

@@ -12,7 +12,7 @@ use crate::{
     commands::{
         access::{ca, callers, contexts, locks, login, tokens, users, whoami},
         agents, apply, config, connect, customers, groups,
-        monitoring::{audit, events, notifications, readiness_probe, status, webhooks},
+        monitoring::{audit, events, gateways, notifications, readiness_probe, status, webhooks},
         resources, secrets, sessions,
         site::{self, doctor, site_key},
         version,
@@ -105,6 +105,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::S3Keys(args) => connect::s3_keys(args, format).await,
         CliCommand::Secrets(args) => secrets::run(args, format).await,
         CliCommand::SiteKey(args) => site_key::run(&args, format),
+        CliCommand::Gateways(args) => gateways::run(args, format).await,
         CliCommand::Updates(args) => crate::commands::updates::run(args, format).await,
         CliCommand::Notifications(args) => notifications::run(args, format).await,
         CliCommand::Webhooks(args) => webhooks::run(args, format).await,

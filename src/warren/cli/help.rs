@@ -28,7 +28,14 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Connect", &["connect", "s3-keys"]),
     (
         "Monitor",
-        &["sessions", "events", "audit", "notifications", "webhooks"],
+        &[
+            "gateways",
+            "sessions",
+            "events",
+            "audit",
+            "notifications",
+            "webhooks",
+        ],
     ),
     ("Troubleshoot", &["doctor", "probe"]),
     (

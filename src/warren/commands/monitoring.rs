@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod events;
+pub(crate) mod gateways;
 pub(crate) mod notifications;
 pub(crate) mod readiness_probe;
 pub(crate) mod status;

@@ -289,6 +289,10 @@ condition_kinds! {
         Isolated: Warning + Stops "isolated", "has no route to any agent",
             "repair the network between this gateway and the other gateways, and check their `internal_url`; the \
              load balancer should send callers to them meanwhile";
+        PeerGatewayOffline: Warning "peer_gateway_offline", "another gateway has stopped without shutting down",
+            "restart that gateway, or start a new one in its place", "warren gateways list";
+        PeerGatewayUnreachable: Warning "peer_gateway_unreachable", "cannot reach another gateway that is running",
+            "repair the network between the gateways, and check their `internal_url`", "warren gateways list";
         ResourcePortsUnavailable: Warning "resource_ports_unavailable", "some resource ports are not listening",
             "stop the processes that hold the ports, or move the resources to other ports; the gateway keeps \
              retrying";

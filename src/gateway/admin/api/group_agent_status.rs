@@ -191,15 +191,21 @@ impl GroupOverview {
             .map_or(0, |observed| count_u32(&observed.tunnels))
     }
 
-    /// Returns the gateway URLs that a connected agent has dialed for its tunnels.
+    /// Returns the gateway URLs that an agent has last dialed for its tunnels.
     pub(crate) fn gateway_urls(&self, agent: AgentId) -> Vec<String> {
         if let Some(remote) = self.remote_agent(agent) {
             return remote.gateway_urls.clone();
         }
 
-        let report = self.report(agent).filter(|_| self.tunnel_count(agent) > 0);
-        report
-            .map(|report| report.self_report.gateway_urls.clone())
+        let reported = self
+            .report(agent)
+            .map(|report| &report.self_report.gateway_urls);
+        let record = self.agents.iter().find(|record| record.id == agent);
+        let stored = record.map(|record| &record.history.gateway_urls);
+        reported
+            .filter(|urls| !urls.is_empty())
+            .or(stored)
+            .cloned()
             .unwrap_or_default()
     }
 

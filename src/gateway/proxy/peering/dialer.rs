@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 use warren_core::{id::GatewayId, limits::backoff::Backoff, message_formatting::error_chain};
 use warren_identity::ca::gateway_server_name;
 use warren_net::{
+    conditions::ProcessConditions,
     dial::{DialError, Direct},
     handover::Generation,
     tls::TlsFailure,
@@ -32,7 +33,7 @@ use warren_tunnel::{
     websocket::WebSocketSide,
 };
 
-use super::PeerGateways;
+use super::{PeerGateways, lost_peers::LostPeers};
 use crate::tunnels::SHUTDOWN_DETAIL;
 
 /// How often the list of gateways is read if the store sends no notification.
@@ -52,6 +53,7 @@ pub struct PeerConnector {
     dialer: PeerGatewayDialer,
     /// Keyed by ID and address, because a gateway that has moved may be listed twice for a while.
     dial_tasks: BTreeMap<PeerEndpoint, DialTask>,
+    lost: LostPeers,
     tasks: TaskTracker,
 }
 
@@ -118,6 +120,7 @@ impl PeerConnector {
             store,
             dialer,
             dial_tasks: BTreeMap::new(),
+            lost: LostPeers::default(),
             tasks,
         }
     }
@@ -127,8 +130,8 @@ impl PeerConnector {
     }
 
     /// Dials every live gateway until `stop` is canceled. Established tunnels are left for
-    /// [`PeerGateways::drain`].
-    pub async fn run(mut self, stop: CancellationToken) {
+    /// [`PeerGateways::drain`]. Peers that stay out of reach are reported in `conditions`.
+    pub async fn run(mut self, conditions: ProcessConditions, stop: CancellationToken) {
         let mut changes = self.store.changes().subscribe(&[Table::Gateways]);
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -140,7 +143,7 @@ impl PeerConnector {
                         }
             let refreshed = tokio::select! {
                 () = stop.cancelled() => break,
-                refreshed = self.refresh_peers() => refreshed,
+                refreshed = self.refresh_peers(&conditions) => refreshed,
             };
             if let Err(error) = refreshed {
                 // Keep the known peers. Store outages are reported elsewhere.
@@ -154,7 +157,7 @@ impl PeerConnector {
         self.tasks.wait().await;
     }
 
-    async fn refresh_peers(&mut self) -> Result<(), StoreError> {
+    async fn refresh_peers(&mut self, conditions: &ProcessConditions) -> Result<(), StoreError> {
         let own = self.dialer.hello.gateway_id;
         // No gateway can record a heartbeat while the store is degraded.
         let has_heartbeats = self.store.health() == StoreHealth::Available;
@@ -168,7 +171,17 @@ impl PeerConnector {
         self.dialer
             .peers
             .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
-        all.retain(|gateway| (gateway.is_alive() || !has_heartbeats) && gateway.id.number() != own);
+        all.retain(|gateway| gateway.id.number() != own);
+        if has_heartbeats {
+            let reachable = self.dialer.peers.reachable();
+            let lost = all
+                .iter()
+                .filter(|one| reachable.iter().all(|peer| peer.gateway != one.id));
+            for (kind, detail) in self.lost.update(&Vec::from_iter(lost), Instant::now()) {
+                conditions.set(kind, detail.as_deref());
+            }
+            all.retain(|gateway| gateway.is_alive());
+        }
         *self.dialer.peers.inner.public_urls.write() =
             Some(all.iter().map(|gateway| gateway.url.clone()).collect());
         let alive: BTreeSet<PeerEndpoint> = all

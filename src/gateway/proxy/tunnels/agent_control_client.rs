@@ -141,11 +141,11 @@ async fn watch_group(
     let client = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let group = registry.get_or_create_group(tunnel.group);
     group.set_control_client(tunnel, client.clone());
-    let (version_tx, version_rx) = watch::channel(None);
+    let (details_tx, details_rx) = watch::channel(None);
     tokio::select! {
-        result = snapshot_stream::apply_snapshots(registry, tunnel, first, reader, version_tx) => result,
+        result = snapshot_stream::apply_snapshots(registry, tunnel, first, reader, details_tx) => result,
         // Ends only after `apply_snapshots`, which holds the sender.
-        () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
+        () = snapshot_stream::persist_agent_details(store, &group, tunnel, details_rx) => Ok(()),
         () = busy_target_sender::send_busy_targets(registry, store, tunnel, client.clone()) => Ok(()),
         () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
     }

@@ -193,14 +193,15 @@ impl AgentRepository<'_> {
         query.bind(id).bind(key).execute(self.db).await.map(drop)
     }
 
-    /// Sets the Warren version that an agent reported when its tunnel connected.
-    pub async fn set_version(self, id: AgentId, version: &str) -> Result<()> {
+    /// Records the version that an agent runs, and the gateway URLs that it has dialed.
+    pub async fn set_reported(self, id: AgentId, version: &str, urls: &[String]) -> Result<()> {
         sql(
-            "record an agent's version",
-            "UPDATE agents SET version = $2 WHERE id = $1 AND version <> $2",
+            "record an agent's version and gateway URLs",
+            "UPDATE agents SET version = $2, gateway_urls = $3 WHERE id = $1",
         )
         .bind(id)
         .bind(version)
+        .bind(urls.join(" "))
         .execute(self.db)
         .await
         .map(drop)
@@ -322,6 +323,11 @@ pub(super) fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
             previous_boot_id: row.number("previous_boot_id")?,
             other_boot_id: row.number("other_boot_id")?,
             other_serial: row.text("other_serial")?,
+            gateway_urls: row
+                .text("gateway_urls")?
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect(),
             restored_s: row.number_optional("restored_s")?,
             last_seen_s: row.number_optional("last_seen_s")?,
             is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,

@@ -14,7 +14,8 @@ const MAX_CONTACTS_AGE_S: u64 = 3;
 
 impl GatewayRepository<'_> {
     /// Records that a gateway is running. If it is new or has changed, also
-    /// deletes those that have been silent for a day.
+    /// deletes those that have been silent for a day. A new one also replaces the gateway that has
+    /// been offline for longest, as when a pod is rescheduled.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
         let op = "record a gateway heartbeat";
         let now = self.db.unix_time_sql();
@@ -37,6 +38,15 @@ impl GatewayRepository<'_> {
         let delete_stale = format!("DELETE FROM gateways WHERE last_seen_s < {now} - $1");
         sql(op, delete_stale)
             .bind(RETENTION_S)
+            .execute(&mut tx)
+            .await?;
+        let delete_replaced = format!(
+            "DELETE FROM gateways WHERE NOT EXISTS (SELECT 1 FROM gateways WHERE id = $1) AND id IN \
+             (SELECT id FROM gateways WHERE last_seen_s < {now} - $2 ORDER BY last_seen_s LIMIT 1)"
+        );
+        sql(op, delete_replaced)
+            .bind(gateway.id)
+            .bind(GatewayRecord::MAX_HEARTBEAT_AGE_S)
             .execute(&mut tx)
             .await?;
         let query = format!(

@@ -35,13 +35,20 @@ const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
 /// in transit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
+/// What the store keeps of an agent's reports, to show while the agent is offline.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct AgentDetails {
+    version: String,
+    gateway_urls: Vec<String>,
+}
+
 /// Applies the agent's snapshots to the registry, until the stream ends or a snapshot is invalid.
 pub(super) async fn apply_snapshots(
     registry: &Registry,
     tunnel: &AgentTunnel,
     first: RawSnapshot,
     mut reader: SnapshotReader,
-    version_tx: watch::Sender<Option<String>>,
+    details_tx: watch::Sender<Option<AgentDetails>>,
 ) -> Result<(), ControlError> {
     let group = registry.get_or_create_group(tunnel.group);
     let mut budget = CpuBudget {
@@ -65,9 +72,9 @@ pub(super) async fn apply_snapshots(
         let spent = thread_cpu_time().saturating_sub(cpu_before);
         tenant_permit.charge(spent);
         group_permit.charge(spent);
-        let version = applied?;
+        let details = applied?;
         group.keep_reservation(tunnel.agent, reserved);
-        version_tx.send_if_modified(|before| std::mem::replace(before, version.clone()) != version);
+        details_tx.send_if_modified(|before| std::mem::replace(before, details.clone()) != details);
         sleep(budget.charge(spent, Instant::now())).await;
         next = reader.read_latest().await?;
     }
@@ -78,13 +85,19 @@ fn apply(
     registry: &Registry,
     tunnel: &AgentTunnel,
     bytes: Bytes,
-) -> Result<Option<String>, ControlError> {
+) -> Result<Option<AgentDetails>, ControlError> {
     let wire = codec::decode(bytes).map_err(|status| ControlError::Decode(status.into()))?;
     let snapshot = snapshot_from_proto(&wire)?;
     if snapshot.member != tunnel.agent {
         return Err(ControlError::WrongAgent(snapshot.member));
     }
-    let version = snapshot.running_version().map(str::to_owned);
+    // An agent lists no URL before its first tunnel is verified.
+    let urls = &snapshot.self_report.gateway_urls;
+    let version = snapshot.running_version().filter(|_| !urls.is_empty());
+    let details = version.map(|version| AgentDetails {
+        version: version.to_owned(),
+        gateway_urls: urls.clone(),
+    });
     let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
     let subject = ConditionSubject::Agent(tunnel.agent);
     registry.health().set_condition(
@@ -97,7 +110,7 @@ fn apply(
         .health()
         .set_condition(tunnel.group, &subject, ConditionKind::ReportRejected, None);
     registry.apply_snapshot(tunnel, snapshot);
-    Ok(version)
+    Ok(details)
 }
 
 /// Describes how far an agent's clock is off, if by more than [`MAX_CLOCK_SKEW`]. Both times are in
@@ -132,37 +145,49 @@ impl CpuBudget {
     }
 }
 
-/// Saves the agent's version when it changes, at most once a minute across all of the agent's
+/// Saves the agent's details when they change, at most once a minute across all of the agent's
 /// tunnels. Runs apart from [`apply_snapshots`], so that a slow store does not delay status
 /// updates.
-pub(super) async fn persist_agent_version(
+pub(super) async fn persist_agent_details(
     store: &Store,
     group: &GroupEntry,
     tunnel: &AgentTunnel,
-    mut version_rx: watch::Receiver<Option<String>>,
+    mut details_rx: watch::Receiver<Option<AgentDetails>>,
 ) {
     let known = store.agents().get(tunnel.agent).await.ok().flatten();
-    let mut saved = known.map(|record| record.version);
-    while version_rx.changed().await.is_ok() {
-        let has_changed = |version: &Option<String>| version.is_some() && *version != saved;
-        if !has_changed(&version_rx.borrow()) {
+    let mut saved = known.map(|record| AgentDetails {
+        version: record.version,
+        gateway_urls: record.history.gateway_urls,
+    });
+    while details_rx.changed().await.is_ok() {
+        let has_changed = |details: &Option<AgentDetails>| details.is_some() && *details != saved;
+        if !has_changed(&details_rx.borrow()) {
             continue;
         }
-        while let Some(wait) = group
-            .report_budget
-            .throttle_store_write(tunnel.agent, tokio::time::Instant::now())
+        // Enrollment records no URLs. Their first write must not delay that of a new version.
+        let is_first = saved
+            .as_ref()
+            .is_some_and(|saved| saved.gateway_urls.is_empty());
+        while !is_first
+            && let Some(wait) = group
+                .report_budget
+                .throttle_store_write(tunnel.agent, tokio::time::Instant::now())
         {
             sleep(wait).await;
         }
-        // The agent may have reported another version meanwhile.
-        let Some(version) = version_rx.borrow_and_update().clone() else {
+        // The agent may have reported others meanwhile.
+        let Some(details) = details_rx.borrow_and_update().clone() else {
             continue;
         };
-        match store.agents().set_version(tunnel.agent, &version).await {
-            Ok(()) => saved = Some(version),
+        match store
+            .agents()
+            .set_reported(tunnel.agent, &details.version, &details.gateway_urls)
+            .await
+        {
+            Ok(()) => saved = Some(details),
             Err(error) => {
                 let error: &(dyn std::error::Error + 'static) = &error;
-                warn!(agent = %tunnel.agent, error, "failed to record agent version");
+                warn!(agent = %tunnel.agent, error, "failed to record agent details");
             }
         }
     }
@@ -220,6 +245,12 @@ mod tests {
         let registry = Registry::default();
         let store = open_test_store(&dir).await;
         enroll_agents(&store, &[test_agent_id(1)]).await;
+        let urls = vec!["https://a".to_owned()];
+        store
+            .agents()
+            .set_reported(test_agent_id(1), "", &urls)
+            .await
+            .unwrap();
         let member = connect_agent(&registry, 1, echo_handler).await;
         let group = registry.get_or_create_group(member.tunnel.group);
         let (facts_tx, facts_rx) = watch::channel(None);
@@ -234,7 +265,10 @@ mod tests {
         };
         let work = async {
             for version in ["1", "2", "3"] {
-                facts_tx.send_replace(Some(version.to_owned()));
+                facts_tx.send_replace(Some(AgentDetails {
+                    version: version.to_owned(),
+                    gateway_urls: urls.clone(),
+                }));
                 while saved().await.is_empty() {}
                 // These writes give the next version time to be saved, if it were not rate-limited.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {
@@ -248,7 +282,7 @@ mod tests {
         };
         tokio::select! {
             () = work => {}
-            () = persist_agent_version(&store, &group, &member.tunnel, facts_rx) => panic!("the version writer must not exit first"),
+            () = persist_agent_details(&store, &group, &member.tunnel, facts_rx) => panic!("the version writer must not exit first"),
         }
         assert_eq!(saved().await, "1");
         assert!(

@@ -128,6 +128,8 @@ CREATE TABLE agents (
     -- The process and certificate of another copy: one that a restore abandoned, or a clone.
     other_boot_id BIGINT NOT NULL DEFAULT 0,
     other_serial TEXT NOT NULL DEFAULT '',
+    -- The gateway URLs that the agent last reported, separated by spaces.
+    gateway_urls TEXT NOT NULL DEFAULT '',
     restored_s BIGINT,
     last_seen_s BIGINT,
     -- For a renewal after the grace period: 1 if the agent has requested one, 2 if an admin has approved it.
