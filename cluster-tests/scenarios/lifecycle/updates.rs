@@ -480,7 +480,7 @@ fn agent_outside_the_support_window_is_flagged_but_still_serves() {
     site.add_agent_in(&LaunchEnv::with_binary(binary), "old", &[]);
     eventually("the agent is flagged", TIMEOUT, || {
         conditions_of(&site, &site.agents[0].id)
-            .contains("unsupported")
+            .contains("version_too_old")
             .then_some(())
     });
     caller::open_echo(site.create_resource("echo", target::echo())).unwrap();

@@ -176,15 +176,11 @@ fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str)
     raise_if(uplink.verified == 0, ConditionKind::NoTunnel, tunnel_error);
     raise_if(own.is_none(), ConditionKind::NotJoined, "");
     raise_if(
-        own == Some(MemberAdminState::Disabled),
-        ConditionKind::Disabled,
+        own.is_some_and(|own| own != MemberAdminState::Enabled),
+        ConditionKind::OutOfService,
         "",
     );
-    raise_if(
-        own == Some(MemberAdminState::Draining),
-        ConditionKind::Drained,
-        "",
-    );
+
     raise_if(
         own.is_some() && !any_enabled,
         ConditionKind::AllAgentsDrained,

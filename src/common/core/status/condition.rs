@@ -145,9 +145,7 @@ condition_kinds! {
             "wait before you restart another agent; this takes at most 45 seconds";
         Paused: Info "paused", "paused by the site",
             "ask the site's admin to resume the agent, which is possible only on its host";
-        Disabled: Info "disabled", "disabled by an operator",
-            "enable the agent to return it to service", "warren agents enable {agent}";
-        Drained: Info "drained", "drained by an operator",
+        OutOfService: Info "out_of_service", "taken out of service by an operator",
             "enable the agent to return it to service", "warren agents enable {agent}";
         Cloned: Warning "cloned", "identity is in use on more than one host",
             "stop the copy and empty its data directory, then clear the flag; if the copy is not yours, treat \
@@ -196,10 +194,8 @@ condition_kinds! {
             "free the port or choose another peer address, then restart the agent";
         UpdateFailed: Warning "update_failed", "refused an update, or rolled it back",
             "fix the reported cause, then set the version again", "warren updates status";
-        Unsupported: Warning "unsupported", "version is more than 12 months older than the gateway's",
-            "update the agent now; the gateway accepts it only while their protocols still match";
-        SupportEnding: Warning "support_ending", "version is leaving the support window",
-            "update the agent before you upgrade the gateway to a release after the date that is shown";
+        VersionTooOld: Warning "version_too_old", "version is at or past the end of its support",
+            "update the agent; a gateway that is more than 12 months newer may not accept it";
         Outdated: Info "outdated", "a newer version is available",
             "set the group's version; update containers, packages and Windows agents at the site",
             "warren updates status";

@@ -177,7 +177,7 @@ impl MemberObservations {
 }
 
 /// Conditions that the gateway determines by itself, so an agent's report of them is ignored.
-const DECIDED_BY_GATEWAY: [ConditionKind; 14] = [
+const DECIDED_BY_GATEWAY: [ConditionKind; 13] = [
     ConditionKind::Revoked,
     ConditionKind::AwaitingApproval,
     ConditionKind::NotEnrolled,
@@ -190,8 +190,7 @@ const DECIDED_BY_GATEWAY: [ConditionKind; 14] = [
     ConditionKind::NoTunnel,
     ConditionKind::NotJoined,
     ConditionKind::CatchingUp,
-    ConditionKind::Disabled,
-    ConditionKind::Drained,
+    ConditionKind::OutOfService,
 ];
 
 /// Computes the conditions of a member, and the status that follows from them.
@@ -258,9 +257,7 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
 
 /// Returns the status and the main condition of a member that gets no new sessions.
 fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condition)> {
-    use ConditionKind::{
-        BeingReplaced, Disabled, Drained, NoTunnel, NotJoined, Replaced, ShuttingDown,
-    };
+    use ConditionKind::{BeingReplaced, NoTunnel, NotJoined, OutOfService, Replaced, ShuttingDown};
     let is_connected = observed.tunnels > 0;
     let with = |status, kind, detail: &str| Some((status, Condition::new(kind, detail)));
     if observed.revoked {
@@ -294,8 +291,8 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
             NoTunnel,
             "has not joined its group yet",
         ),
-        Some(MemberAdminState::Disabled) => with(MemberStatus::Disabled, Disabled, ""),
-        Some(MemberAdminState::Draining) => with(MemberStatus::Draining, Drained, ""),
+        Some(MemberAdminState::Disabled) => with(MemberStatus::Disabled, OutOfService, "disabled"),
+        Some(MemberAdminState::Draining) => with(MemberStatus::Draining, OutOfService, "drained"),
         Some(MemberAdminState::Enabled) if !is_connected => with(
             MemberStatus::NoResponse,
             NoTunnel,
@@ -357,6 +354,7 @@ fn short_reason(condition: &Condition) -> String {
         ConfigBehind, HostExhausted, NoTunnel, NotJoined, PeersUnreachable, TargetsUnreachable,
     };
     match condition.kind {
+        ConditionKind::OutOfService => format!("{} by an operator", condition.detail),
         NotJoined => "connected, but has not joined its group yet".to_owned(),
         NoTunnel | PeersUnreachable | TargetsUnreachable | HostExhausted | ConfigBehind
             if !condition.detail.is_empty() =>

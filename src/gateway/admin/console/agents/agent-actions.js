@@ -30,7 +30,7 @@ export function agentActions(agent, refresh) {
   if (!can('operator') || agent.status === 'revoked') return [];
   const isAdmin = can('admin');
   const hasJoined = !['awaiting_approval', 'awaiting_setup'].includes(agent.status);
-  const isOutOfService = hasCondition(agent, 'drained', 'disabled');
+  const isOutOfService = hasCondition(agent, 'out_of_service');
   /**
    * @param {string} label
    * @param {(agent: AgentInGroup, refresh: Action) => unknown} action

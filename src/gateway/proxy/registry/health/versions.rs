@@ -30,11 +30,11 @@ pub(super) fn set_version_conditions(
         Support::Ending(date) => {
             let detail =
                 format!("gateways that are released after {date} do not support {version}");
-            conditions.raise(ConditionKind::SupportEnding, &detail);
+            conditions.raise(ConditionKind::VersionTooOld, &detail);
         }
         Support::Unsupported => {
             let detail = format!("the agent runs {version}, and the gateway {gateway}");
-            conditions.raise(ConditionKind::Unsupported, &detail);
+            conditions.raise(ConditionKind::VersionTooOld, &detail);
         }
     }
     let wanted = facts.wanted_version.as_deref().unwrap_or(&gateway);
