@@ -23,6 +23,7 @@ use warren_testkit::{
     history::{ConfigEditors, EditorLoad},
     requirements::{Requirement, require},
     rpc::RpcClient,
+    status_oracle::StatusOracle,
     target,
     thread_group::{ThreadGroup, lock},
     wait::{epoch, sleep},
@@ -129,6 +130,7 @@ pub fn run(options: &Options, log: impl FnMut(&str) + Send) -> Report {
 
 fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let plan = schedule::generate(options);
+    let status = StatusOracle::start();
     let (mut cluster, tokens) = setup::start_cluster(options);
     let dir = cluster.site.path("");
     log(&format!(
@@ -194,6 +196,12 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
         .save(&dir)
         .expect("the site's directory can be written");
     results.extend(oracle::check(&evidence));
+    let status = status.check();
+    results.push(InvariantResult::new(
+        "status reports what callers experience",
+        status.describe(),
+        status.violations,
+    ));
     Report {
         seed: options.seed,
         duration: options.duration,

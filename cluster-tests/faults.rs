@@ -18,6 +18,7 @@ use warren_testkit::{
     faults::netns,
     load::{LoadResults, SeededRng},
     requirements::{self, Requirement},
+    status_oracle::StatusOracle,
     wait::epoch,
 };
 
@@ -213,10 +214,15 @@ impl FaultCase {
             requirements::require(self.needs);
             // The gateway's records can only be dated if the clock starts before the first session.
             epoch();
-            if self.needs == catalog::NEEDS_NFTABLES {
-                netns::run_isolated(|| (self.test)(&mut recorder));
-            } else {
+            let mut test = || {
+                let status = StatusOracle::start();
                 (self.test)(&mut recorder);
+                status.assert_holds();
+            };
+            if self.needs == catalog::NEEDS_NFTABLES {
+                netns::run_isolated(test);
+            } else {
+                test();
             }
         }));
         FaultRun {

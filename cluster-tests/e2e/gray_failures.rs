@@ -16,8 +16,9 @@ use warren_testkit::{
     faults::netns::{self, Host, Lan},
     load::Latencies,
     requirements::{Requirement, require},
+    status_oracle::{StatusOracle, Witness},
     thread_group::run_parallel,
-    wait::sleep_until,
+    wait::{sleep_until, uptime},
 };
 
 use crate::chaos::parse_duration;
@@ -120,6 +121,8 @@ fn measure_row(fault: Fault, duration: Duration) -> [Measurement; 3] {
 }
 
 fn measure_cell(balancer: Balancer, fault: Fault, duration: Duration) -> Measurement {
+    let status = StatusOracle::start();
+    let witness = &Witness::current();
     let mut lan = Lan::new();
     let hosts = [lan.add_host(), lan.add_host(), lan.add_host()];
     let mut target_host = lan.add_host();
@@ -128,14 +131,14 @@ fn measure_cell(balancer: Balancer, fault: Fault, duration: Duration) -> Measure
     let mut deployment = Deployment::start(balancer, &hosts, application.address);
     let entry = deployment.entry;
 
-    let warm_up = fault.send_requests(entry, Instant::now() + WARM_UP);
+    let warm_up = fault.send_requests(witness, entry, Instant::now() + WARM_UP);
     assert!(
         warm_up.iter().any(|call| call.result.is_some()),
         "{balancer:?} serves nothing without a fault"
     );
     let end = Instant::now() + duration;
     let calls = thread::scope(|scope| {
-        let load = scope.spawn(|| fault.send_requests(entry, end));
+        let load = scope.spawn(|| fault.send_requests(witness, entry, end));
         fault.inject(
             &hosts[0],
             &mut target_host,
@@ -145,20 +148,30 @@ fn measure_cell(balancer: Balancer, fault: Fault, duration: Duration) -> Measure
         );
         load.join().expect("the load completes")
     });
+    if balancer != Balancer::Haproxy {
+        status.assert_holds();
+    }
     Measurement::from_calls(&calls, hosts[0].address())
 }
 
 impl Fault {
     /// Sends requests until `end`. The result of a successful one is the address of the agent that
     /// served it.
-    fn send_requests(self, entry: SocketAddr, end: Instant) -> Vec<Call<Option<IpAddr>>> {
+    fn send_requests(
+        self,
+        witness: &Witness,
+        entry: SocketAddr,
+        end: Instant,
+    ) -> Vec<Call<Option<IpAddr>>> {
         let rate = if self == Self::Uplink { 10.0 } else { 15.0 };
         let path = if self == Self::Uplink { "/large" } else { "/" };
         call_at_rate(rate, end, |_| {
+            let started = uptime();
             let response = get(None, entry, path, REQUEST_TIMEOUT)
                 .ok()
-                .filter(|response| response.status == 200)?;
-            response.body.trim_end().parse().ok()
+                .filter(|response| response.status == 200);
+            witness.record_call(entry, started, response.is_some());
+            response?.body.trim_end().parse().ok()
         })
     }
 

@@ -7,6 +7,7 @@ mod metrics_endpoints;
 mod notifications;
 mod remote_logs;
 mod routine_events;
+mod status;
 mod status_page;
 mod support_bundle;
 mod traces;

@@ -34,6 +34,7 @@ pub mod rpc;
 pub mod servers;
 #[cfg(feature = "cluster")]
 mod site;
+pub mod status_oracle;
 pub mod target;
 pub mod thread_group;
 mod timers;

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use crate::{
     LaunchEnv, Process, Relay, RestClient, eventually, faults::netns, poll_until, rest::list_items,
-    rpc::RpcClient, warren, with_empty_release,
+    rpc::RpcClient, status_oracle::Witness, warren, with_empty_release,
 };
 
 /// Longer than a process needs to drain and exit.
@@ -805,15 +805,24 @@ pub fn raise_open_file_limit() {
 }
 
 /// Returns a client for the gateway with the ready file `ready`. Only the first gateway of a store
-/// has the admin's token.
+/// has the admin's token. The thread's status oracle gets a client too.
 fn admin_rest_client(ready: &Value, first: &Value) -> RestClient {
     let address = string_field(ready, "listen").parse();
-    RestClient::new(
-        address.expect("the gateway has an address"),
-        &host_name(ready),
-        string_field(first, "ca"),
-        &read_admin_token(first),
-    )
+    let address = address.expect("the gateway has an address");
+    let token = read_admin_token(first);
+    let connect = || {
+        RestClient::new(
+            address,
+            &host_name(ready),
+            string_field(first, "ca"),
+            &token,
+        )
+    };
+    let polled = connect();
+    Witness::current().watch_gateway(address, move || {
+        polled.try_get(&format!("groups/{GROUP}/status"))
+    });
+    connect()
 }
 
 fn read_admin_token(ready: &Value) -> String {

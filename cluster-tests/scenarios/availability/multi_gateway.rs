@@ -53,7 +53,7 @@ impl GatewayCluster {
         cluster
     }
 
-    fn without_agents(postgres: Postgres, gateways: u8) -> Self {
+    pub(crate) fn without_agents(postgres: Postgres, gateways: u8) -> Self {
         let store = postgres.create_database("warren");
         let key = postgres.data_dir().with_file_name("operator.key");
         let shared = [
@@ -75,7 +75,11 @@ impl GatewayCluster {
 
     /// Starts an agent that knows only the second gateway's URL, and connects to targets from
     /// 127.0.0.12.
-    fn add_agent_at_second_gateway(&self, name: &str, peer_listen: &str) -> AgentProcess {
+    pub(crate) fn add_agent_at_second_gateway(
+        &self,
+        name: &str,
+        peer_listen: &str,
+    ) -> AgentProcess {
         let site = &self.site;
         let env = [
             ("WARREN_URL", self.others[0].url.clone()),
@@ -280,6 +284,13 @@ fn gateway_without_a_route_to_any_agent_is_not_ready() {
     site.add_agent("a", &[]);
     let ((_, text), _) = expect_readiness(503);
     assert!(text.contains("[isolated]"), "{text}");
+    // The first gateway reaches the second, and still reports the partition.
+    let status = site.run_text(&["status"]).stdout;
+    assert!(status.contains("cannot reach another gateway"), "{status}");
+    assert_eq!(
+        second.api.get(&format!("groups/{GROUP}/status"))["state"],
+        "unknown"
+    );
     // With no agent anywhere, the next one must be able to connect.
     site.agents[0].process.kill();
     expect_readiness(200);
@@ -348,7 +359,9 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
     eventually("the agent is reported as down", TIMEOUT, || {
         status_of_b().filter(|b| b["status"] == "no_response")
     });
-    assert_eq!(site.status()["state"], "down");
+    eventually("the report of the frozen gateway expires", TIMEOUT, || {
+        (site.status()["state"] == "down").then_some(())
+    });
     cluster.others[0].process.thaw();
     eventually("the agent is back", TIMEOUT, || {
         status_of_b().filter(|b| b["status"] == "active")

@@ -21,7 +21,8 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use warren_api::v1;
 use warren_testkit::{
-    GROUP, Postgres, Process, caller, eventually, load, rpc::RpcClient, target, wait::sleep_until,
+    GROUP, Postgres, Process, caller, eventually, load, rpc::RpcClient,
+    status_oracle::StatusOracle, target, wait::sleep_until,
 };
 
 use crate::{
@@ -62,7 +63,16 @@ struct Promises {
 fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
     let seconds = env::var("WARREN_CHAOS_SECONDS").map_or(24, |seconds| seconds.parse().unwrap());
     let mut rng = StdRng::seed_from_u64(load::seed_from_env(1));
+    let status = StatusOracle::start();
     let mut cluster = GatewayCluster::new(Postgres::start(&[]), 3, SIZE);
+    let echo = cluster.site.create_resource("echo", target::echo());
+    let callers = [1, 2, 3].map(|number| {
+        load::SessionLoad::opens(
+            address_at_gateway(number, echo),
+            1,
+            Duration::from_millis(500),
+        )
+    });
     let promises = Mutex::new(Promises::default());
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -104,6 +114,8 @@ fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
         promises.violations
     );
     wait_until_converged(&cluster);
+    drop(callers.map(load::SessionLoad::finish));
+    status.assert_holds();
     let listed = cluster.site.api.list(&format!("resources?group={GROUP}"));
     let ports = listed.as_array().unwrap().iter().map(|resource| {
         (

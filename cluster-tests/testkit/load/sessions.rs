@@ -13,6 +13,7 @@ use std::{
 use super::{BytePattern, CallerSession, IO_TIMEOUT, LoadResults, SeededRng, SessionError};
 use crate::{
     caller, eventually,
+    status_oracle::Witness,
     thread_group::{StopFlag, ThreadGroup},
     uninterrupted,
     wait::{Pacer, uptime},
@@ -97,10 +98,14 @@ impl SessionLoad {
         let addresses = addresses.to_vec();
         let progress = Arc::new(Progress::default());
         let shared = progress.clone();
+        let witness = Witness::current();
         let load = Self::start_with(profile, move |session, seed, stop| {
             let opened = Conversation::open(&addresses, profile.lifetime, seed, session);
             shared.opens.fetch_add(1, SeqCst);
-            opened?.run(profile, session, &shared, stop)
+            witness.record_call(addresses[0], session.started, opened.is_ok());
+            opened?
+                .run(profile, session, &shared, stop)
+                .inspect_err(|_| witness.record_call(addresses[0], uptime(), false))
         });
         Self { progress, ..load }
     }

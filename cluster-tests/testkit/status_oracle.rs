@@ -1,0 +1,272 @@
+//! Compares what gateways report about each resource with what its callers saw.
+//!
+//! The oracle knows nothing about faults. It watches every gateway and [`SessionLoad`] that its
+//! thread starts, and matches sessions to resources by their port.
+//!
+//! [`SessionLoad`]: crate::load::SessionLoad
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::{Arc, Mutex, Weak},
+    thread,
+    time::Duration,
+};
+
+use serde_json::Value;
+
+use crate::{
+    thread_group::lock,
+    wait::{sleep, uptime},
+};
+
+/// How long status may lag behind the callers.
+const MAX_LAG: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A session that takes longer may have waited out an outage.
+const MAX_PROMPT_OPEN: Duration = Duration::from_secs(2);
+
+thread_local! {
+    static CURRENT: RefCell<Witness> = RefCell::default();
+}
+
+/// Collects evidence until it is dropped.
+#[derive(Debug)]
+pub struct StatusOracle(Arc<Mutex<StatusEvidence>>);
+
+/// Adds to an oracle's evidence from any thread. Does nothing if there is no oracle.
+#[derive(Debug, Clone, Default)]
+pub struct Witness(Weak<Mutex<StatusEvidence>>);
+
+/// What an oracle has found.
+#[derive(Debug, Default)]
+pub struct StatusFindings {
+    /// The numbers of reports that were made while most sessions failed, and while none did.
+    pub during_outage: usize,
+    pub during_service: usize,
+    pub violations: Vec<String>,
+}
+
+/// By port. Times are uptimes.
+#[derive(Debug, Default)]
+struct StatusEvidence {
+    calls: BTreeMap<u16, Vec<Call>>,
+    reports: Vec<Report>,
+}
+
+#[derive(Debug)]
+struct Call {
+    started: Duration,
+    ended: Duration,
+    is_ok: bool,
+}
+
+#[derive(Debug)]
+struct Report {
+    port: u16,
+    at: Duration,
+    is_healthy: bool,
+    is_critical: bool,
+    text: String,
+}
+
+impl StatusOracle {
+    /// Starts watching what the calling thread starts from now on.
+    pub fn start() -> Self {
+        let evidence = Arc::default();
+        CURRENT.set(Witness(Arc::downgrade(&evidence)));
+        Self(evidence)
+    }
+
+    /// Judges the reports so far. Let the callers finish first.
+    pub fn check(&self) -> StatusFindings {
+        let evidence = lock(&self.0);
+        let mut findings = StatusFindings::default();
+        // An outage may have ended just before the first session, which the oracle cannot know.
+        let mut settled = BTreeSet::new();
+        for report in &evidence.reports {
+            let calls = evidence
+                .calls
+                .get(&report.port)
+                .map_or(&[][..], Vec::as_slice);
+            if !report.is_critical
+                || calls
+                    .first()
+                    .is_some_and(|first| first.started + MAX_LAG <= report.at)
+            {
+                settled.insert(report.port);
+            }
+            let violation = if have_most_failed(calls, report.at) {
+                findings.during_outage += 1;
+                report
+                    .is_healthy
+                    .then_some("healthy while most sessions failed")
+            } else if settled.contains(&report.port) && have_all_succeeded(calls, report.at) {
+                findings.during_service += 1;
+                report
+                    .is_critical
+                    .then_some("critical while no session failed")
+            } else {
+                None
+            };
+            let Report { at, text, .. } = report;
+            findings
+                .violations
+                .extend(violation.map(|what| format!("{what}, at {at:.1?}: {text}")));
+        }
+        findings
+    }
+
+    /// Like [`Self::check`], but panics if there is a violation.
+    #[expect(clippy::print_stderr, reason = "shows how much was checked")]
+    pub fn assert_holds(&self) {
+        let findings = self.check();
+        assert!(findings.violations.is_empty(), "{findings:#?}");
+        eprintln!("{}", findings.describe());
+    }
+}
+
+impl StatusFindings {
+    pub fn describe(&self) -> String {
+        format!(
+            "status reports: {} during an outage, {} without a failure",
+            self.during_outage, self.during_service
+        )
+    }
+}
+
+impl Witness {
+    /// Returns the witness of the calling thread's oracle.
+    pub fn current() -> Self {
+        CURRENT.with_borrow(Self::clone)
+    }
+
+    /// Records that a session has just had its first response, or has failed.
+    pub fn record_call(&self, address: SocketAddr, started: Duration, is_ok: bool) {
+        if let Some(evidence) = self.0.upgrade() {
+            let call = Call {
+                started,
+                ended: uptime(),
+                is_ok,
+            };
+            lock(&evidence)
+                .calls
+                .entry(address.port())
+                .or_default()
+                .push(call);
+        }
+    }
+
+    /// Polls a group's status at one gateway, from the first session until the oracle is dropped.
+    pub fn watch_gateway(
+        self,
+        gateway: SocketAddr,
+        read: impl Fn() -> Option<Value> + Send + 'static,
+    ) {
+        thread::spawn(move || {
+            while let Some(is_idle) = self.0.upgrade().map(|all| lock(&all).calls.is_empty()) {
+                if !is_idle
+                    && let Some(status) = read()
+                    && let Some(evidence) = self.0.upgrade()
+                {
+                    let resources = items(&status["resources"]);
+                    lock(&evidence)
+                        .reports
+                        .extend(resources.filter_map(|one| Report::parse(gateway, &status, one)));
+                }
+                sleep(POLL_INTERVAL);
+            }
+        });
+    }
+}
+
+impl Report {
+    fn parse(gateway: SocketAddr, group: &Value, resource: &Value) -> Option<Self> {
+        // Another resource's failure may be what makes the group critical.
+        let is_explained = items(&group["resources"]).any(|one| one["severity"] == "critical");
+        let subjects = items(&group["members"])
+            .chain([resource])
+            .chain((!is_explained).then_some(group));
+        let mut rated = subjects.flat_map(|one| items(&one["conditions"]).chain([one]));
+        let is_healthy = |one: &Value| one["state"] == "healthy" || one["state"] == "at_risk";
+        Some(Self {
+            port: resource["listen"]
+                .as_str()?
+                .rsplit(':')
+                .next()?
+                .parse()
+                .ok()?,
+            at: uptime(),
+            is_healthy: is_healthy(resource) || is_healthy(group),
+            is_critical: rated.any(|one| one["severity"] == "critical"),
+            text: format!(
+                "{gateway} says {} of {}, and {} of its group",
+                resource["reason"], resource["name"], group["reason"]
+            ),
+        })
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Returns whether most sessions failed in each third of the [`MAX_LAG`] before `at`, and some
+/// before that.
+fn have_most_failed(calls: &[Call], at: Duration) -> bool {
+    let step = MAX_LAG / 3;
+    (0..4).all(|back| {
+        let period = at.saturating_sub(step * (back + 1))..at.saturating_sub(step * back);
+        let ended = calls.iter().filter(|call| period.contains(&call.ended));
+        let (succeeded, failed): (Vec<&Call>, _) = ended.partition(|call| call.is_ok);
+        failed.len() > if back < 3 { succeeded.len() } else { 0 }
+    })
+}
+
+/// Returns whether sessions succeeded just before and after `at`, and none failed near it.
+fn have_all_succeeded(calls: &[Call], at: Duration) -> bool {
+    let near = || {
+        calls
+            .iter()
+            .filter(|call| call.ended + MAX_LAG >= at && call.started <= at + MAX_LAG)
+    };
+    near().all(|call| call.is_ok && call.ended - call.started < MAX_PROMPT_OPEN)
+        && near().any(|call| call.ended < at)
+        && near().any(|call| (at..at + POLL_INTERVAL).contains(&call.started))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_must_match_the_callers_once_status_has_had_time() {
+        // Sessions fail from 40 s on.
+        let calls = (0..80).map(Duration::from_secs).map(|at| Call {
+            started: at,
+            ended: at,
+            is_ok: at.as_secs() < 40,
+        });
+        let oracle = StatusOracle::start();
+        lock(&oracle.0).calls.insert(1, calls.collect());
+        for (second, is_healthy, violations) in [
+            (10, true, 0),
+            (10, false, 0),
+            (20, false, 1),
+            (50, true, 0),
+            (56, true, 1),
+            (56, false, 0),
+        ] {
+            let at = Duration::from_secs(second);
+            lock(&oracle.0).reports = vec![Report {
+                port: 1,
+                at,
+                is_healthy,
+                is_critical: !is_healthy,
+                text: String::new(),
+            }];
+            assert_eq!(oracle.check().violations.len(), violations, "{second}");
+        }
+    }
+}
