@@ -22,6 +22,19 @@ fn start_site(gateway_args: &[&str]) -> (Site, SocketAddr, String) {
     (site, echo, token)
 }
 
+/// Returns a webhook, and a gateway config file that makes it a receiver.
+fn start_receiver() -> (WebhookReceiver, tempfile::NamedTempFile) {
+    let hook = WebhookReceiver::start(&[]);
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let url = hook.url();
+    fs::write(
+        &config,
+        format!("notify: [{{name: ops, webhook: {{url: '{url}'}}}}]"),
+    )
+    .unwrap();
+    (hook, config)
+}
+
 fn create_caller(site: &Site, name: &str) -> String {
     let created = site.run_json(&["callers", "create", name, "--allow", "site/echo"]);
     created["token"].as_str().unwrap().to_owned()
@@ -153,7 +166,8 @@ fn gateway_restarts_on_a_read_only_disk() {
 #[test]
 #[ignore = "needs root and iproute2"]
 fn gateway_restarts_on_a_full_disk() {
-    let (mut site, echo, token) = start_site(&[]);
+    let (hook, config) = start_receiver();
+    let (mut site, echo, token) = start_site(&["--config", config.path().to_str().unwrap()]);
     stop_gateway(&mut site);
     let disk = SmallDisk::mount_copy(&site.path("gateway").join("data"), DISK_KIB);
     disk.fill();
@@ -161,6 +175,11 @@ fn gateway_restarts_on_a_full_disk() {
     assert_serves(&site, echo, &token);
     wait_for_condition(&mut site.gateway, "gateway_disk_unwritable", true);
     assert_rejects_changes(&site, "read-only or its disk is full");
+    eventually("the outage is reported by webhook", TIMEOUT, || {
+        hook.requests()
+            .into_iter()
+            .find(|request| request.json()["subject"] == "gateways")
+    });
     disk.free_space();
     wait_until_writable(&site, "later");
     wait_for_condition(&mut site.gateway, "gateway_disk_unwritable", false);
@@ -202,16 +221,7 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
 #[ignore = "needs PostgreSQL"]
 fn gateway_restarts_while_postgres_is_unreachable() {
     let postgres = Postgres::start(&[]);
-    let hook = WebhookReceiver::start(&[]);
-    let config = tempfile::NamedTempFile::new().unwrap();
-    fs::write(
-        &config,
-        format!(
-            "notify: [{{name: ops, webhook: {{url: '{}'}}}}]",
-            hook.url()
-        ),
-    )
-    .unwrap();
+    let (hook, config) = start_receiver();
     let store = postgres.create_database("warren");
     let config = config.path().to_str().unwrap();
     let (mut site, echo, token) = start_site(&["--store", &store, "--config", config]);

@@ -48,10 +48,10 @@ fn wait_for_alert(hook: &WebhookReceiver, code: &str) -> Value {
         let firing = hook
             .requests()
             .into_iter()
-            .map(|request| request.json()["data"]["groups"][0]["firing"].clone());
+            .map(|request| request.json()["data"]["conditions"].clone());
         firing
             .flat_map(|alerts| alerts.as_array().cloned().unwrap_or_default())
-            .find(|alert| alert["condition"] == code)
+            .find(|alert| alert["code"] == code)
     });
     found.0
 }

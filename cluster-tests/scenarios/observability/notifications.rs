@@ -1,9 +1,9 @@
-//! Webhook and email alerts are sent once when they fire and once when they resolve.
+//! Receivers get one message when an outage begins, and one when it ends.
 
 use std::time::{Duration, Instant};
 
 use warren_testkit::{
-    ExtraGateway, GROUP, LaunchEnv, Postgres, Site, assert_holds, eventually,
+    ExtraGateway, GROUP, Postgres, Site, assert_holds, eventually,
     servers::alert_receivers::{SmtpReceiver, WebhookReceiver, WebhookRequest},
     target,
 };
@@ -23,16 +23,12 @@ fn wait_for_webhook(hook: &WebhookReceiver, number: usize, timeout: Duration) ->
     .0
 }
 
-/// Returns the unresponsive agents that the message lists under `list`, which is `firing` or
-/// `resolved`.
-fn unresponsive_agent_names(message: &WebhookRequest, list: &str) -> Vec<String> {
-    let groups = message.json()["data"]["groups"].clone();
-    let groups = groups.as_array().unwrap().clone();
-    let alerts = groups
-        .iter()
-        .flat_map(|group| group[list].as_array().unwrap().clone());
-    let lost = alerts.filter(|alert| alert["type"] == "agent_not_responding");
-    lost.map(|alert| alert["name"].as_str().unwrap().to_owned())
+/// Returns the agents that the message names as having no tunnel.
+fn unresponsive_agent_names(message: &WebhookRequest) -> Vec<String> {
+    let event = message.json();
+    let conditions = event["data"]["conditions"].as_array().unwrap().iter();
+    let lost = conditions.filter(|condition| condition["code"] == "no_tunnel");
+    lost.map(|condition| condition["name"].as_str().unwrap().to_owned())
         .collect()
 }
 
@@ -78,15 +74,11 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
     );
     let event = message.json();
     assert_eq!(
-        (&event["type"], &event["subject"]),
-        (&"warren.alert.firing".into(), &"site".into()),
+        (&event["type"], &event["data"]["severity"]),
+        (&"warren.group.state_changed".into(), &"warning".into()),
         "{event}"
     );
-    assert_eq!(
-        unresponsive_agent_names(&message, "firing"),
-        ["agent-2"],
-        "{event}"
-    );
+    assert_eq!(unresponsive_agent_names(&message), ["agent-2"], "{event}");
     assert_eq!(event["id"], message.headers["webhook-id"]);
     assert!(message.headers["webhook-signature"].starts_with("v1,"));
     assert_eq!(
@@ -94,11 +86,7 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
         ["ann@x", "bob@x"],
         "an invalid recipient does not block the others"
     );
-    assert!(
-        email.text.contains("agent-2 is not responding"),
-        "{}",
-        email.text
-    );
+    assert!(email.text.contains("agent-2: no tunnel"), "{}", email.text);
 
     // The third delivery attempt succeeds.
     wait_for_webhook(&flaky, 3, TIMEOUT);
@@ -138,8 +126,8 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
     );
     assert_eq!(
         (
-            &channel("hangs")["pending_groups"],
-            &channel("ops")["pending_groups"]
+            &channel("hangs")["pending_deliveries"],
+            &channel("ops")["pending_deliveries"]
         ),
         (&1.into(), &0.into()),
         "{listed}"
@@ -147,13 +135,7 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
 
     site.agents[1].restart();
     let message = wait_for_webhook(&ops, 2, TIMEOUT);
-    assert_eq!(
-        (
-            message.json()["type"].as_str(),
-            unresponsive_agent_names(&message, "resolved").len()
-        ),
-        (Some("warren.alert.resolved"), 1)
-    );
+    assert_eq!(message.json()["data"]["state"], "healthy");
     eventually("the resolution email arrives", TIMEOUT, || {
         mailbox.emails().get(1).cloned()
     });
@@ -164,7 +146,7 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
     site.restart_gateway();
     site.wait_for_members(3);
     site.agents[2].process.terminate();
-    assert_holds("planned restarts send no alert", QUIET_PERIOD * 2, || {
+    assert_holds("planned restarts send no alert", QUIET_PERIOD, || {
         (ops.requests().len(), mailbox.emails().len()) == (2, 2)
     });
 
@@ -219,7 +201,7 @@ fn two_gateways_notify_once_and_fail_over() {
 
     site.agents[1].process.kill();
     assert_eq!(
-        unresponsive_agent_names(&wait_for_webhook(&hook, 1, NOTIFICATION_TIMEOUT), "firing"),
+        unresponsive_agent_names(&wait_for_webhook(&hook, 1, NOTIFICATION_TIMEOUT)),
         ["agent-2"]
     );
     assert_holds("only one gateway sends the alert", QUIET_PERIOD, || {
@@ -229,51 +211,41 @@ fn two_gateways_notify_once_and_fail_over() {
     // The resolution is sent once, regardless of which gateway sent the alert.
     site.kill_gateway();
     site.agents[1].restart();
-    let message = wait_for_webhook(&hook, 2, TIMEOUT);
-    assert_eq!(
-        unresponsive_agent_names(&message, "resolved"),
-        ["agent-2"],
-        "{}",
-        message.body
-    );
+    // The gateway's own failure is reported separately.
+    let group_states = || -> Vec<_> {
+        let events = hook.requests().into_iter().map(|request| request.json());
+        events
+            .filter(|event| event["subject"] != "gateways")
+            .map(|event| event["data"]["state"].clone())
+            .collect()
+    };
+    eventually("the recovery is sent", TIMEOUT, || {
+        group_states().get(1).cloned()
+    });
     assert_holds("no duplicate is sent", QUIET_PERIOD, || {
-        hook.requests().len() == 2
+        group_states() == ["at_risk", "healthy"]
     });
 }
 
 #[test]
-fn deleting_an_unreachable_resource_is_reported_as_a_deletion() {
+fn slack_message_names_the_unreachable_resource() {
     let hook = WebhookReceiver::start(&[]);
     let file = format!(
-        "notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n",
+        "notify: [{{name: ops, webhook: {{url: '{}', format: slack}}}}]\n",
         hook.url()
     );
-    let real_timers = LaunchEnv::default().with_real_timers();
-    let mut site = Site::builder()
-        .gateway_config(&file)
-        .gateway_in(real_timers)
-        .start();
+    let mut site = Site::builder().gateway_config(&file).start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     site.create_resource("typo", target::refusing());
-    let alert = |list: &str| {
-        let find = || {
-            let events = hook.requests().into_iter().map(|posted| posted.json());
-            let mut alerts = events
-                .filter_map(|event| event["data"]["groups"][0][list].as_array().cloned())
-                .flatten();
-            alerts.find(|alert| alert["type"] == "resource_down" && alert["name"] == "typo")
-        };
-        eventually(list, TIMEOUT, find).0
-    };
-    alert("firing");
+    let outage = wait_for_webhook(&hook, 1, TIMEOUT).body;
+    assert!(
+        outage.contains("Critical: site is down") && outage.contains("typo: target is unreachable"),
+        "{outage}"
+    );
 
     site.run(&["resources", "delete", "typo", "--group", GROUP])
         .assert_success();
-    assert_eq!(alert("resolved")["resolution"], "deleted");
-    assert!(
-        hook.requests()
-            .iter()
-            .any(|posted| posted.body.contains("resource typo was deleted"))
-    );
+    let end = wait_for_webhook(&hook, 2, TIMEOUT).body;
+    assert!(end.contains("Resolved: site"), "{end}");
 }

@@ -32,13 +32,15 @@ fn received(hook: &WebhookReceiver) -> Vec<Value> {
     events
 }
 
-/// Returns the types of the received events, except for group state changes, whose number depends
-/// on timing.
+/// Returns the types of the received events, except for group state changes and conditions, whose
+/// number depends on timing.
 fn received_types(hook: &WebhookReceiver) -> Vec<String> {
     let types = received(hook)
         .into_iter()
         .map(|event| event["type"].as_str().unwrap().replace("warren.", ""));
-    types.filter(|kind| kind != "group.state_changed").collect()
+    types
+        .filter(|kind| kind != "group.state_changed" && !kind.starts_with("condition."))
+        .collect()
 }
 
 fn wait_for_event(hook: &WebhookReceiver, kind: &str, state: &str) -> Value {
@@ -110,7 +112,7 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
         })
         .0
     };
-    wait_until_followed(&wait_for_event(&global, "resource.up", "up")["id"]);
+    wait_until_followed(&wait_for_event(&global, "resource.up", "healthy")["id"]);
     assert_eq!(
         received_types(&failing),
         ["agent.connected"],
@@ -276,7 +278,7 @@ fn two_gateways_report_each_change_once_and_fail_over() {
         "--callers",
         "token",
     ]);
-    wait_for_event(&hook, "resource.up", "up");
+    wait_for_event(&hook, "resource.up", "healthy");
     wait_for_event(&hook, "group.state_changed", "at_risk");
 
     let before = received(&hook);

@@ -6725,9 +6725,9 @@ pub struct Receiver {
     /// Why the last delivery attempt failed. Empty if it succeeded.
     #[prost(string, tag = "5")]
     pub last_error: ::prost::alloc::string::String,
-    /// Number of groups with undelivered notifications.
+    /// Number of undelivered notifications.
     #[prost(uint32, tag = "6")]
-    pub pending_groups: u32,
+    pub pending_deliveries: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListReceiversRequest {}
@@ -6953,13 +6953,14 @@ pub struct LifecycleEvent {
     #[prost(string, tag = "3")]
     pub source: ::prost::alloc::string::String,
     /// `warren.agent.connected`, `warren.agent.disconnected`, `warren.group.state_changed`, `warren.group.deleted`,
-    /// `warren.resource.up`, `warren.resource.down`, `warren.resource.deleted` or `warren.test`. Ignore unknown types.
+    /// `warren.resource.up`, `warren.resource.down`, `warren.resource.deleted`, `warren.condition.raised`,
+    /// `warren.condition.cleared` or `warren.test`. Ignore unknown types.
     #[prost(string, tag = "4")]
     pub r#type: ::prost::alloc::string::String,
     /// When the event was recorded.
     #[prost(message, optional, tag = "5")]
     pub time: ::core::option::Option<::prost_types::Timestamp>,
-    /// What the event is about: an agent ID, a group ID, `GROUP_ID/RESOURCE`, or the webhook ID for a test event.
+    /// What the event is about: an agent ID, a group ID, `GROUP_ID/RESOURCE`, `gateways`, or the destination of a test event.
     #[prost(string, tag = "6")]
     pub subject: ::prost::alloc::string::String,
     /// The details of the event.
@@ -6971,7 +6972,7 @@ pub struct LifecycleEventData {
     /// The customer that owns the group. Absent if the group has none.
     #[prost(message, optional, tag = "1")]
     pub customer: ::core::option::Option<EventObject>,
-    /// The group. Absent only in a test event.
+    /// The group. Absent in a test event, and in an event about the gateways.
     #[prost(message, optional, tag = "2")]
     pub group: ::core::option::Option<EventObject>,
     /// The agent. Present only in agent events.
@@ -6980,8 +6981,8 @@ pub struct LifecycleEventData {
     /// The resource. Present only in resource events.
     #[prost(message, optional, tag = "4")]
     pub resource: ::core::option::Option<EventObject>,
-    /// The new state: `connected` or `disconnected` for an agent, `up`, `down` or `deleted` for a resource, and a group
-    /// state such as `healthy`, or `deleted`, for a group.
+    /// The new state: `connected` or `disconnected` for an agent, and a state such as `healthy`, or `deleted`, for a group
+    /// or resource. Empty in condition events.
     #[prost(string, tag = "5")]
     pub state: ::prost::alloc::string::String,
     /// The state in the previous event with this subject. If there was none, it is `awaiting_setup` for a group, and
@@ -6994,6 +6995,37 @@ pub struct LifecycleEventData {
     /// Human-readable explanation of the state. May be empty.
     #[prost(string, tag = "8")]
     pub message: ::prost::alloc::string::String,
+    /// The severity of the new state, or of the worst condition that was raised.
+    #[prost(enumeration = "Severity", tag = "9")]
+    pub severity: i32,
+    /// The severity of the previous state, or of the worst condition that was cleared.
+    #[prost(enumeration = "Severity", tag = "10")]
+    pub previous_severity: i32,
+    /// The warning and critical conditions that explain the state, or that were raised or cleared. A long list is truncated.
+    #[prost(message, repeated, tag = "11")]
+    pub conditions: ::prost::alloc::vec::Vec<EventCondition>,
+}
+/// A condition in a lifecycle event.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EventCondition {
+    /// What has the condition: the ID of an agent, group or gateway, or the name of a resource.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// The subject's name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Stable code, such as `port_unavailable`.
+    #[prost(string, tag = "3")]
+    pub code: ::prost::alloc::string::String,
+    /// How serious the condition is.
+    #[prost(enumeration = "Severity", tag = "4")]
+    pub severity: i32,
+    /// What is wrong.
+    #[prost(string, tag = "5")]
+    pub message: ::prost::alloc::string::String,
+    /// How to fix it.
+    #[prost(string, tag = "6")]
+    pub advice: ::prost::alloc::string::String,
 }
 /// A customer, group, agent or resource, as it was when an event was recorded.
 #[derive(Clone, PartialEq, ::prost::Message)]

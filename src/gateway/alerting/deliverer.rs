@@ -1,4 +1,4 @@
-//! Sends the deliveries that are due, to webhooks and alert receivers alike, and saves the result
+//! Sends the deliveries that are due, to webhooks and receivers alike, and saves the result
 //! of each attempt.
 //!
 //! A delivery stays due in the store until its result is saved. After a crash it is therefore sent
@@ -8,19 +8,18 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, task::JoinSet, time::sleep};
 use tracing::{debug, warn};
-use warren_core::{group::timing::millis, limits::backoff::Backoff};
+use warren_core::{group::timing::millis, id::Name, limits::backoff::Backoff};
 use warren_net::sampled;
 use warren_store::{
-    AttemptRecord, DeliveryRecord, DeliveryState, Destination, Result, clock::now_ms,
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, EventRecord, Result, clock::now_ms,
 };
 
 use crate::{
     EventTask,
-    evaluate::sanitize_line,
     event_task::TICK,
     in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
+    lifecycle::event::sanitize_line,
     metrics,
-    notifier::is_disk_full,
     outcome::{Accepted, DeliveryError, internal, with_timeout},
     warn_once,
 };
@@ -70,10 +69,16 @@ pub(crate) async fn run(task: &Arc<EventTask>, recorded: &Notify) {
 
 /// Delivers an event that the store could not take, with the usual retries.
 pub(crate) async fn deliver_from_memory(
-    task: Arc<EventTask>,
-    destination: Destination,
-    mut delivery: DeliveryRecord,
+    task: &Arc<EventTask>,
+    receiver: &Name,
+    event: EventRecord,
 ) {
+    let destination = Destination::Receiver(receiver.clone());
+    let mut delivery = DeliveryRecord {
+        retry_until_ms: event.created_ms + DeliveryRecord::RETRY_PERIOD_MS,
+        event,
+        ..DeliveryRecord::default()
+    };
     loop {
         let result = attempt(task.clone(), destination.clone(), delivery.clone()).await;
         let Some(next_ms) = result.next_attempt_ms else {
@@ -89,16 +94,8 @@ impl Deliverer {
     async fn save_and_start(&mut self, task: &Arc<EventTask>) -> Result<()> {
         let deliveries = task.store.deliveries();
         if !self.unsaved.is_empty() {
-            let is_saved = deliveries
-                .record_attempts(task.gateway, &self.unsaved)
-                .await;
-            if is_saved
-                .as_ref()
-                .is_err_and(|error| is_disk_full(task, error))
-            {
-                self.retry_unsaved_alerts(task).await?;
-            }
-            if !is_saved? {
+            let saving = deliveries.record_attempts(task.gateway, &self.unsaved);
+            if !saving.await? {
                 return Ok(());
             }
         }
@@ -109,8 +106,8 @@ impl Deliverer {
             .list_due(now_ms(), MAX_PER_WEBHOOK_AND_CUSTOMER, MAX_DUE_PER_POLL)
             .await?
         {
-            // A gateway without receivers leaves alerts for one that has them.
-            if is_alert(&due.destination) && task.receivers.is_empty() {
+            // A gateway without receivers leaves their deliveries for one that has them.
+            if matches!(due.destination, Destination::Receiver(_)) && task.receivers.is_empty() {
                 continue;
             }
             if self.in_flight.may_start(&due)
@@ -123,36 +120,6 @@ impl Deliverer {
         }
         Ok(())
     }
-
-    /// Repeats the failed attempts whose result cannot be saved. The notifier sends later alerts
-    /// from memory meanwhile, so an alert that waited for the disk would arrive after the one that
-    /// resolves it.
-    async fn retry_unsaved_alerts(&mut self, task: &Arc<EventTask>) -> Result<()> {
-        while let Some(index) = self.unsaved.iter().position(is_due_alert) {
-            let AttemptRecord {
-                destination, event, ..
-            } = &self.unsaved[index];
-            let Some(mut delivery) = task.store.deliveries().get(destination, *event).await? else {
-                break;
-            };
-            let failed = self.unsaved.remove(index);
-            delivery.remaining = failed.remaining;
-            self.requests
-                .spawn(attempt(task.clone(), failed.destination, delivery));
-        }
-        Ok(())
-    }
-}
-
-const fn is_alert(destination: &Destination) -> bool {
-    matches!(destination, Destination::Receiver(_))
-}
-
-fn is_due_alert(attempt: &AttemptRecord) -> bool {
-    is_alert(&attempt.destination)
-        && attempt
-            .next_attempt_ms
-            .is_some_and(|at_ms| at_ms <= now_ms())
 }
 
 async fn attempt(
@@ -193,9 +160,8 @@ async fn send(
             )),
         },
         Destination::Receiver(name) => {
-            let notification = serde_json::from_str(&delivery.event.data).map_err(internal)?;
             task.receivers
-                .send(name, &notification, &delivery.remaining)
+                .send(name, &delivery.event, &delivery.remaining)
                 .await
         }
     }
@@ -284,11 +250,29 @@ fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        Receivers,
-        notifier::tests::{event_task, run_for},
-        outbox::Notification,
-    };
+    use crate::{Receivers, testing::event_task};
+
+    async fn queue_notification(task: &EventTask) {
+        let event = warren_store::NewEvent {
+            kind: "",
+            subject: String::new(),
+            data: String::new(),
+            receivers: task.receivers.names().cloned().collect(),
+        };
+        let change = warren_store::LifecycleChange {
+            group: None,
+            version: 0,
+            state: Some(String::new()),
+            events: vec![event],
+        };
+        assert!(
+            task.store
+                .lifecycle_events()
+                .record(task.gateway, "", &[change], 0)
+                .await
+                .unwrap()
+        );
+    }
 
     const TIMED_OUT: Result<Accepted, DeliveryError> = Err(DeliveryError::Timeout(ATTEMPT_TIMEOUT));
 
@@ -345,29 +329,11 @@ mod tests {
         );
     }
 
-    #[test]
-    fn failed_notification_is_retried_for_six_hours_then_dropped() {
-        let mut delivery = Notification::new(0).to_delivery();
-        let mut now_ms = 0;
-        let mut waits = Vec::new();
-        while let Some(next_ms) = decide(&delivery, TIMED_OUT, now_ms).next_attempt_ms {
-            waits.push(next_ms - now_ms);
-            now_ms = next_ms;
-            delivery.attempts += 1;
-        }
-        assert_eq!(now_ms / 3_600_000, 6);
-        assert!((20..60).contains(&waits.len()), "{waits:?}");
-        assert!(
-            waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000,
-            "{waits:?}"
-        );
-    }
-
     #[tokio::test]
-    async fn gateway_without_receivers_leaves_alerts_pending() {
+    async fn gateway_without_receivers_leaves_notifications_pending() {
         let dir = tempfile::tempdir().unwrap();
         let with_receiver = event_task(&dir).await;
-        assert_eq!(run_for(&with_receiver, 0..20, &["a"]).await.len(), 1);
+        queue_notification(&with_receiver).await;
         let task = Arc::into_inner(with_receiver).unwrap();
         let task = Arc::new(EventTask {
             receivers: Receivers::new(Vec::new(), ""),
@@ -378,22 +344,9 @@ mod tests {
         assert!(deliverer.requests.is_empty());
     }
 
-    #[tokio::test]
-    async fn alert_is_retried_while_its_result_cannot_be_saved() {
-        let dir = tempfile::tempdir().unwrap();
-        let task = event_task(&dir).await;
-        let delivery = run_for(&task, 0..20, &["a"]).await.remove(0);
-        let mut deliverer = Deliverer {
-            unsaved: vec![decide(&delivery, TIMED_OUT, 20_000)],
-            ..Deliverer::default()
-        };
-        deliverer.retry_unsaved_alerts(&task).await.unwrap();
-        assert_eq!((deliverer.unsaved.len(), deliverer.requests.len()), (0, 1));
-    }
-
     #[test]
     fn email_retry_goes_only_to_remaining_recipients() {
-        let mut delivery = Notification::new(0).to_delivery();
+        let mut delivery = DeliveryRecord::default();
         let deferred = DeliveryError::Email {
             reason: "greylisted".into(),
             remaining: vec!["b@x".into()],
@@ -408,7 +361,10 @@ mod tests {
         for (trusted_s, state) in [(60, DeliveryState::Pending), (now_s, DeliveryState::Failed)] {
             let dir = tempfile::tempdir().unwrap();
             let task = event_task(&dir).await;
-            let delivery = run_for(&task, 0..20, &["a"]).await.remove(0);
+            let delivery = DeliveryRecord {
+                retry_until_ms: DeliveryRecord::RETRY_PERIOD_MS,
+                ..DeliveryRecord::default()
+            };
             warren_store::testing::set_trusted_time(&task.store, trusted_s).await;
             let receiver = Destination::Receiver("ops".parse().unwrap());
             assert_eq!(attempt(task, receiver, delivery).await.state, state);

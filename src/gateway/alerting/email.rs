@@ -20,11 +20,11 @@ use lettre::{
 use thiserror::Error;
 use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
 use warren_net::tls::TlsFailure;
+use warren_store::EventRecord;
 
 use crate::{
-    outbox::Notification,
     outcome::{Accepted, DeliveryError},
-    render,
+    render::TextMessage,
     webhook::{ReceiverError, read_file},
 };
 
@@ -61,8 +61,7 @@ fn describe_smtp_error(error: &SmtpError) -> String {
 pub(crate) async fn send(
     config: &EmailConfig,
     ca: Option<&Path>,
-    notification: &Notification,
-    source: &str,
+    event: &EventRecord,
     remaining: &[String],
 ) -> Result<Accepted, DeliveryError> {
     let to: Vec<&EmailAddress> = config
@@ -75,8 +74,7 @@ pub(crate) async fn send(
         reason,
         remaining: remaining.to_vec(),
     };
-    let email =
-        build_email(config, notification, source).map_err(|error| failed(error.to_string()))?;
+    let email = build_email(config, event).map_err(|error| failed(error.to_string()))?;
     let connected = connect(config, ca).await;
     let mut connection = connected.map_err(|error| {
         failed(format!(
@@ -190,23 +188,16 @@ fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailEr
 
 /// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop
 /// duplicates.
-fn build_email(
-    config: &EmailConfig,
-    notification: &Notification,
-    source: &str,
-) -> Result<Vec<u8>, MailError> {
+fn build_email(config: &EmailConfig, event: &EventRecord) -> Result<Vec<u8>, MailError> {
     let mailbox =
         |address: &EmailAddress| parse_address(address).map(|address| Mailbox::new(None, address));
-    let date = std::time::UNIX_EPOCH + Duration::from_millis(notification.created_ms);
+    let message = TextMessage::new(event);
+    let date = std::time::UNIX_EPOCH + Duration::from_millis(event.created_ms);
     let mut email = Email::builder()
         .from(mailbox(&config.from)?)
-        .subject(format!("[Warren] {}", render::subject(notification)))
+        .subject(format!("[Warren] {}", message.subject))
         .date(date)
-        .message_id(Some(format!(
-            "<{}@{}>",
-            notification.id,
-            domain_of(&config.from)
-        )))
+        .message_id(Some(format!("<{}@{}>", event.id, domain_of(&config.from))))
         .header(header::ContentType::TEXT_PLAIN)
         // Suppresses automatic replies (RFC 3834, section 5).
         .raw_header(header::HeaderValue::new(
@@ -216,7 +207,7 @@ fn build_email(
     for to in &config.to {
         email = email.to(mailbox(to)?);
     }
-    Ok(email.body(render::body(notification, source))?.formatted())
+    Ok(email.body(message.body)?.formatted())
 }
 
 fn parse_address(address: &EmailAddress) -> Result<Address, MailError> {

@@ -4,18 +4,25 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use tokio::{
     sync::Notify,
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use warren_core::id::GatewayId;
+use warren_core::{
+    id::GatewayId,
+    status::{ConditionKind, Severity},
+};
 use warren_proxy::{peering::PeerGateways, registry::Registry};
 use warren_store::{Store, clock::now_ms};
 
 use crate::{
-    Alert, Receivers, deliverer,
-    lifecycle::{EVENT_TYPES, WebhookSender, recorder},
-    metrics, notifier,
+    Receivers, deliverer,
+    lifecycle::{
+        EVENT_TYPES, EventCondition, EventData, WebhookSender, observation::KeyedConditions,
+        recorder, store_outage,
+    },
+    metrics,
     observer::Observer,
     retention,
 };
@@ -27,8 +34,8 @@ pub(crate) const TICK: Duration = Duration::from_secs(1);
 const LEASE_TTL: Duration = Duration::from_secs(12);
 
 /// Observes the groups on one gateway. While that gateway holds the lease, also records and
-/// delivers alerts and lifecycle events.
-#[allow(missing_debug_implementations, reason = "holds a closure")]
+/// delivers lifecycle events.
+#[derive(Debug)]
 pub struct EventTask {
     pub registry: Registry,
     pub store: Store,
@@ -36,8 +43,6 @@ pub struct EventTask {
     pub peers: PeerGateways,
     pub receivers: Receivers,
     pub sender: WebhookSender,
-    /// Returns the alerts about this gateway itself, such as an expiring certificate.
-    pub gateway_alerts: Box<dyn Fn() -> Vec<Alert> + Send + Sync>,
 }
 
 impl EventTask {
@@ -54,10 +59,13 @@ impl EventTask {
             .for_each(|reason| metrics::count_abandoned_deliveries(reason, 0));
         let task = Arc::new(self);
         let observer = Observer::new(task.clone(), now_ms());
+        let mut outage_reporters = JoinSet::new();
+        for receiver in task.receivers.subscribed_to(&EventData::default()) {
+            outage_reporters.spawn(store_outage::report(task.clone(), receiver));
+        }
         let work = async {
             tokio::join!(
                 Box::pin(observer.run()),
-                Box::pin(notifier::report_store_outages(&task)),
                 Box::pin(task.run_while_leased(&observer)),
             )
         };
@@ -67,27 +75,45 @@ impl EventTask {
         }
     }
 
+    /// Returns those of this gateway's warning and critical conditions that `filter` accepts. Their
+    /// key is the code, so a condition that several gateways raise is one problem.
+    pub(crate) fn own_conditions(&self, filter: impl Fn(ConditionKind) -> bool) -> KeyedConditions {
+        let id = self.gateway.to_string();
+        let all = self.registry.health().gateway_conditions().current();
+        all.iter()
+            .filter(|one| one.kind.severity() > Severity::Info && filter(one.kind))
+            .map(|one| EventCondition::new(&id, &format!("gateway {id}"), one))
+            .map(|one| (one.code.clone(), one))
+            .collect()
+    }
+
+    /// Returns whether a condition of this gateway prevents it from recording events.
+    pub(crate) fn is_store_outage(&self, kind: ConditionKind) -> bool {
+        match kind {
+            ConditionKind::StoreUnreachable | ConditionKind::StoreReadOnly => true,
+            ConditionKind::GatewayDiskUnwritable => !self.store.is_shared(),
+            _ => false,
+        }
+    }
+
     async fn run_while_leased(self: &Arc<Self>, observer: &Observer) {
         loop {
             metrics::set_pending_deliveries(0);
             if self.acquire_lease(observer).await == Some(true) {
                 if self.store.is_shared() {
-                    info!(
-                        "event lease acquired; this gateway now sends alerts and lifecycle events"
-                    );
+                    info!("event lease acquired; this gateway now sends lifecycle events");
                 }
                 let recorded = Notify::new();
                 tokio::select! {
                     () = self.renew_lease_until_lost(observer) => {}
                     () = Box::pin(recorder::run(self, observer, &recorded)) => {}
-                    () = Box::pin(notifier::run(self, observer, &recorded)), if !self.receivers.is_empty() => {}
                     () = Box::pin(deliverer::run(self, &recorded)) => {}
-                    () = Box::pin(retention::run(&self.store)) => {}
+                    () = Box::pin(retention::run(self)) => {}
                 }
                 self.receivers
                     .names()
-                    .for_each(metrics::clear_pending_groups);
-                info!("event lease lost; this gateway no longer sends alerts and lifecycle events");
+                    .for_each(metrics::clear_pending_notifications);
+                info!("event lease lost; this gateway no longer sends lifecycle events");
             }
             sleep(TICK).await;
         }
@@ -114,7 +140,7 @@ impl EventTask {
 
     /// Returns `None` if the store is unavailable, which the store's monitor reports.
     async fn acquire_lease(&self, observer: &Observer) -> Option<bool> {
-        // Nobody would send alerts while a gateway without receivers held the lease.
+        // Nobody would notify operators while a gateway without receivers held the lease.
         if self.receivers.is_empty() && observer.peer_has_receivers() {
             return Some(false);
         }

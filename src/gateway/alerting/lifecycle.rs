@@ -1,4 +1,4 @@
-//! Lifecycle events: records when agents, groups and resources change state.
+//! Lifecycle events: records when agents, groups, resources and gateways change state.
 //!
 //! ```text
 //! all gateways' reports ─▶ observation ─▶ tracker ─▶ recorder ─▶ store ─┬─▶ deliverer ─▶ sender ─▶ webhooks
@@ -8,11 +8,12 @@
 //! said. The latter is in the store, so a change that happens while no gateway runs is reported
 //! afterward, and a restart alone reports nothing.
 
-mod event;
+pub(crate) mod event;
 pub(crate) mod observation;
 pub(crate) mod recorder;
 mod sender;
+pub(crate) mod store_outage;
 mod tracker;
 
-pub use event::{EVENT_TYPES, EventData, SPEC_VERSION};
+pub use event::{EVENT_TYPES, EventCondition, EventData, SPEC_VERSION};
 pub use sender::{SigningSecret, WebhookSender, WebhookUrlError};

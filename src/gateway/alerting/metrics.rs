@@ -12,7 +12,7 @@ use warren_core::{
 
 /// Counter of delivery attempts, by receiver and result.
 pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
-/// Gauge of groups with undelivered alert changes, by receiver.
+/// Gauge of undelivered notifications, by receiver.
 pub const NOTIFICATIONS_PENDING: &str = "warren_gateway_notifications_pending";
 /// Counter of recorded lifecycle events, by type.
 pub const LIFECYCLE_EVENTS_TOTAL: &str = "warren_gateway_lifecycle_events_total";
@@ -35,7 +35,7 @@ pub const CATALOG: &[MetricInfo] = &[
         NOTIFICATIONS_PENDING,
         Gauge,
         &["receiver"],
-        "Number of groups that have undelivered alerts for this receiver. Only the gateway that sends notifications reports this metric.",
+        "Number of undelivered notifications for this receiver. Only the gateway that sends notifications reports this metric.",
     ),
     metric(
         LIFECYCLE_EVENTS_TOTAL,
@@ -85,10 +85,10 @@ pub(crate) fn count_notification(receiver: &Name, result: &'static str) {
 }
 
 /// Removes the receiver's series. The exporter omits NaN values.
-pub(crate) fn clear_pending_groups(receiver: &Name) {
+pub(crate) fn clear_pending_notifications(receiver: &Name) {
     gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_string()).set(f64::NAN);
 }
 
-pub(crate) fn set_pending_groups(receiver: &Name, groups: usize) {
-    gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_string()).set(groups as f64);
+pub(crate) fn set_pending_notifications(receiver: &Name, count: u32) {
+    gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_string()).set(f64::from(count));
 }

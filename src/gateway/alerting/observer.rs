@@ -1,26 +1,27 @@
 //! Combines what this gateway and its peers observe of a group.
 //!
-//! Nothing here visits all groups. The recorder and the notifier subscribe to the registry, where a
-//! change in a peer's report marks its group like a local change, and ask for those groups only.
+//! Nothing here visits all groups. The recorder subscribes to the registry, where a change in a
+//! peer's report marks its group like a local change, and asks for those groups only.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::{
     sync::watch,
     task::yield_now,
     time::{MissedTickBehavior, interval},
 };
-use warren_core::id::{GatewayId, GroupId};
-use warren_proxy::registry::{GroupHealthReport, GroupObservation, describe_local_agents};
+use warren_core::{
+    id::{GatewayId, GroupId},
+    status::ConditionKind,
+};
+use warren_proxy::registry::describe_local_agents;
 use warren_store::clock::now_ms;
 
 use crate::{
     EventTask,
-    evaluate::{AlertEvaluator, GroupEvaluation, intersect_alerts},
     event_task::TICK,
-    lifecycle::observation::{GroupReport, ObservedGroup},
-    notifier::{GroupAlerts, is_store_outage},
+    lifecycle::observation::{GroupReport, KeyedConditions, ObservedGroup},
     warn_once,
 };
 use exchange::{Exchange, PeerReports, PublishedGateway, PublishedGroup};
@@ -37,7 +38,6 @@ pub(crate) struct Observer {
     task: Arc<EventTask>,
     /// When this observer was created, in Unix milliseconds.
     started_ms: u64,
-    evaluator: Mutex<AlertEvaluator>,
     peers: RwLock<BTreeMap<GatewayId, PeerReports>>,
     rounds: watch::Sender<()>,
 }
@@ -54,7 +54,6 @@ impl Observer {
         Self {
             task,
             started_ms: now_ms,
-            evaluator: Mutex::new(AlertEvaluator::new(now_ms)),
             peers: RwLock::default(),
             rounds: watch::Sender::new(()),
         }
@@ -79,7 +78,7 @@ impl Observer {
             warn_once(
                 &mut has_failed,
                 result,
-                "store unavailable, notifications paused",
+                "store unavailable, lifecycle events paused",
             );
         }
     }
@@ -108,99 +107,40 @@ impl Observer {
             .collect()
     }
 
-    /// Returns the alerts about all gateways.
-    pub(crate) fn gateway_alerts(&self) -> GroupAlerts {
-        let own = self.describe_gateway().alerts;
-        let peers = self.peers.read();
-        let reports = self.sort_reports(&peers, Some(&own), |peer| Some(&peer.gateway.alerts));
-        let by_key: BTreeMap<_, _> = reports
-            .into_iter()
-            .flatten()
-            .map(|alert| (alert.key(), alert.clone()))
-            .collect();
-        GroupAlerts::of_gateways(by_key.into_values().collect())
-    }
-
-    /// Returns the alerts that the gateways agree on, or `None` if the group does not exist.
-    pub(crate) fn group_alerts(&self, id: GroupId, now_ms: u64) -> Option<GroupAlerts> {
-        let (group, health) = self
-            .task
-            .registry
-            .health()
-            .evaluate_stored_group(id, now_ms)?;
-        let evaluation = self.evaluate_alerts(&group, &health, now_ms);
-        let own = match &evaluation {
-            GroupEvaluation::Connected(alerts) => Some(alerts),
-            GroupEvaluation::Disconnected(_) | GroupEvaluation::Unknown => None,
-        };
-        let peers = self.peers.read();
-        let reports = self.sort_reports(&peers, own, |peer| peer.groups.get(&id)?.alerts.as_ref());
-        let active = match (intersect_alerts(reports.into_iter()), evaluation) {
-            (None, GroupEvaluation::Disconnected(alerts)) => Some(alerts),
-            (agreed, _) => agreed,
-        };
-        Some(GroupAlerts {
-            id: id.to_string(),
-            label: group.label.to_string(),
-            active,
-            table: group.view,
-        })
+    /// Returns the conditions of all live gateways.
+    pub(crate) fn gateway_conditions(&self) -> KeyedConditions {
+        let mut all = self.describe_gateway().conditions;
+        for peer in self.peers.read().values() {
+            all.extend(peer.gateway.conditions.clone());
+        }
+        all
     }
 
     /// Returns what lifecycle events are derived from, or `None` if the group does not exist.
     pub(crate) fn group_lifecycle(&self, id: GroupId, now_ms: u64) -> Option<ObservedGroup> {
-        let (group, health) = self
-            .task
-            .registry
-            .health()
-            .evaluate_stored_group(id, now_ms)?;
-        let own = GroupReport::new(&group, &health.evaluation);
-        let peers = self.peers.read();
-        let mut reports = self.sort_reports(&peers, own.has_tunnels().then_some(&own), |peer| {
-            peer.groups.get(&id)?.lifecycle.as_ref()
-        });
-        if reports.is_empty() {
-            reports.push(&own);
-        }
-        Some(ObservedGroup::merge(&reports, group.view.as_deref()))
-    }
-
-    /// Orders the reports by gateway, so that the result is the same whichever holds the lease.
-    fn sort_reports<'a, T>(
-        &self,
-        peers: &'a BTreeMap<GatewayId, PeerReports>,
-        own: Option<&'a T>,
-        select: impl Fn(&'a PeerReports) -> Option<&'a T>,
-    ) -> Vec<&'a T> {
-        let of_peers = peers.iter().map(|(id, peer)| (*id, select(peer)));
-        let all: BTreeMap<_, _> = of_peers.chain([(self.task.gateway, own)]).collect();
-        all.into_values().flatten().collect()
-    }
-
-    fn evaluate_alerts(
-        &self,
-        group: &GroupObservation,
-        health: &GroupHealthReport,
-        now_ms: u64,
-    ) -> GroupEvaluation {
         let registry = &self.task.registry;
-        let names = registry.health().agent_names(group.group);
-        let is_revoked = |id| registry.is_revoked(id);
-        let mut evaluator = self.evaluator.lock();
-        let evaluation = evaluator.evaluate(group, health, &names, is_revoked, now_ms);
-        if evaluation == GroupEvaluation::Unknown && now_ms < evaluator.grace_end_ms() {
-            registry.mark_group_at(group.group, evaluator.grace_end_ms());
-        }
-        evaluation
+        let (group, health) = registry.health().evaluate_stored_group(id, now_ms)?;
+        let names = registry.health().agent_names(id);
+        let own = GroupReport::new(&group, &health.evaluation, &names);
+        let peers = self.peers.read();
+        // In the order of the gateways, so that the result is the same whichever holds the lease.
+        let mut reports = BTreeMap::from([(self.task.gateway, &own)]);
+        reports.extend(peers.iter().filter_map(|(gateway, peer)| {
+            Some((*gateway, peer.groups.get(&id)?.lifecycle.as_ref()?))
+        }));
+        let reports = reports.into_values().collect();
+        Some(ObservedGroup::merge(reports, group.view.as_deref()))
     }
 
     fn describe_gateway(&self) -> PublishedGateway {
-        let mut alerts = (self.task.gateway_alerts)();
-        alerts.retain(|alert| !is_store_outage(alert));
+        // An unavailable port is reported as an outage of its resource.
+        let conditions = self.task.own_conditions(|kind| {
+            kind != ConditionKind::ResourcePortsUnavailable && !self.task.is_store_outage(kind)
+        });
         PublishedGateway {
             started_ms: self.started_ms,
             has_receivers: !self.task.receivers.is_empty(),
-            alerts,
+            conditions,
             port_errors: self.task.registry.health().port_errors(),
         }
     }
@@ -209,13 +149,9 @@ impl Observer {
     fn describe_group(&self, id: GroupId, now_ms: u64) -> Option<PublishedGroup> {
         let registry = &self.task.registry;
         let (group, health) = registry.health().evaluate_stored_group(id, now_ms)?;
-        let alerts = match self.evaluate_alerts(&group, &health, now_ms) {
-            GroupEvaluation::Connected(alerts) => Some(alerts),
-            GroupEvaluation::Disconnected(_) | GroupEvaluation::Unknown => None,
-        };
-        let lifecycle = GroupReport::new(&group, &health.evaluation);
+        let names = registry.health().agent_names(id);
+        let lifecycle = GroupReport::new(&group, &health.evaluation, &names);
         let published = PublishedGroup {
-            alerts,
             lifecycle: lifecycle.has_tunnels().then_some(lifecycle),
             agents: describe_local_agents(&group, &health.evaluation),
             usage: registry.own_usage(id),

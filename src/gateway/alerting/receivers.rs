@@ -1,17 +1,17 @@
-//! The configured receivers: routes alerts to them, delivers notifications and reports delivery
+//! The configured receivers: routes events to them, delivers notifications and reports delivery
 //! status.
 
 use std::sync::Arc;
 
 use thiserror::Error;
 use warren_api::{time, v1};
-use warren_core::id::Name;
+use warren_core::{id::Name, message_formatting::join};
 use warren_gateway_config::config::notify::{ReceiverConfig, ReceiverTransport};
-use warren_store::{DeliveryState, Destination, Result, Store, clock::now_ms};
+use warren_store::{DeliveryState, Destination, EventRecord, EventSubject, Result, Store};
 
 use crate::{
     email,
-    outbox::{GroupChanges, Notification, Outbox, count_groups_in_flight},
+    lifecycle::event::{EventData, TEST, unrecorded_event},
     outcome::{Accepted, DeliveryError, TEST_TIMEOUT, with_timeout},
     webhook,
 };
@@ -49,17 +49,15 @@ impl Receivers {
         self.all.iter().map(|receiver| &receiver.name)
     }
 
-    pub(crate) fn subscribed_to(&self, group: &GroupChanges) -> impl Iterator<Item = &Name> {
-        self.all
-            .iter()
-            .filter(|receiver| matches_group(receiver, group))
-            .map(|receiver| &receiver.name)
+    pub(crate) fn subscribed_to(&self, event: &EventData) -> Vec<Name> {
+        let matching = self.all.iter().filter(|one| is_subscribed(one, event));
+        matching.map(|receiver| receiver.name.clone()).collect()
     }
 
     /// Returns the status of every receiver. It is read from the store, so all gateways report the
     /// same.
     pub async fn list_status(&self, store: &Store) -> Result<Vec<v1::Receiver>> {
-        let saved = store.notifier().load_state().await?;
+        let pending = store.deliveries().count_pending().await?;
         let mut list = Vec::new();
         for ReceiverConfig {
             name, transport, ..
@@ -71,11 +69,7 @@ impl Receivers {
                 .list(&key, Some(DeliveryState::Delivered), None, 1)
                 .await?
                 .pop();
-            // The latest notification may not have been tried yet.
-            let latest = store.deliveries().list(&key, None, None, 2).await?;
-            let attempted = latest.into_iter().find(|delivery| delivery.attempts > 0);
-            let pending = Outbox::load(&saved, name).group_count()
-                + count_groups_in_flight(store, name).await?;
+            let attempted = store.deliveries().last_attempted(&key).await?;
             let (kind, destination) = match transport {
                 ReceiverTransport::Webhook(config) => {
                     (v1::ReceiverType::Webhook, webhook::display_origin(config))
@@ -92,7 +86,7 @@ impl Receivers {
                 last_send_time: delivered
                     .and_then(|delivery| time::from_millis(delivery.last_attempt_ms?)),
                 last_error: attempted.unwrap_or_default().last_error,
-                pending_groups: u32::try_from(pending).unwrap_or(u32::MAX),
+                pending_deliveries: pending.get(&key).copied().unwrap_or_default(),
             });
         }
         Ok(list)
@@ -108,21 +102,13 @@ impl Receivers {
         let receiver = self.names().find(|known| known.as_str() == name);
         let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
             name: name.to_owned(),
-            known: match self
-                .names()
-                .map(Name::as_str)
-                .collect::<Vec<_>>()
-                .join(", ")
-            {
-                none if none.is_empty() => "none".to_owned(),
-                some => some,
+            known: match self.is_empty() {
+                true => "none".to_owned(),
+                false => join(self.names(), ", "),
             },
         })?;
-        let notification = Notification {
-            is_test: true,
-            ..Notification::new(now_ms())
-        };
-        match with_timeout(TEST_TIMEOUT, self.send(receiver, &notification, &[])).await {
+        let event = unrecorded_event(TEST, name, &self.url, &EventData::default());
+        match with_timeout(TEST_TIMEOUT, self.send(receiver, &event, &[])).await {
             Ok(accepted) => Ok(accepted.warning),
             Err(error) => Err(TestNotificationError::DeliveryFailed {
                 name: receiver.clone(),
@@ -135,7 +121,7 @@ impl Receivers {
     pub(crate) async fn send(
         &self,
         name: &Name,
-        notification: &Notification,
+        event: &EventRecord,
         remaining: &[String],
     ) -> Result<Accepted, DeliveryError> {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
@@ -145,27 +131,22 @@ impl Receivers {
         };
         let ca = receiver.ca.as_deref();
         match &receiver.transport {
-            ReceiverTransport::Webhook(config) => {
-                webhook::send(config, ca, notification, &self.url).await
-            }
-            ReceiverTransport::Email(config) => {
-                email::send(config, ca, notification, &self.url, remaining).await
-            }
+            ReceiverTransport::Webhook(config) => webhook::send(config, ca, event).await,
+            ReceiverTransport::Email(config) => email::send(config, ca, event, remaining).await,
         }
     }
 }
 
-fn matches_group(receiver: &ReceiverConfig, group: &GroupChanges) -> bool {
-    if receiver.groups.is_empty() && receiver.customers.is_empty() {
-        return true;
-    }
-    let customer = group.label.split_once('/').map(|(customer, _)| customer);
-    receiver
-        .groups
-        .iter()
-        .any(|name| *name == group.label || *name == group.id)
-        || receiver
-            .customers
-            .iter()
-            .any(|name| Some(name.as_str()) == customer)
+/// Only a receiver without a filter gets the events about the gateways.
+fn is_subscribed(receiver: &ReceiverConfig, event: &EventData) -> bool {
+    let ReceiverConfig {
+        groups, customers, ..
+    } = receiver;
+    let has_group =
+        |group: &EventSubject| groups.contains(&group.id) || groups.contains(&event.group_label());
+    let has_customer =
+        |customer: &EventSubject| customers.iter().any(|name| name.as_str() == customer.name);
+    groups.is_empty() && customers.is_empty()
+        || event.group.as_ref().is_some_and(has_group)
+        || event.customer.as_ref().is_some_and(has_customer)
 }

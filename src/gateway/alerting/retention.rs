@@ -4,9 +4,9 @@ use std::{error::Error, time::Duration};
 
 use tokio::time::sleep;
 use tracing::{debug, warn};
-use warren_store::{Result, Store, clock::now_ms, log_purge};
+use warren_store::{Destination, Result, Store, clock::now_ms, log_purge};
 
-use crate::metrics;
+use crate::{EventTask, metrics};
 
 const RETENTION_MS: u64 = 7 * 86_400_000;
 /// Maximum number of events of one customer. The groups without a customer count as one.
@@ -17,10 +17,10 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped.
-pub(crate) async fn run(store: &Store) {
+pub(crate) async fn run(task: &EventTask) {
     tokio::join!(
-        prune_periodically(store),
-        report_pending_periodically(store)
+        prune_periodically(&task.store),
+        report_pending_periodically(task)
     );
 }
 
@@ -59,10 +59,14 @@ async fn prune(store: &Store) -> Result<()> {
     }
 }
 
-async fn report_pending_periodically(store: &Store) {
+async fn report_pending_periodically(task: &EventTask) {
     loop {
-        match store.deliveries().count_pending().await {
-            Ok(counts) => {
+        match task.store.deliveries().count_pending().await {
+            Ok(mut counts) => {
+                for name in task.receivers.names() {
+                    let count = counts.remove(&Destination::Receiver(name.clone()));
+                    metrics::set_pending_notifications(name, count.unwrap_or_default());
+                }
                 metrics::set_pending_deliveries(counts.into_values().fold(0, u32::saturating_add))
             }
             Err(error) => debug!(

@@ -16,12 +16,12 @@ use warren_net::{
     http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust},
     text_file,
 };
-use warren_store::clock::now_s;
+use warren_store::{EventRecord, clock::now_s};
 
 use crate::{
-    outbox::Notification,
+    lifecycle::event::{CLOUD_EVENT_CONTENT_TYPE, render_body},
     outcome::{Accepted, DeliveryError},
-    payload,
+    render::TextMessage,
     signature::{InvalidWebhookSecret, WebhookSigner},
 };
 
@@ -45,21 +45,13 @@ pub enum ReceiverError {
 pub(crate) async fn send(
     webhook: &WebhookConfig,
     ca: Option<&Path>,
-    notification: &Notification,
-    source: &str,
+    event: &EventRecord,
 ) -> Result<Accepted, DeliveryError> {
     let url = load_url(&webhook.url)?;
     let (content_type, body) = match webhook.format {
-        WebhookFormat::CloudEvents => (
-            payload::CLOUD_EVENT_CONTENT_TYPE,
-            payload::build_cloud_event(notification, source),
-        ),
-        WebhookFormat::Slack => (
-            "application/json",
-            payload::build_slack_message(notification, source),
-        ),
+        WebhookFormat::CloudEvents => (CLOUD_EVENT_CONTENT_TYPE, render_body(event)),
+        WebhookFormat::Slack => ("application/json", TextMessage::new(event).to_slack_json()),
     };
-    let body = body.to_string();
     let mut signers = Vec::new();
     if let Some(file) = &webhook.secret_file {
         // Read for every notification, so that a rotated secret takes effect without a restart.
@@ -70,7 +62,7 @@ pub(crate) async fn send(
             })?;
         signers.push(signer);
     }
-    let request = signed_post(&url, &notification.id, now_s(), &body, &signers)
+    let request = signed_post(&url, &event.id.to_string(), now_s(), &body, &signers)
         .header(CONTENT_TYPE, content_type);
     let response = http_client::send(
         request,

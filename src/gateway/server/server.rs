@@ -66,8 +66,8 @@ use warren_tunnel::Budget;
 
 mod acme;
 mod advertised_urls;
-mod alerts;
 mod background;
+mod certificate_expiry;
 mod degraded;
 mod handover;
 mod isolation;
@@ -183,7 +183,7 @@ struct GatewayComponents {
 struct ShutdownTokens {
     /// Canceled when this process has handed over to its successor.
     handed_over: CancellationToken,
-    /// Canceled to stop speaking for the gateway, as in heartbeats and alerts. A child of `drain`.
+    /// Canceled to stop speaking for the gateway, as in heartbeats and events. A child of `drain`.
     resign: CancellationToken,
     /// Canceled to stop accepting callers and tunnels.
     drain: CancellationToken,
@@ -405,7 +405,7 @@ impl Gateway {
         let ingress_task = tokio::spawn(async move { ingress.run().await });
         // These are separate tasks so that one waiting for the store does not block the others.
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
-        let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
+        let event_task = tokio::spawn(background::send_events(components.clone()));
         let registry = &components.registry;
         let store = &components.state.store;
         let admin = components.admin.clone();
@@ -509,7 +509,7 @@ impl Gateway {
         // Both tasks began to stop when the drain started, but may be blocked on an unavailable
         // store.
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, heartbeat_task).await);
-        drop(timeout(SHUTDOWN_STEP_TIMEOUT, notifier_task).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, event_task).await);
         shutdown.stop.cancel();
         for task in [listener_task, ingress_task]
             .into_iter()

@@ -91,7 +91,7 @@ const fn auto_increment_table(
     }
 }
 
-static TABLES: [TableSchema; 22] = [
+static TABLES: [TableSchema; 21] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -331,7 +331,6 @@ static TABLES: [TableSchema; 22] = [
             ("version", Number),
         ],
     ),
-    table("notifier_state", "key", &[("key", Text), ("value", Text)]),
     table(
         "webhooks",
         "id",

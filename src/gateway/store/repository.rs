@@ -23,7 +23,6 @@ pub mod lifecycle_events;
 pub mod listeners;
 pub mod locks;
 mod metadata;
-pub mod notifier;
 pub mod registration_tokens;
 pub mod resource_metadata;
 pub mod revocations;
@@ -99,10 +98,8 @@ repositories! {
     lifecycle_events: LifecycleEventRepository,
     /// The endpoints that receive lifecycle events.
     webhooks: WebhookRepository,
-    /// The outbox and delivery history of each webhook and alert receiver.
+    /// The outbox and delivery history of each webhook and receiver.
     deliveries: DeliveryRepository,
-    /// State of the alert notifier.
-    notifier: NotifierRepository,
     /// What each gateway observes about its groups, published for the gateway that sends
     /// notifications.
     observations: ObservationRepository,

@@ -58,10 +58,11 @@ use revocations::{
 };
 use selection::{filters_match_like_the_metadata_filter, selections_are_scoped_and_paged};
 use webhooks::{
-    alerts_share_the_outbox_but_reach_only_their_receiver,
     deliveries_are_ordered_per_group_and_pruned,
     event_is_recorded_once_and_only_by_the_lease_holder,
     events_reach_only_their_customers_webhooks,
+    gateway_events_reach_only_receivers_and_the_global_scope,
+    receiver_with_a_backlog_does_not_crowd_out_others,
 };
 
 const NOW: u64 = 1_800_000_000;
@@ -184,10 +185,11 @@ on_each_store![
     one_of_concurrent_site_records_wins,
     contacts_are_listed_for_each_live_peer,
     only_changes_of_connected_agents_are_written,
-    notifier_lease_is_exclusive,
+    event_lease_is_exclusive,
     events_reach_only_their_customers_webhooks,
     event_is_recorded_once_and_only_by_the_lease_holder,
-    alerts_share_the_outbox_but_reach_only_their_receiver,
+    gateway_events_reach_only_receivers_and_the_global_scope,
+    receiver_with_a_backlog_does_not_crowd_out_others,
     deliveries_are_ordered_per_group_and_pruned,
     idempotency_key_is_claimed_once_per_day,
     leases_leave_nothing_behind_and_displace_nothing,
@@ -1566,18 +1568,13 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
     );
 }
 
-async fn notifier_lease_is_exclusive(fixture: TestStore) {
+async fn event_lease_is_exclusive(fixture: TestStore) {
     let store = &fixture.store;
     let [one, two] = [1, 2].map(GatewayId::from_random);
-    let save = async |gateway, entries: &[(&str, &str)]| {
-        let before = store.notifier().load_state().await.unwrap();
-        let after = entries
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-            .collect();
+    let save = async |gateway| {
         store
-            .notifier()
-            .save_state(gateway, &before, &after, &[])
+            .lifecycle_events()
+            .record(gateway, "", &[], 0)
             .await
             .unwrap()
     };
@@ -1586,17 +1583,12 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
         store.lease().acquire(one, 60).await.unwrap(),
         "the holder can renew the lease"
     );
-    assert!(save(one, &[("a", "1"), ("b", "1")]).await);
-    assert!(save(one, &[("a", "2")]).await);
-    assert_eq!(
-        store.notifier().load_state().await.unwrap(),
-        BTreeMap::from([("a".to_owned(), "2".to_owned())])
-    );
+    assert!(save(one).await);
     if !store.is_shared() {
         return;
     }
     assert!(!store.lease().acquire(two, 60).await.unwrap());
-    assert!(!save(two, &[("a", "3")]).await);
+    assert!(!save(two).await);
     // The first gateway releases its lease.
     store.lease().release(two).await.unwrap();
     assert!(
@@ -1611,12 +1603,8 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
     let taken = (taken.0.unwrap(), taken.1.unwrap());
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };
-    assert!(
-        !save(other, &[("a", "3")]).await,
-        "it does not hold the lease"
-    );
-    assert!(save(holder, &[("a", "4")]).await);
-    assert_eq!(store.notifier().load_state().await.unwrap()["a"], "4");
+    assert!(!save(other).await, "it does not hold the lease");
+    assert!(save(holder).await);
 }
 
 async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {

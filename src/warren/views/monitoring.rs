@@ -60,7 +60,7 @@ impl TableRow for v1::Receiver {
             self.r#type().json_name(),
             self.destination,
             short_time(self.last_send_time),
-            self.pending_groups,
+            self.pending_deliveries,
             self.last_error
         ]
     }

@@ -39,11 +39,11 @@ pub struct Timing {
     /// How long agents have to reconnect after a gateway has started or disappeared, before that is
     /// reported.
     pub reconnect_grace: Duration,
-    /// How long a condition must be absent before its alert resolves. Doubles with each recurrence.
-    pub alert_resolve_delay: Duration,
-    /// How long to wait for more alerts before a notification is sent, like Alertmanager's
-    /// `group_wait`.
-    pub alert_batch_delay: Duration,
+    /// How long a warning state, a recovery or a store outage must last before it is reported.
+    pub settle_delay: Duration,
+    /// How long a condition must last, or be absent, to get an event of its own. Longer than
+    /// `settle_delay`, so that a state change can name it first.
+    pub condition_delay: Duration,
     /// Maximum delay before a change to the CA takes effect.
     pub ca_reload_interval: Duration,
     /// The shortest `certificate_lifetime` that a gateway accepts.
@@ -67,8 +67,8 @@ impl Timing {
         slow_start_window: Duration::from_secs(30),
         latency_decay: Duration::from_secs(10),
         reconnect_grace: Duration::from_secs(60),
-        alert_resolve_delay: Duration::from_secs(10),
-        alert_batch_delay: Duration::from_secs(4),
+        settle_delay: Duration::from_secs(15),
+        condition_delay: Duration::from_secs(30),
         ca_reload_interval: Duration::from_secs(5),
         min_certificate_lifetime: Duration::from_secs(60),
         update_trial: Duration::from_secs(30),
@@ -88,8 +88,8 @@ impl Timing {
         slow_start_window: Duration::from_secs(3),
         latency_decay: Duration::from_secs(2),
         reconnect_grace: Duration::from_secs(15),
-        alert_resolve_delay: Duration::from_secs(2),
-        alert_batch_delay: Duration::from_secs(1),
+        settle_delay: Duration::from_secs(5),
+        condition_delay: Duration::from_secs(12),
         ca_reload_interval: Duration::from_secs(1),
         min_certificate_lifetime: Duration::from_secs(20),
         update_trial: Duration::from_secs(2),

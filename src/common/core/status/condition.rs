@@ -5,16 +5,33 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use serde::{Deserialize, Serialize};
+
 use crate::message_formatting::truncate;
 
 /// Maximum length of a condition's detail, in bytes. Longer details are truncated.
 pub const MAX_CONDITION_DETAIL_LEN: usize = 500;
 
 /// The effect of a state or a condition on callers. Everything that shows one uses this as it is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "snake_case", const_into_str)]
+#[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// Nothing needs to be repaired.
+    #[default]
     Info,
     /// One more failure could affect callers, or changes are blocked.
     Warning,
@@ -310,6 +327,11 @@ condition_kinds! {
         AcmeFailed: Warning "acme_failed", "cannot get or renew its public certificate",
             "fix the reported cause; the gateway must reach the CA, and the CA must reach it on port 443; a failed \
              order is retried within an hour";
+        CaExpiring: Warning "ca_expiring", "the CA certificate expires soon",
+            "rotate the CA now, because the new certificate needs time to reach every agent and user";
+        GatewayCertificateExpiring: Critical "gateway_certificate_expiring", "a certificate is about to expire",
+            "replace or renew the public certificate, or rotate the CA; for the gateway certificate, check the \
+             gateway's log for renewal errors";
         RolloutStopped: Warning "rollout_stopped", "has stopped updating agents to a version",
             "find out why the update failed, then set that version again or another one",
             "warren updates status";

@@ -1,7 +1,7 @@
 //! The `LifecycleEvents` service: lists the recorded changes of agents, groups and resources.
 
 use tonic::{Request, Response};
-use warren_alerting::lifecycle::{EVENT_TYPES, EventData, SPEC_VERSION};
+use warren_alerting::lifecycle::{EVENT_TYPES, EventCondition, EventData, SPEC_VERSION};
 use warren_api::{
     time,
     v1::{
@@ -138,18 +138,8 @@ pub(super) fn check_event_type(field: &str, text: &str) -> Result<(), Problem> {
 }
 
 pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {
-    let EventData {
-        customer,
-        group,
-        agent,
-        resource,
-        state,
-        previous_state,
-        reason,
-        message,
-    } = serde_json::from_str(&event.data).unwrap_or_default();
-    let [customer, group, agent, resource] =
-        [customer, group, agent, resource].map(|object| object.map(object_to_proto));
+    let data: EventData = serde_json::from_str(&event.data).unwrap_or_default();
+    let conditions = data.conditions.into_iter().map(condition_to_proto);
     LifecycleEvent {
         specversion: SPEC_VERSION.to_owned(),
         id: event.id.to_string(),
@@ -158,14 +148,17 @@ pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {
         time: time::from_millis(event.created_ms),
         subject: event.subject,
         data: Some(LifecycleEventData {
-            customer,
-            group,
-            agent,
-            resource,
-            state,
-            previous_state,
-            reason,
-            message,
+            customer: data.customer.map(object_to_proto),
+            group: data.group.map(object_to_proto),
+            agent: data.agent.map(object_to_proto),
+            resource: data.resource.map(object_to_proto),
+            state: data.state,
+            previous_state: data.previous_state,
+            reason: data.reason,
+            message: data.message,
+            severity: v1::Severity::from(data.severity).into(),
+            previous_severity: v1::Severity::from(data.previous_severity).into(),
+            conditions: conditions.collect(),
         }),
     }
 }
@@ -177,5 +170,16 @@ fn object_to_proto(EventSubject { id, name, metadata }: EventSubject) -> v1::Eve
         display_name: metadata.display_name,
         external_id: metadata.external_id,
         labels: metadata.labels.into_iter().collect(),
+    }
+}
+
+fn condition_to_proto(condition: EventCondition) -> v1::EventCondition {
+    v1::EventCondition {
+        subject: condition.subject,
+        name: condition.name,
+        code: condition.code,
+        message: condition.message,
+        advice: condition.advice,
+        severity: v1::Severity::from(condition.severity).into(),
     }
 }

@@ -13,9 +13,10 @@ pub(super) async fn record_event(gateway: &TestGateway, group: GroupId, version:
         kind: "warren.resource.up",
         subject: format!("{group} {version}"),
         data: "{}".into(),
+        receivers: Vec::new(),
     };
     let changes = [LifecycleChange {
-        group,
+        group: Some(group),
         version,
         state: Some(String::new()),
         events: vec![event],

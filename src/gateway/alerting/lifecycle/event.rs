@@ -1,11 +1,19 @@
 //! The types and the JSON format of lifecycle events. `LifecycleEvent` in `proto/admin.proto` has
 //! the same fields.
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use warren_store::{EventRecord, EventSubject};
+use warren_core::{
+    message_formatting::{join, truncate},
+    status::{Condition, Severity},
+};
+use warren_store::{EventId, EventRecord, EventSubject, clock::now_ms};
 
-use crate::alert::to_timestamp;
+const MAX_MESSAGE_BYTES: usize = 300;
+pub(crate) const CLOUD_EVENT_CONTENT_TYPE: &str = "application/cloudevents+json; charset=utf-8";
+/// The subject of events about the gateways themselves.
+pub(super) const GATEWAYS_SUBJECT: &str = "gateways";
 
 /// The CloudEvents version.
 pub const SPEC_VERSION: &str = "1.0";
@@ -17,10 +25,12 @@ pub(super) const GROUP_DELETED: &str = "warren.group.deleted";
 pub(super) const RESOURCE_UP: &str = "warren.resource.up";
 pub(super) const RESOURCE_DOWN: &str = "warren.resource.down";
 pub(super) const RESOURCE_DELETED: &str = "warren.resource.deleted";
-pub(super) const TEST: &str = "warren.test";
+pub(super) const CONDITION_RAISED: &str = "warren.condition.raised";
+pub(crate) const CONDITION_CLEARED: &str = "warren.condition.cleared";
+pub(crate) const TEST: &str = "warren.test";
 
 /// The types that a webhook can subscribe to.
-pub const EVENT_TYPES: [&str; 7] = [
+pub const EVENT_TYPES: [&str; 9] = [
     AGENT_CONNECTED,
     AGENT_DISCONNECTED,
     GROUP_STATE_CHANGED,
@@ -28,6 +38,8 @@ pub const EVENT_TYPES: [&str; 7] = [
     RESOURCE_UP,
     RESOURCE_DOWN,
     RESOURCE_DELETED,
+    CONDITION_RAISED,
+    CONDITION_CLEARED,
 ];
 
 /// The `data` of an event.
@@ -44,12 +56,65 @@ pub struct EventData {
     pub resource: Option<EventSubject>,
     pub state: String,
     pub previous_state: String,
+    pub severity: Severity,
+    pub previous_severity: Severity,
     pub reason: String,
     pub message: String,
+    pub conditions: Vec<EventCondition>,
+}
+
+/// A warning or critical condition, and what it applies to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventCondition {
+    /// The ID of an agent, group or gateway, or the name of a resource.
+    pub subject: String,
+    pub name: String,
+    pub code: String,
+    pub severity: Severity,
+    pub message: String,
+    pub advice: String,
+}
+
+impl EventData {
+    /// Returns `GROUP` or `CUSTOMER/GROUP`, or nothing if the event is not about a group.
+    pub(crate) fn group_label(&self) -> String {
+        let parts = self.customer.iter().chain(&self.group);
+        join(parts.map(|part| &part.name), "/")
+    }
+}
+
+impl EventCondition {
+    pub(crate) fn new(subject: &str, name: &str, condition: &Condition) -> Self {
+        Self {
+            subject: subject.to_owned(),
+            name: name.to_owned(),
+            code: condition.kind.code().to_owned(),
+            severity: condition.kind.severity(),
+            message: sanitize_line(&condition.to_string()),
+            advice: condition.kind.advice().to_owned(),
+        }
+    }
+}
+
+/// Returns an event that is sent without being saved in the store.
+pub(crate) fn unrecorded_event(
+    kind: &str,
+    subject: &str,
+    source: &str,
+    data: &EventData,
+) -> EventRecord {
+    EventRecord {
+        id: EventId::default().next(now_ms(), rand::random()),
+        kind: kind.to_owned(),
+        subject: subject.to_owned(),
+        source: source.to_owned(),
+        created_ms: now_ms(),
+        data: serde_json::to_string(data).unwrap_or_default(),
+    }
 }
 
 /// Returns the body of a webhook request. It is the same for every attempt.
-pub(super) fn render_body(event: &EventRecord) -> String {
+pub(crate) fn render_body(event: &EventRecord) -> String {
     let body = json!({
         "specversion": SPEC_VERSION,
         "id": event.id.to_string(),
@@ -60,4 +125,14 @@ pub(super) fn render_body(event: &EventRecord) -> String {
         "data": serde_json::from_str::<Value>(&event.data).unwrap_or_default(),
     });
     body.to_string()
+}
+
+/// Truncates untrusted `text` and replaces its control characters.
+pub(crate) fn sanitize_line(text: &str) -> String {
+    truncate(text, MAX_MESSAGE_BYTES).replace(char::is_control, " ")
+}
+
+/// Converts milliseconds since the Unix epoch. The result is displayed in RFC 3339 format.
+pub(crate) fn to_timestamp(ms: u64) -> Timestamp {
+    Timestamp::from_millisecond(ms.try_into().unwrap_or_default()).unwrap_or_default()
 }

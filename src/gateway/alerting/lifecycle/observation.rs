@@ -1,37 +1,44 @@
-//! Combines what each gateway observes into one picture of each group.
+//! Combines each gateway's evaluation of a group into one.
 //!
-//! Agents may be connected to any gateway, so the most favorable report counts: an agent is
-//! connected and a resource is up if that is so at any gateway.
+//! Gateways that have one of the group's agents normally agree. Where they do not, the most severe
+//! report counts, because that gateway's callers are affected.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
-    group::state::HealthState,
     id::{AgentId, Name},
-    status::ServiceState,
+    status::{ConditionKind, ConditionSet, MemberStatus, ServiceState, Severity, StateReason},
 };
-use warren_proxy::registry::RoutingTable;
-use warren_proxy::registry::{GroupObservation, HealthEvaluation};
+use warren_proxy::registry::{GroupObservation, HealthEvaluation, RoutingTable};
 
-use crate::evaluate::sanitize_line;
+use super::event::EventCondition;
+
+/// Maximum number of conditions in one report, which limits the size of an event.
+const MAX_CONDITIONS: usize = 50;
+
+/// Warning and critical conditions. Two with the same key are the same problem.
+pub(crate) type KeyedConditions = BTreeMap<String, EventCondition>;
 
 /// What one gateway observes of one group.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct GroupReport {
     /// The agents that have a tunnel, and whether each has joined the group.
     agents: BTreeMap<AgentId, bool>,
-    state: String,
-    cause: Cause,
-    /// The config revision that `not_up` refers to. `None` if no agent accepts sessions.
+    status: ObservedStatus,
+    /// The config revision that `resources` refers to.
     revision: Option<u64>,
-    /// The resources that are not known to be up, with the cause if they are down.
-    not_up: BTreeMap<Name, Option<Cause>>,
+    /// Omits the resources whose reason is `ok`.
+    resources: BTreeMap<Name, ObservedStatus>,
+    conditions: KeyedConditions,
+    is_in_maintenance: bool,
 }
 
-/// Why something is in its state.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cause {
+/// A [`StateReason`], in a form that another version of the gateway can read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ObservedStatus {
+    pub state: ServiceState,
+    pub severity: Severity,
     pub reason: String,
     pub message: String,
 }
@@ -40,87 +47,55 @@ pub(super) struct Cause {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedGroup {
     /// The agents that have a tunnel, and whether each has joined the group.
-    pub(super) agents: BTreeMap<AgentId, bool>,
-    pub(super) state: String,
-    pub(super) cause: Cause,
+    pub agents: BTreeMap<AgentId, bool>,
+    pub status: ObservedStatus,
     /// `None` until a majority has reported the group's config.
-    pub(super) resources: Option<BTreeMap<Name, ResourceHealth>>,
+    pub resources: Option<BTreeMap<Name, ObservedStatus>>,
+    pub conditions: KeyedConditions,
+    /// Agents are being restarted or installed, and none has failed.
+    pub is_in_maintenance: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ResourceHealth {
-    Up,
-    Down(Cause),
-    /// Health checks have not decided yet.
-    Unknown,
-}
-
-impl Cause {
-    pub(super) fn new(reason: &str, message: &str) -> Self {
+impl From<StateReason> for ObservedStatus {
+    fn from(reason: StateReason) -> Self {
         Self {
-            reason: reason.to_owned(),
-            message: sanitize_line(message),
+            state: reason.state(),
+            severity: reason.severity(),
+            reason: reason.as_str().to_owned(),
+            message: reason.to_string(),
         }
     }
 }
 
+impl Default for ObservedStatus {
+    fn default() -> Self {
+        StateReason::NoAgentsJoined.into()
+    }
+}
+
 impl GroupReport {
-    pub(crate) fn new(group: &GroupObservation, health: &HealthEvaluation) -> Self {
+    pub(crate) fn new(
+        group: &GroupObservation,
+        health: &HealthEvaluation,
+        names: &BTreeMap<AgentId, Name>,
+    ) -> Self {
         let view = group.view.as_deref();
-        let connected = || {
-            group
-                .members
-                .iter()
-                .filter(|(_, agent)| !agent.tunnels.is_empty())
-        };
         let is_member = |id: &AgentId| view.is_some_and(|view| view.members.contains_key(id));
-        let is_serving = |id: &AgentId| {
-            health
-                .members
-                .get(id)
-                .is_some_and(|agent| agent.status.is_serving())
-        };
-        let serving: Vec<_> = connected().filter(|(id, _)| is_serving(id)).collect();
-        let view = view.filter(|_| !serving.is_empty());
-        let mut not_up = BTreeMap::new();
-        if let Some(view) = view {
-            for (name, resource) in view.resources.iter() {
-                // A resource without a health record counts as up, so also require a completed
-                // check.
-                let is_reached = || {
-                    serving.iter().any(|(id, agent)| {
-                        let probed = agent
-                            .snapshot
-                            .as_ref()
-                            .map(|own| own.self_report.probed_revision);
-                        probed.is_some_and(|probed| {
-                            probed.is_none_or(|probed| probed >= resource.revision)
-                        }) && view.resource_status(**id, name) == HealthState::Up
-                            && view.selects(**id, name)
-                    })
-                };
-                let conditions = health
-                    .resources
-                    .get(name)
-                    .map(|status| &status.conditions)
-                    .filter(|conditions| !conditions.is_ready());
-                let cause = conditions.and_then(|conditions| conditions.worst());
-                if cause.is_some() || !is_reached() {
-                    not_up.insert(
-                        name.clone(),
-                        cause.map(|cause| Cause::new(cause.kind.code(), &cause.to_string())),
-                    );
-                }
-            }
-        }
+        let agents = group.members.iter();
+        let resources = health.resources.iter();
         Self {
-            agents: connected()
+            agents: agents
+                .filter(|(_, agent)| !agent.tunnels.is_empty())
                 .map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some()))
                 .collect(),
-            state: health.group.state().into_str().to_owned(),
-            cause: Cause::new(health.group.as_str(), &health.group.to_string()),
+            status: health.group.into(),
             revision: view.map(|view| view.revision),
-            not_up,
+            resources: resources
+                .filter(|(_, status)| status.reason != StateReason::Ok)
+                .map(|(name, status)| (name.clone(), status.reason.into()))
+                .collect(),
+            conditions: collect_conditions(group, health, names),
+            is_in_maintenance: is_in_maintenance(group, health),
         }
     }
 
@@ -128,74 +103,105 @@ impl GroupReport {
         !self.agents.is_empty()
     }
 
-    /// Higher is healthier.
-    fn rank(&self) -> Option<usize> {
-        let ranked = [
-            ServiceState::Down,
-            ServiceState::Degraded,
-            ServiceState::AtRisk,
-            ServiceState::Healthy,
-        ];
-        ranked
-            .iter()
-            .position(|state| state.into_str() == self.state)
+    /// Only a gateway with a tunnel to an agent that has joined has a current view of the group.
+    fn authority(&self) -> Option<bool> {
+        self.agents.values().copied().max()
     }
 
-    fn resource_health(&self, name: &Name, revision: u64) -> ResourceHealth {
-        match (self.revision, self.not_up.get(name)) {
-            (None, _) => ResourceHealth::Down(self.cause.clone()),
+    fn resource_status(&self, name: &Name, revision: u64) -> ObservedStatus {
+        match self.resources.get(name) {
             // In another revision, the resource may not exist, or may have another target.
-            (Some(other), _) if other != revision => ResourceHealth::Unknown,
-            (_, None) => ResourceHealth::Up,
-            (_, Some(cause)) => cause
-                .clone()
-                .map_or(ResourceHealth::Unknown, ResourceHealth::Down),
+            _ if self.revision != Some(revision) => StateReason::NotChecked.into(),
+            Some(status) => status.clone(),
+            None => StateReason::Ok.into(),
         }
     }
 }
 
 impl ObservedGroup {
     /// Combines the gateways' reports. `table` is the one that this gateway routes by.
-    pub(crate) fn merge(reports: &[&GroupReport], table: Option<&RoutingTable>) -> Self {
+    pub(crate) fn merge(mut reports: Vec<&GroupReport>, table: Option<&RoutingTable>) -> Self {
+        let mut agents = BTreeMap::new();
+        for (id, has_joined) in reports.iter().flat_map(|report| &report.agents) {
+            *agents.entry(*id).or_default() |= *has_joined;
+        }
+        let authority = reports.iter().filter_map(|report| report.authority()).max();
+        reports.retain(|report| report.authority() == authority);
+        let conditions = reports.iter().flat_map(|report| report.conditions.clone());
+        let mut conditions: KeyedConditions = conditions.collect();
+        // A gateway that is cut off from a peer does not count that peer's tunnels.
+        for id in agents.keys() {
+            conditions.remove(&condition_key(id, ConditionKind::NoTunnel));
+        }
+        let resources = table.map(|table| {
+            let merge = |name: &Name| {
+                let each = reports
+                    .iter()
+                    .map(|report| report.resource_status(name, table.revision));
+                (name.clone(), most_severe(each))
+            };
+            table.resources.keys().map(merge).collect()
+        });
         Self {
-            resources: table.map(|table| merge_resources(reports, table)),
-            ..merge_agents_and_state(reports)
+            agents,
+            status: most_severe(reports.iter().map(|report| report.status.clone())),
+            resources,
+            conditions,
+            // Only a gateway that an agent was connected to knows that it shut down gracefully.
+            is_in_maintenance: reports.iter().any(|report| report.is_in_maintenance),
         }
     }
 }
 
-fn merge_agents_and_state(reports: &[&GroupReport]) -> ObservedGroup {
-    let mut group = ObservedGroup::default();
-    for (id, has_joined) in reports.iter().flat_map(|report| &report.agents) {
-        *group.agents.entry(*id).or_default() |= *has_joined;
-    }
-    if let Some(best) = reports.iter().max_by_key(|report| report.rank()) {
-        group.state = best.state.clone();
-        group.cause = best.cause.clone();
-    }
-    group
+pub(super) fn condition_key(subject: impl std::fmt::Display, kind: ConditionKind) -> String {
+    format!("{subject}/{}", kind.code())
 }
 
-fn merge_resources(
-    reports: &[&GroupReport],
-    table: &RoutingTable,
-) -> BTreeMap<Name, ResourceHealth> {
-    let health = |name: &Name| {
-        let each = reports
-            .iter()
-            .map(|report| report.resource_health(name, table.revision));
-        let best = each.max_by_key(|health| match health {
-            ResourceHealth::Down(_) => 0,
-            ResourceHealth::Unknown => 1,
-            ResourceHealth::Up => 2,
-        });
-        best.unwrap_or(ResourceHealth::Unknown)
+fn most_severe(statuses: impl Iterator<Item = ObservedStatus>) -> ObservedStatus {
+    statuses
+        .max_by_key(|status| (status.severity, status.state != ServiceState::Unknown))
+        .unwrap_or_default()
+}
+
+fn collect_conditions(
+    group: &GroupObservation,
+    health: &HealthEvaluation,
+    names: &BTreeMap<AgentId, Name>,
+) -> KeyedConditions {
+    let mut all = KeyedConditions::new();
+    let mut add = |subject: &str, name: &str, conditions: &ConditionSet| {
+        for condition in conditions.iter() {
+            if condition.kind.severity() > Severity::Info && all.len() < MAX_CONDITIONS {
+                let key = condition_key(subject, condition.kind);
+                all.insert(key, EventCondition::new(subject, name, condition));
+            }
+        }
     };
-    table
-        .resources
-        .keys()
-        .map(|name| (name.clone(), health(name)))
-        .collect()
+    add(&group.group.to_string(), &group.label, &health.conditions);
+    for (name, status) in &health.resources {
+        add(name.as_str(), name.as_str(), &status.conditions);
+    }
+    for (id, agent) in &health.members {
+        let name = names.get(id).map_or("", Name::as_str);
+        add(&id.to_string(), name, &agent.conditions);
+    }
+    all
+}
+
+fn is_in_maintenance(group: &GroupObservation, health: &HealthEvaluation) -> bool {
+    let mut is_planned = health
+        .conditions
+        .contains(ConditionKind::FewerAgentsThanExpected);
+    for (id, agent) in &health.members {
+        let has_stopped = group.members.get(id).is_some_and(|seen| seen.stopped);
+        match agent.status {
+            _ if agent.conditions.contains(ConditionKind::Revoked) => {}
+            MemberStatus::NoResponse if !has_stopped => return false,
+            MemberStatus::NoResponse | MemberStatus::Draining => is_planned = true,
+            _ => {}
+        }
+    }
+    is_planned
 }
 
 #[cfg(test)]
@@ -205,40 +211,30 @@ mod tests {
 
     use super::*;
 
-    fn report(agent: u64, state: &str, revision: u64, down: &[&str]) -> GroupReport {
-        GroupReport {
-            agents: [(test_agent_id(agent), true)].into(),
-            state: state.to_owned(),
-            cause: Cause::default(),
-            revision: Some(revision),
-            not_up: down
-                .iter()
-                .map(|text| (name(text), Some(Cause::default())))
-                .collect(),
-        }
-    }
-
     #[test]
-    fn most_favorable_report_counts() {
-        let view = group_at(1, &[1, 2], &["db", "web"]).table();
-        let one = report(1, "at_risk", view.revision, &["db"]);
-        let two = report(2, "degraded", view.revision, &["db", "web"]);
-        let merged = merge_agents_and_state(&[&one, &two]);
-        assert_eq!((merged.agents.len(), merged.state.as_str()), (2, "at_risk"));
-        let expected = [
-            (name("db"), ResourceHealth::Down(Cause::default())),
-            (name("web"), ResourceHealth::Up),
-        ];
-        assert_eq!(merge_resources(&[&one, &two], &view), expected.into());
-    }
-
-    #[test]
-    fn report_of_another_revision_decides_nothing() {
+    fn most_severe_current_report_counts() {
         let table = group_at(1, &[1], &["db"]).table();
-        let newer = report(1, "healthy", table.revision + 1, &[]);
-        assert_eq!(
-            merge_resources(&[&newer], &table),
-            [(name("db"), ResourceHealth::Unknown)].into()
-        );
+        let report = |reason: StateReason| GroupReport {
+            agents: [(test_agent_id(1), true)].into(),
+            status: reason.into(),
+            revision: Some(table.revision),
+            resources: [(name("db"), reason.into())].into(),
+            ..GroupReport::default()
+        };
+        let healthy = report(StateReason::Ok);
+        let merge = |other: &GroupReport| {
+            let merged = ObservedGroup::merge(vec![&healthy, other], Some(&table));
+            [
+                merged.status.reason,
+                merged.resources.unwrap()[&name("db")].reason.clone(),
+            ]
+        };
+        assert_eq!(merge(&report(StateReason::AgentsElsewhere)), ["ok"; 2]);
+        let mut failing = report(StateReason::SessionsFailing);
+        assert_eq!(merge(&failing), ["sessions_failing"; 2]);
+        failing.revision = Some(table.revision + 1);
+        assert_eq!(merge(&failing), ["sessions_failing", "ok"]);
+        failing.agents.clear();
+        assert_eq!(merge(&failing), ["ok"; 2]);
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::{sync::Notify, time::Instant};
 use tracing::debug;
 use warren_core::{
+    group::timing::Timing,
     id::{GatewayId, GroupId, Name},
     metadata::Metadata,
 };
@@ -15,8 +16,8 @@ use warren_store::{
 };
 
 use super::{
-    event::{EventData, RESOURCE_DELETED},
-    tracker::{GroupTracker, ReportedState, Subject, TrackerClock, Transition},
+    event::{EventData, GATEWAYS_SUBJECT, RESOURCE_DELETED},
+    tracker::{EventTracker, ReportedState, Subject, TrackerClock, Transition},
 };
 use crate::{
     EventTask, metrics,
@@ -33,7 +34,8 @@ const GROUPS_PER_TRANSACTION: usize = 16;
 /// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
 struct Recorder<'a> {
     task: &'a EventTask,
-    groups: BTreeMap<GroupId, TrackedGroup>,
+    groups: BTreeMap<GroupId, VersionedTracker>,
+    gateway_conditions: VersionedTracker,
     changed: ChangedGroups,
     /// The deleted groups whose last event was recorded, while they are still observed.
     finished: BTreeSet<GroupId>,
@@ -44,8 +46,8 @@ struct Recorder<'a> {
 }
 
 #[derive(Default)]
-struct TrackedGroup {
-    tracker: GroupTracker,
+struct VersionedTracker {
+    tracker: EventTracker,
     version: u64,
 }
 
@@ -73,24 +75,24 @@ pub(crate) async fn run(task: &EventTask, observer: &Observer, recorded: &Notify
 
 impl<'a> Recorder<'a> {
     async fn load(task: &'a EventTask) -> Result<Self> {
-        let states = task.store.lifecycle_events().load_states().await?;
-        let groups = states.into_iter().map(|(id, saved)| {
-            let tracker = GroupTracker::new(serde_json::from_str(&saved.state).unwrap_or_default());
-            (
-                id,
-                TrackedGroup {
-                    tracker,
-                    version: saved.version,
-                },
-            )
-        });
+        let mut groups = BTreeMap::new();
+        let mut gateway_conditions = VersionedTracker::default();
+        for (group, saved) in task.store.lifecycle_events().load_states().await? {
+            let loaded = match group {
+                Some(id) => groups.entry(id).or_default(),
+                None => &mut gateway_conditions,
+            };
+            loaded.tracker.reported = serde_json::from_str(&saved.state).unwrap_or_default();
+            loaded.version = saved.version;
+        }
         let store_changes = task
             .store
             .changes()
             .subscribe(&[Table::Groups, Table::ResourceMetadata]);
         Ok(Self {
             task,
-            groups: groups.collect(),
+            groups,
+            gateway_conditions,
             changed: task.registry.subscribe(),
             finished: BTreeSet::new(),
             gateways: BTreeMap::new(),
@@ -107,6 +109,11 @@ impl<'a> Recorder<'a> {
     async fn record(&mut self, observer: &Observer, recorded: &Notify) -> Result<bool> {
         let task = self.task;
         self.advance_clock(observer.gateway_start_times());
+        if let Some(change) = self.update_gateways(observer)
+            && !self.save(&[change], recorded).await?
+        {
+            return Ok(false);
+        }
         let in_store = self.store_changes.take();
         let mut changed = self
             .refresh_resource_metadata(in_store.keys(Table::ResourceMetadata))
@@ -131,11 +138,13 @@ impl<'a> Recorder<'a> {
             };
             let tracker = &mut self.groups.entry(id).or_default().tracker;
             let is_revoked = |agent| task.registry.is_revoked(agent);
+            let conditions = tracker.reported.conditions.len();
             let transitions = tracker.update(&observed, is_revoked, self.clock);
             if tracker.has_pending_changes() {
                 task.registry.mark_group(id);
             }
-            if !transitions.is_empty() {
+            // A condition that had no event of its own also ends without one.
+            if !transitions.is_empty() || tracker.reported.conditions.len() != conditions {
                 changed.insert(id, transitions);
             }
         }
@@ -145,26 +154,46 @@ impl<'a> Recorder<'a> {
             for (id, transitions) in chunk {
                 changes.push(self.build_change(*id, transitions).await?);
             }
-            if !task
-                .store
-                .lifecycle_events()
-                .record(task.gateway, task.sender.source(), &changes, now_ms())
-                .await?
-            {
-                debug!("lifecycle state changed in the store, reloading");
+            if !self.save(&changes, recorded).await? {
                 return Ok(false);
             }
-            for event in changes.iter().flat_map(|change| &change.events) {
-                debug!(
-                    kind = event.kind,
-                    subject = event.subject,
-                    "lifecycle event recorded"
-                );
-                metrics::count_lifecycle_event(event.kind, 1);
-            }
-            recorded.notify_one();
         }
         Ok(true)
+    }
+
+    async fn save(&self, changes: &[LifecycleChange], recorded: &Notify) -> Result<bool> {
+        let task = self.task;
+        let events = task.store.lifecycle_events();
+        let saving = events.record(task.gateway, task.sender.source(), changes, now_ms());
+        if !saving.await? {
+            debug!("lifecycle state changed in the store, reloading");
+            return Ok(false);
+        }
+        for NewEvent { kind, subject, .. } in changes.iter().flat_map(|change| &change.events) {
+            debug!(kind, subject, "lifecycle event recorded");
+            metrics::count_lifecycle_event(kind, 1);
+        }
+        recorded.notify_one();
+        Ok(true)
+    }
+
+    fn update_gateways(&mut self, observer: &Observer) -> Option<LifecycleChange> {
+        let VersionedTracker { tracker, version } = &mut self.gateway_conditions;
+        let observed = observer.gateway_conditions();
+        let delay = Timing::current().condition_delay;
+        let transitions = tracker.update_gateways(&observed, delay, self.clock.now_ms);
+        if transitions.is_empty() {
+            return None;
+        }
+        let build =
+            |change| route_event(self.task, change, GATEWAYS_SUBJECT.to_owned(), &change.data);
+        *version += 1;
+        Some(LifecycleChange {
+            group: None,
+            version: *version - 1,
+            state: Some(serde_json::to_string(&tracker.reported).unwrap_or_default()),
+            events: transitions.iter().map(build).collect(),
+        })
     }
 
     fn advance_clock(&mut self, gateways: BTreeMap<GatewayId, u64>) {
@@ -213,53 +242,31 @@ impl<'a> Recorder<'a> {
                 Subject::Resource(_) | Subject::Group => None,
             });
         let agents: Vec<_> = agents.collect();
-        let subjects = self
-            .task
-            .store
-            .lifecycle_events()
-            .read_subjects(id, &agents)
-            .await?;
-        let resources = self
-            .task
-            .store
-            .resource_metadata()
-            .list_in_group(id)
-            .await?;
-        let TrackedGroup {
-            mut tracker,
-            version,
-        } = self.groups.remove(&id).unwrap_or_default();
+        let store = &self.task.store;
+        let subjects = store.lifecycle_events().read_subjects(id, &agents).await?;
+        let resources = store.resource_metadata().list_in_group(id).await?;
+        let VersionedTracker { tracker, version } = self.groups.entry(id).or_default();
         let reported = &mut tracker.reported;
         let events = transitions
             .iter()
-            .map(|change| build_event(change, &subjects, &resources, reported))
+            .map(|change| build_event(self.task, change, &subjects, &resources, reported))
             .collect();
-        if self.finished.contains(&id) {
-            return Ok(LifecycleChange {
-                group: id,
-                version,
-                state: None,
-                events,
-            });
-        }
         remember_metadata(reported, &resources);
         reported
             .resource_metadata
             .retain(|name, _| reported.resources.contains_key(name));
-        let state = Some(serde_json::to_string(reported).unwrap_or_default());
-        self.groups.insert(
-            id,
-            TrackedGroup {
-                tracker,
-                version: version + 1,
-            },
-        );
-        Ok(LifecycleChange {
-            group: id,
-            version,
-            state,
+        let mut change = LifecycleChange {
+            group: Some(id),
+            version: *version,
+            state: Some(serde_json::to_string(reported).unwrap_or_default()),
             events,
-        })
+        };
+        *version += 1;
+        if self.finished.contains(&id) {
+            self.groups.remove(&id);
+            change.state = None;
+        }
+        Ok(change)
     }
 }
 
@@ -279,6 +286,7 @@ fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Meta
 }
 
 fn build_event(
+    task: &EventTask,
     change: &Transition,
     subjects: &GroupSubjects,
     resources: &BTreeMap<Name, Metadata>,
@@ -287,11 +295,7 @@ fn build_event(
     let mut data = EventData {
         customer: subjects.customer.clone(),
         group: Some(subjects.group.clone()),
-        state: change.state.clone(),
-        previous_state: change.previous_state.clone(),
-        reason: change.cause.reason.clone(),
-        message: change.cause.message.clone(),
-        ..EventData::default()
+        ..change.data.clone()
     };
     let subject = match &change.subject {
         Subject::Group => subjects.group.id.clone(),
@@ -327,9 +331,22 @@ fn build_event(
             id
         }
     };
+    route_event(task, change, subject, &data)
+}
+
+fn route_event(
+    task: &EventTask,
+    change: &Transition,
+    subject: String,
+    data: &EventData,
+) -> NewEvent {
     NewEvent {
         kind: change.kind,
         subject,
-        data: serde_json::to_string(&data).unwrap_or_default(),
+        data: serde_json::to_string(data).unwrap_or_default(),
+        receivers: match change.notifies_operators() {
+            true => task.receivers.subscribed_to(data),
+            false => Vec::new(),
+        },
     }
 }

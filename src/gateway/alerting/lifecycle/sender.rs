@@ -11,7 +11,6 @@ use std::{
 };
 
 use hyper::header::CONTENT_TYPE;
-use rand::Rng;
 use thiserror::Error;
 use tokio::task::spawn_blocking;
 use warren_core::id::{CustomerId, WebhookId};
@@ -21,15 +20,11 @@ use warren_net::{
     http_client::{self, HttpError, ProxySelection, ServerTrust, Url},
     keyed_limiter::KeyedLimiter,
 };
-use warren_store::{
-    EventId, EventRecord, WebhookRecord,
-    clock::{now_ms, now_s},
-};
+use warren_store::{EventRecord, WebhookRecord, clock::now_s};
 
-use super::event::{EventData, TEST, render_body};
+use super::event::{CLOUD_EVENT_CONTENT_TYPE, EventData, TEST, render_body, unrecorded_event};
 use crate::{
     outcome::{Accepted, DeliveryError, TEST_TIMEOUT, internal, with_timeout},
-    payload::CLOUD_EVENT_CONTENT_TYPE,
     signature::{WebhookSigner, generate_secret},
     webhook::{check_status, signed_post},
 };
@@ -146,14 +141,8 @@ impl WebhookSender {
             .tests
             .try_acquire_up_to(owner_of(webhook), MAX_TESTS_PER_CUSTOMER);
         let _permit = permit.map_err(|_| DeliveryError::Overloaded)?;
-        let event = EventRecord {
-            id: EventId::default().next(now_ms(), rand::rng().random()),
-            kind: TEST.to_owned(),
-            subject: webhook.id.to_string(),
-            source: self.source.to_string(),
-            created_ms: now_ms(),
-            data: serde_json::to_string(&EventData::default()).unwrap_or_default(),
-        };
+        let subject = webhook.id.to_string();
+        let event = unrecorded_event(TEST, &subject, &self.source, &EventData::default());
         with_timeout(TEST_TIMEOUT, self.send(webhook, &event))
             .await
             .map(drop)

@@ -1,47 +1,51 @@
-//! The state machine that turns observations of one group into events.
+//! The state machine that turns observations of one group, or of the gateways, into events.
 //!
 //! A change becomes an event once it has lasted for its delay, so a tunnel that is only being
 //! replaced causes none. When a gateway starts or disappears, agents get a longer grace period to
 //! reconnect.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
     group::timing::{Timing, millis},
     id::{AgentId, Name},
     metadata::Metadata,
-    status::ServiceState,
+    status::{ConditionKind, ServiceState, Severity, StateReason},
 };
 
 use super::{
     event::{
-        AGENT_CONNECTED, AGENT_DISCONNECTED, GROUP_DELETED, GROUP_STATE_CHANGED, RESOURCE_DELETED,
-        RESOURCE_DOWN, RESOURCE_UP,
+        AGENT_CONNECTED, AGENT_DISCONNECTED, CONDITION_CLEARED, CONDITION_RAISED, EventCondition,
+        EventData, GROUP_DELETED, GROUP_STATE_CHANGED, RESOURCE_DELETED, RESOURCE_DOWN,
+        RESOURCE_UP,
     },
-    observation::{Cause, ObservedGroup, ResourceHealth},
+    observation::{KeyedConditions, ObservedGroup, ObservedStatus, condition_key},
 };
 
-/// How long an agent must be disconnected, a resource down, or a group in another state.
-const OUTAGE_DELAY_MS: u64 = 5_000;
+/// How long an agent must be disconnected, or a resource or group in a critical state.
+const OUTAGE_DELAY: Duration = Duration::from_secs(5);
+/// How long a warning must last while agents are being restarted or installed.
+const MAINTENANCE_DELAY: Duration = Duration::from_secs(300);
 /// A new resource's metadata is saved just after the resource itself.
-const UP_DELAY_MS: u64 = 500;
+const UP_DELAY: Duration = Duration::from_millis(500);
 /// A gateway that has just taken over may not have the latest config yet.
-const DELETION_DELAY_MS: u64 = 2_500;
+const DELETION_DELAY: Duration = Duration::from_millis(2_500);
 
 /// What the events so far have said about a group. Saved in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ReportedState {
-    /// `None` until the first state change.
-    state: Option<String>,
+    status: ObservedStatus,
     /// Whether each agent is connected.
     agents: BTreeMap<AgentId, bool>,
-    /// Whether each resource is up.
-    pub resources: BTreeMap<Name, bool>,
+    pub resources: BTreeMap<Name, ObservedStatus>,
     /// The last known metadata of resources, which is gone from the store when their deletion is
     /// reported.
     pub resource_metadata: BTreeMap<Name, Metadata>,
+    /// By the key in [`KeyedConditions`]. `None` for a condition that a notification about the
+    /// group's state has named, which gets no events of its own.
+    pub conditions: BTreeMap<String, Option<EventCondition>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,9 +60,8 @@ pub(super) enum Subject {
 pub(super) struct Transition {
     pub kind: &'static str,
     pub subject: Subject,
-    pub state: String,
-    pub previous_state: String,
-    pub cause: Cause,
+    /// Lacks the customer, group, agent and resource, which are read from the store.
+    pub data: EventData,
 }
 
 /// Times in milliseconds on a monotonic clock.
@@ -70,68 +73,68 @@ pub(super) struct TrackerClock {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct GroupTracker {
+pub(super) struct EventTracker {
     pub reported: ReportedState,
-    /// When each change that is not yet reported was first observed, by subject and event type.
-    pending: BTreeMap<(Subject, &'static str), u64>,
-}
-
-/// One update of a tracker. A pending change that it does not observe again is forgotten.
-struct Debouncer<'a> {
-    now_ms: u64,
-    before: BTreeMap<(Subject, &'static str), u64>,
-    pending: &'a mut BTreeMap<(Subject, &'static str), u64>,
+    timers: Debouncer,
     due: Vec<Transition>,
 }
 
-impl GroupTracker {
-    pub(super) fn new(reported: ReportedState) -> Self {
-        Self {
-            reported,
-            pending: BTreeMap::new(),
-        }
-    }
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum PendingChange {
+    Gone(Subject),
+    Status(Subject, Severity),
+    Condition(String),
+}
 
-    /// Returns the changes that are due, causes first, and counts them as reported.
+/// When each unreported change was first observed. One that an update does not observe again is
+/// forgotten.
+#[derive(Debug, Default)]
+struct Debouncer {
+    now_ms: u64,
+    is_in_maintenance: bool,
+    before: BTreeMap<PendingChange, u64>,
+    pending: BTreeMap<PendingChange, u64>,
+}
+
+impl EventTracker {
+    /// Returns the changes of a group that are due, causes first, and counts them as reported.
     pub(super) fn update(
         &mut self,
         observed: &ObservedGroup,
         is_revoked: impl Fn(AgentId) -> bool,
         clock: TrackerClock,
     ) -> Vec<Transition> {
-        let before = std::mem::take(&mut self.pending);
-        let mut changes = Debouncer {
-            now_ms: clock.now_ms,
-            before,
-            pending: &mut self.pending,
-            due: Vec::new(),
-        };
-        let is_in_grace = self
-            .reported
-            .update_agents(observed, is_revoked, clock, &mut changes);
-        if let Some(resources) = &observed.resources {
-            self.reported
-                .update_resources(resources, is_in_grace, &mut changes);
-        }
-        let previous = self.reported.group_state();
-        if !is_in_grace && observed.state != previous {
-            let change = Transition {
-                kind: GROUP_STATE_CHANGED,
-                subject: Subject::Group,
-                state: observed.state.clone(),
-                previous_state: previous.to_owned(),
-                cause: observed.cause.clone(),
-            };
-            if changes.observe(change, OUTAGE_DELAY_MS) {
-                self.reported.state = Some(observed.state.clone());
+        self.timers
+            .advance(clock.now_ms, observed.is_in_maintenance);
+        let is_in_grace = self.update_agents(observed, is_revoked, clock);
+        self.update_resources(observed, is_in_grace);
+        let state = observed.status.state;
+        if !is_in_grace && state != ServiceState::Unknown {
+            self.update_status(observed);
+            // A group that serves nothing shows only some of its conditions.
+            let is_closed = state.is_intended() && state != ServiceState::AwaitingSetup;
+            if !is_closed && state != ServiceState::Down {
+                self.update_conditions(&observed.conditions, Timing::current().condition_delay);
             }
         }
-        changes.due
+        std::mem::take(&mut self.due)
+    }
+
+    /// Like [`Self::update`], for the gateways, which have only conditions.
+    pub(super) fn update_gateways(
+        &mut self,
+        observed: &KeyedConditions,
+        delay: Duration,
+        now_ms: u64,
+    ) -> Vec<Transition> {
+        self.timers.advance(now_ms, false);
+        self.update_conditions(observed, delay);
+        std::mem::take(&mut self.due)
     }
 
     /// Returns whether a change is waiting for its delay, so that time alone may make it due.
     pub(super) fn has_pending_changes(&self) -> bool {
-        !self.pending.is_empty()
+        !self.timers.pending.is_empty()
     }
 
     /// Returns the last events of a group that was deleted.
@@ -141,27 +144,12 @@ impl GroupTracker {
             .agents
             .iter()
             .filter(|(_, is_connected)| **is_connected);
-        let agents = agents.map(|(id, _)| agent_change(*id, Some(true), false, revoked()));
-        let resources = reported
-            .resources
-            .iter()
-            .map(|(name, is_up)| resource_change(name, Some(*is_up), None));
-        let group = Transition {
-            kind: GROUP_DELETED,
-            subject: Subject::Group,
-            state: "deleted".to_owned(),
-            previous_state: reported.group_state().to_owned(),
-            cause: Cause::default(),
-        };
+        let agents = agents.map(|(id, _)| disconnection(*id, ConditionKind::Revoked));
+        let resources = reported.resources.iter().map(|(name, status)| {
+            deletion(RESOURCE_DELETED, Subject::Resource(name.clone()), status)
+        });
+        let group = deletion(GROUP_DELETED, Subject::Group, &reported.status);
         agents.chain(resources).chain([group]).collect()
-    }
-}
-
-impl ReportedState {
-    fn group_state(&self) -> &str {
-        self.state
-            .as_deref()
-            .unwrap_or(ServiceState::AwaitingSetup.into_str())
     }
 
     /// Returns whether an agent is in its grace period, during which the group only appears to be
@@ -171,144 +159,296 @@ impl ReportedState {
         observed: &ObservedGroup,
         is_revoked: impl Fn(AgentId) -> bool,
         clock: TrackerClock,
-        changes: &mut Debouncer<'_>,
     ) -> bool {
         let mut is_in_grace = false;
-        self.agents.retain(|id, is_connected| {
-            if is_revoked(*id) {
-                changes
-                    .due
-                    .extend(is_connected.then(|| agent_change(*id, Some(true), false, revoked())));
-                return false;
-            }
-            if *is_connected && !observed.agents.contains_key(id) {
-                let cause = Cause::new("no_tunnel", "the agent has no tunnel to any gateway");
-                let change = agent_change(*id, Some(true), false, cause);
-                let has_grace = changes.since_ms(&change) <= clock.disrupted_ms;
-                let delay_ms = if has_grace {
-                    millis(Timing::current().reconnect_grace)
-                } else {
-                    OUTAGE_DELAY_MS
+        self.reported.agents.retain(|id, is_connected| {
+            if *is_connected && is_revoked(*id) {
+                self.due.push(disconnection(*id, ConditionKind::Revoked));
+            } else if *is_connected && !observed.agents.contains_key(id) {
+                let since_ms = self
+                    .timers
+                    .observe(PendingChange::Gone(Subject::Agent(*id)));
+                let has_grace = since_ms <= clock.disrupted_ms;
+                let delay = match has_grace {
+                    true => Timing::current().reconnect_grace,
+                    false => OUTAGE_DELAY,
                 };
-                *is_connected = !changes.observe(change, delay_ms);
+                if clock.now_ms >= since_ms + millis(delay) {
+                    *is_connected = false;
+                    self.due.push(disconnection(*id, ConditionKind::NoTunnel));
+                }
                 is_in_grace |= has_grace && *is_connected;
             }
-            true
+            !is_revoked(*id)
         });
-        for (id, _) in observed
-            .agents
-            .iter()
-            .filter(|(id, has_joined)| **has_joined && !is_revoked(**id))
-        {
-            let previous = self.agents.insert(*id, true);
-            if previous != Some(true) {
-                changes
-                    .due
-                    .push(agent_change(*id, previous, true, Cause::default()));
+        for (id, has_joined) in &observed.agents {
+            if *has_joined && !is_revoked(*id) {
+                match self.reported.agents.insert(*id, true) {
+                    Some(true) => {}
+                    previous => self.due.push(connection(*id, previous.is_some())),
+                }
             }
         }
         is_in_grace
     }
 
-    fn update_resources(
-        &mut self,
-        observed: &BTreeMap<Name, ResourceHealth>,
-        is_in_grace: bool,
-        changes: &mut Debouncer<'_>,
-    ) {
-        self.resources.retain(|name, is_up| {
-            observed.contains_key(name)
-                || !changes.observe(resource_change(name, Some(*is_up), None), DELETION_DELAY_MS)
+    fn update_resources(&mut self, observed: &ObservedGroup, is_in_grace: bool) {
+        let Some(resources) = &observed.resources else {
+            return;
+        };
+        self.reported.resources.retain(|name, status| {
+            let subject = || Subject::Resource(name.clone());
+            let is_deleted = !resources.contains_key(name)
+                && self
+                    .timers
+                    .has_lasted(PendingChange::Gone(subject()), DELETION_DELAY);
+            if is_deleted {
+                self.due.push(deletion(RESOURCE_DELETED, subject(), status));
+            }
+            !is_deleted
         });
-        for (name, health) in observed {
-            let (is_up, delay_ms) = match health {
-                ResourceHealth::Up => (true, UP_DELAY_MS),
-                ResourceHealth::Down(_) if !is_in_grace => (false, OUTAGE_DELAY_MS),
-                ResourceHealth::Down(_) | ResourceHealth::Unknown => continue,
+        for (name, status) in resources {
+            let previous = self.reported.resources.get(name);
+            let comes_up = is_up(status) && !previous.is_some_and(is_up);
+            // Without health checks, an idle resource would never be reported as up.
+            let is_known = status.state != ServiceState::Unknown
+                || comes_up && status.reason == StateReason::HealthChecksOff.as_str();
+            let subject = Subject::Resource(name.clone());
+            let pending = PendingChange::Status(subject.clone(), status.severity);
+            let is_due = match previous {
+                _ if !is_known => false,
+                _ if comes_up => self.timers.has_lasted(pending, UP_DELAY),
+                _ if is_in_grace => false,
+                None => self.timers.has_lasted(pending, OUTAGE_DELAY),
+                Some(previous) => self.timers.has_settled(&subject, previous, status),
             };
-            let previous = self.resources.get(name).copied();
-            if previous != Some(is_up)
-                && changes.observe(resource_change(name, previous, Some(health)), delay_ms)
-            {
-                self.resources.insert(name.clone(), is_up);
+            if is_due {
+                let kind = if is_up(status) {
+                    RESOURCE_UP
+                } else {
+                    RESOURCE_DOWN
+                };
+                let mut change = status_change(kind, subject, previous, status);
+                let conditions = observed.conditions.values();
+                let own = conditions.filter(|condition| condition.subject == name.as_str());
+                change.data.conditions = own.cloned().collect();
+                self.due.push(change);
+                self.reported.resources.insert(name.clone(), status.clone());
             }
         }
     }
-}
 
-impl Debouncer<'_> {
-    fn since_ms(&self, change: &Transition) -> u64 {
-        self.before
-            .get(&(change.subject.clone(), change.kind))
-            .copied()
-            .unwrap_or(self.now_ms)
+    fn update_status(&mut self, observed: &ObservedGroup) {
+        let previous = &self.reported.status;
+        let status = &observed.status;
+        if !self.timers.has_settled(&Subject::Group, previous, status) {
+            return;
+        }
+        let mut change = status_change(GROUP_STATE_CHANGED, Subject::Group, Some(previous), status);
+        change.data.conditions = observed.conditions.values().cloned().collect();
+        if change.notifies_operators() {
+            for key in observed.conditions.keys() {
+                self.reported.conditions.entry(key.clone()).or_default();
+            }
+        }
+        self.due.push(change);
+        self.reported.status = status.clone();
     }
 
-    /// Returns whether the change has lasted for `delay_ms` and is now due.
-    fn observe(&mut self, change: Transition, delay_ms: u64) -> bool {
-        let since_ms = self.since_ms(&change);
-        let is_due = self.now_ms >= since_ms + delay_ms;
-        if is_due {
-            self.due.push(change);
-        } else {
-            self.pending.insert((change.subject, change.kind), since_ms);
+    /// Reports the conditions that no notification has named yet, and later their end.
+    fn update_conditions(&mut self, observed: &KeyedConditions, delay: Duration) {
+        let mut cleared = Vec::new();
+        self.reported.conditions.retain(|key, reported| {
+            // An offline agent's other conditions are unknown.
+            let is_hidden = reported.as_ref().is_some_and(|condition| {
+                observed.contains_key(&condition_key(&condition.subject, ConditionKind::NoTunnel))
+            });
+            let has_ended = !observed.contains_key(key)
+                && !is_hidden
+                && self
+                    .timers
+                    .has_lasted(PendingChange::Condition(key.clone()), delay);
+            cleared.extend(reported.take_if(|_| has_ended));
+            !has_ended
+        });
+        let mut raised = Vec::new();
+        for (key, condition) in observed {
+            let delay = match condition.severity {
+                // The group's state change comes first, and names the condition.
+                Severity::Warning if self.timers.is_in_maintenance => MAINTENANCE_DELAY + delay,
+                _ => delay,
+            };
+            if !self.reported.conditions.contains_key(key)
+                && self
+                    .timers
+                    .has_lasted(PendingChange::Condition(key.clone()), delay)
+            {
+                self.reported
+                    .conditions
+                    .insert(key.clone(), Some(condition.clone()));
+                raised.push(condition.clone());
+            }
+        }
+        self.due
+            .extend(condition_change(CONDITION_CLEARED, cleared));
+        self.due.extend(condition_change(CONDITION_RAISED, raised));
+    }
+}
+
+impl Transition {
+    /// Returns whether the event also goes to the configured receivers. Those of agents and
+    /// resources do not, because the group's event covers them.
+    pub(super) fn notifies_operators(&self) -> bool {
+        let severity = self.data.severity;
+        self.subject == Subject::Group
+            && (severity != self.data.previous_severity || severity == Severity::Critical)
+    }
+}
+
+impl Debouncer {
+    fn advance(&mut self, now_ms: u64, is_in_maintenance: bool) {
+        self.before = std::mem::take(&mut self.pending);
+        if self.is_in_maintenance && !is_in_maintenance {
+            // An agent that has just returned needs a moment to rejoin its group.
+            self.before
+                .retain(|change, _| matches!(change, PendingChange::Gone(_)));
+        }
+        self.now_ms = now_ms;
+        self.is_in_maintenance = is_in_maintenance;
+    }
+
+    /// Returns since when the change has been observed.
+    fn observe(&mut self, change: PendingChange) -> u64 {
+        let since_ms = self.before.get(&change).copied().unwrap_or(self.now_ms);
+        self.pending.insert(change, since_ms);
+        since_ms
+    }
+
+    fn has_lasted(&mut self, change: PendingChange, delay: Duration) -> bool {
+        let since_ms = self.before.get(&change).copied().unwrap_or(self.now_ms);
+        let is_due = self.now_ms >= since_ms + millis(delay);
+        if !is_due {
+            self.observe(change);
+        }
+        is_due
+    }
+
+    /// Returns whether the state or the severity has changed, and has done so for long enough.
+    fn has_settled(
+        &mut self,
+        subject: &Subject,
+        from: &ObservedStatus,
+        to: &ObservedStatus,
+    ) -> bool {
+        use Severity::{Critical, Info, Warning};
+        if from.state == to.state && from.severity == to.severity {
+            return false;
+        }
+        let delay = match (from.severity, to.severity) {
+            (Info, Info) => OUTAGE_DELAY,
+            (Info, Warning) if self.is_in_maintenance => MAINTENANCE_DELAY,
+            (Info | Warning, Critical) if !self.is_in_maintenance => OUTAGE_DELAY,
+            _ => Timing::current().settle_delay,
+        };
+        let is_due = self.has_lasted(PendingChange::Status(subject.clone(), to.severity), delay);
+        if !is_due && from.severity == Info && to.severity == Critical {
+            // Alternating between warning and critical must not restart both delays forever.
+            self.observe(PendingChange::Status(subject.clone(), Warning));
         }
         is_due
     }
 }
 
-fn revoked() -> Cause {
-    Cause::new("revoked", "the agent was revoked")
+fn is_up(status: &ObservedStatus) -> bool {
+    status.severity != Severity::Critical && !status.state.is_intended()
 }
 
-fn agent_change(
-    id: AgentId,
-    was_connected: Option<bool>,
-    is_connected: bool,
-    cause: Cause,
-) -> Transition {
-    let state = |is_connected| {
-        if is_connected {
-            "connected"
-        } else {
-            "disconnected"
-        }
-        .to_owned()
+fn connection(id: AgentId, was_disconnected: bool) -> Transition {
+    let mut data = EventData {
+        state: "connected".to_owned(),
+        ..EventData::default()
     };
+    if was_disconnected {
+        data.previous_state = "disconnected".to_owned();
+        data.previous_severity = ConditionKind::NoTunnel.severity();
+    }
     Transition {
-        kind: if is_connected {
-            AGENT_CONNECTED
-        } else {
-            AGENT_DISCONNECTED
-        },
+        kind: AGENT_CONNECTED,
         subject: Subject::Agent(id),
-        state: state(is_connected),
-        previous_state: was_connected.map(state).unwrap_or_default(),
-        cause,
+        data,
     }
 }
 
-/// `health` is `None` for a deleted resource.
-fn resource_change(
-    name: &Name,
-    was_up: Option<bool>,
-    health: Option<&ResourceHealth>,
-) -> Transition {
-    let (kind, state, cause) = match health {
-        None => (RESOURCE_DELETED, "deleted", Cause::default()),
-        Some(ResourceHealth::Down(cause)) => (RESOURCE_DOWN, "down", cause.clone()),
-        Some(_) => (RESOURCE_UP, "up", Cause::default()),
+fn disconnection(id: AgentId, cause: ConditionKind) -> Transition {
+    let data = EventData {
+        state: "disconnected".to_owned(),
+        previous_state: "connected".to_owned(),
+        severity: cause.severity(),
+        reason: cause.code().to_owned(),
+        message: cause.summary().to_owned(),
+        ..EventData::default()
     };
-    let previous_state = was_up
-        .map_or("", |was_up| if was_up { "up" } else { "down" })
-        .to_owned();
+    Transition {
+        kind: AGENT_DISCONNECTED,
+        subject: Subject::Agent(id),
+        data,
+    }
+}
+
+fn status_change(
+    kind: &'static str,
+    subject: Subject,
+    previous: Option<&ObservedStatus>,
+    status: &ObservedStatus,
+) -> Transition {
+    let data = EventData {
+        state: status.state.into_str().to_owned(),
+        previous_state: previous.map_or("", |old| old.state.into_str()).to_owned(),
+        severity: status.severity,
+        previous_severity: previous.map(|old| old.severity).unwrap_or_default(),
+        reason: status.reason.clone(),
+        message: status.message.clone(),
+        ..EventData::default()
+    };
     Transition {
         kind,
-        subject: Subject::Resource(name.clone()),
-        state: state.to_owned(),
-        previous_state,
-        cause,
+        subject,
+        data,
     }
+}
+
+fn deletion(kind: &'static str, subject: Subject, previous: &ObservedStatus) -> Transition {
+    let data = EventData {
+        state: "deleted".to_owned(),
+        previous_state: previous.state.into_str().to_owned(),
+        previous_severity: previous.severity,
+        ..EventData::default()
+    };
+    Transition {
+        kind,
+        subject,
+        data,
+    }
+}
+
+/// Returns `None` if there are no `conditions`.
+fn condition_change(kind: &'static str, conditions: Vec<EventCondition>) -> Option<Transition> {
+    let worst = conditions.iter().max_by_key(|one| one.severity)?.clone();
+    let mut data = EventData {
+        reason: worst.code,
+        message: format!("{}: {}", worst.name, worst.message),
+        conditions,
+        ..EventData::default()
+    };
+    match kind {
+        CONDITION_RAISED => data.severity = worst.severity,
+        _ => data.previous_severity = worst.severity,
+    }
+    Some(Transition {
+        kind,
+        subject: Subject::Group,
+        data,
+    })
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use warren_proxy::registry::{
 use warren_store::{ObservationVersion, Result};
 
 use super::{Observer, yield_periodically};
-use crate::{Alert, lifecycle::observation::GroupReport};
+use crate::lifecycle::observation::{GroupReport, KeyedConditions};
 
 /// The subject of a [`PublishedGateway`]. Every other subject is a group's ID.
 const GATEWAY_SUBJECT: &str = "gateway";
@@ -25,7 +25,7 @@ pub(super) struct PublishedGateway {
     /// Changes when the gateway restarts.
     pub started_ms: u64,
     pub has_receivers: bool,
-    pub alerts: Vec<Alert>,
+    pub conditions: KeyedConditions,
     /// The resource ports that are not listening. Every peer includes them in its own status.
     pub port_errors: PortErrors,
 }
@@ -34,8 +34,6 @@ pub(super) struct PublishedGateway {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PublishedGroup {
-    /// `None` without a tunnel, or while the agents may still be reconnecting.
-    pub alerts: Option<Vec<Alert>>,
     /// `None` without a tunnel.
     pub lifecycle: Option<GroupReport>,
     pub agents: BTreeMap<AgentId, RemoteAgent>,
@@ -49,7 +47,7 @@ pub(super) struct PeerReports {
     version: Option<ObservationVersion>,
     pub gateway: PublishedGateway,
     pub groups: BTreeMap<GroupId, PublishedGroup>,
-    /// The subjects that could not be parsed. A newer version may report unknown alert types.
+    /// The subjects that could not be parsed. A newer version may report unknown states.
     unreadable: BTreeSet<String>,
 }
 

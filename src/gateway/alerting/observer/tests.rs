@@ -5,7 +5,7 @@ use warren_proxy::testing::{
 use warren_store::GatewayRecord;
 
 use super::*;
-use crate::notifier::tests::event_task;
+use crate::testing::event_task;
 
 /// Returns the observer of a gateway with 50 offline groups. Those of one `dir` share a store.
 async fn start_observer(dir: &tempfile::TempDir, number: u64) -> Observer {
@@ -54,8 +54,8 @@ async fn only_changed_groups_are_exchanged() {
         rows.unwrap().len()
     };
     let is_down = || {
-        let alerts = near.group_alerts(test_group_id(), now_ms).unwrap();
-        !alerts.active.unwrap().is_empty()
+        let group = near.group_lifecycle(test_group_id(), now_ms).unwrap();
+        group.status.reason == "no_agents_serving"
     };
     let mut changed = near.task.registry.subscribe();
     exchange().await;
@@ -91,17 +91,4 @@ async fn only_changed_groups_are_exchanged() {
     run_round(&far, &mut far_exchange, now_ms).await;
     run_round(&near, &mut near_exchange, now_ms).await;
     assert!(is_down());
-}
-
-#[tokio::test]
-async fn offline_groups_are_visited_again_when_the_grace_period_ends() {
-    let dir = tempfile::tempdir().unwrap();
-    let observer = start_observer(&dir, 1).await;
-    let mut changed = observer.task.registry.subscribe();
-    for group in changed.take(0) {
-        assert_eq!(observer.group_alerts(group, 0).unwrap().active, None);
-    }
-    let grace_ms = millis(Timing::current().reconnect_grace);
-    assert_eq!(changed.take(grace_ms - 1).len(), 0);
-    assert_eq!(changed.take(grace_ms).len(), 50);
 }

@@ -23,7 +23,7 @@ mod smtp_server;
 
 pub use smtp_server::{SmtpServer, SmtpTlsMode};
 
-/// Maximum number of receivers. Each one has its own task and queue.
+/// Maximum number of receivers.
 const MAX_RECEIVERS: usize = 32;
 
 /// A destination for alert notifications.

@@ -10,13 +10,14 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval, sleep},
 };
 use tracing::{debug, info, warn};
+use warren_alerting::EventTask;
 use warren_core::{group::timing::Timing, status::ConditionKind};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{metrics, registry::ChangedGroups, sessions::traffic::SAMPLE_INTERVAL_S};
 use warren_store::{StoreHealth, Table, clock::now_ms};
 
 use super::{
-    GatewayComponents, UrlAdvertisement,
+    GatewayComponents, UrlAdvertisement, certificate_expiry,
     isolation::{IsolationDetector, Routes},
 };
 
@@ -59,10 +60,24 @@ pub(super) async fn run_maintenance(
                     }
                 }
                 update_certificate_gauges(&components);
+                certificate_expiry::update_conditions(&components, SystemTime::now());
                 components.public_certificate.update_status();
             }
         }
     }
+}
+
+/// Records and delivers lifecycle events until the gateway starts draining.
+pub(super) async fn send_events(components: GatewayComponents) {
+    let task = EventTask {
+        registry: components.registry.clone(),
+        store: components.state.store.clone(),
+        gateway: components.record.id,
+        peers: components.peers.clone(),
+        receivers: components.admin.receivers.clone(),
+        sender: components.admin.webhooks.clone(),
+    };
+    task.run(components.shutdown.resign.clone()).await;
 }
 
 fn find_routes(components: &GatewayComponents) -> Routes {

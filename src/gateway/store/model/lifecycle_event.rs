@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
-    id::{CustomerId, GroupId},
+    id::{CustomerId, GroupId, Name},
     metadata::Metadata,
 };
 
@@ -31,6 +31,8 @@ pub struct NewEvent {
     pub subject: String,
     /// JSON, which the store does not interpret.
     pub data: String,
+    /// The receivers that get the event, in addition to the subscribed webhooks.
+    pub receivers: Vec<Name>,
 }
 
 /// A recorded event.
@@ -57,7 +59,8 @@ pub struct LifecycleState {
 /// A group's new events and the state that they lead to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LifecycleChange {
-    pub group: GroupId,
+    /// `None` for the gateways, whose events only the global scope includes.
+    pub group: Option<GroupId>,
     /// The version of the state that the events were derived from.
     pub version: u64,
     /// `None` after the group's last event.

@@ -1,4 +1,4 @@
-//! Webhooks, and the deliveries of events to webhooks and alert receivers.
+//! Webhooks, and the deliveries of events to webhooks and receivers.
 
 use std::{fmt, str::FromStr};
 
@@ -52,7 +52,7 @@ pub enum DeliveryState {
 pub enum Destination {
     /// A webhook that was created with the API. It gets lifecycle events.
     Webhook(WebhookId),
-    /// A receiver in the gateway's config file. It gets alert notifications.
+    /// A receiver in the gateway's config file. It gets the events that need an operator.
     Receiver(Name),
 }
 
@@ -99,6 +99,11 @@ pub struct AttemptRecord {
     pub error: String,
     /// See [`DeliveryRecord::remaining`].
     pub remaining: Vec<String>,
+}
+
+impl DeliveryRecord {
+    /// How long failed attempts are repeated, from the event or from a manual retry.
+    pub const RETRY_PERIOD_MS: u64 = 24 * 3_600_000;
 }
 
 impl WebhookRecord {

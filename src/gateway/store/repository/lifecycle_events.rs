@@ -11,7 +11,7 @@ use super::{
     LeaseRepository, LifecycleEventRepository,
     metadata::metadata_from_row,
     users::scope_columns,
-    webhook_deliveries::{enqueue, event_from_row, schedule_oldest},
+    webhook_deliveries::{enqueue, enqueue_for_receiver, event_from_row, schedule_oldest},
 };
 use crate::{
     Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, Keys,
@@ -23,8 +23,8 @@ use crate::{
 const PRUNE_BATCH: u32 = 500;
 /// The events that may be deleted. Each receiver keeps its latest notification, which has its
 /// delivery status.
-const PRUNABLE: &str =
-    "FROM events WHERE id NOT IN (SELECT max(id) FROM events WHERE group_id = '' GROUP BY subject)";
+const PRUNABLE: &str = "FROM events WHERE id NOT IN \
+    (SELECT max(event) FROM deliveries WHERE destination LIKE 'receiver/%' GROUP BY destination)";
 
 /// What one call of [`LifecycleEventRepository::prune`] deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,11 +34,11 @@ pub struct PruneCounts {
 }
 
 impl LifecycleEventRepository<'_> {
-    /// Returns the state of each group that has one.
-    pub async fn load_states(self) -> Result<BTreeMap<GroupId, LifecycleState>> {
+    /// Returns the state of each group that has one, and under `None` that of the gateways.
+    pub async fn load_states(self) -> Result<BTreeMap<Option<GroupId>, LifecycleState>> {
         let read = |row: &DbRow| {
             Ok((
-                row.parse("group_id")?,
+                row.parse_optional("group_id")?,
                 LifecycleState {
                     version: row.number("version")?,
                     state: row.text("state")?,
@@ -47,9 +47,9 @@ impl LifecycleEventRepository<'_> {
         };
         let query = sql(
             "read lifecycle states",
-            "SELECT group_id, version, state FROM lifecycle_states",
+            "SELECT nullif(group_id, '') AS group_id, version, state FROM lifecycle_states",
         );
-        let states: Vec<(GroupId, LifecycleState)> = query.fetch_all(self.db, read).await?;
+        let states: Vec<(Option<GroupId>, LifecycleState)> = query.fetch_all(self.db, read).await?;
         Ok(states.into_iter().collect())
     }
 
@@ -109,16 +109,17 @@ impl LifecycleEventRepository<'_> {
             return Ok(false);
         };
         for change in changes {
-            if !swap_state(&mut tx, change).await? {
+            let group = change.group.map(|id| id.to_string()).unwrap_or_default();
+            if !swap_state(&mut tx, &group, change).await? {
                 return tx.rollback().await.map(|()| false);
             }
             for event in &change.events {
                 let id = next_event_id(&mut tx, now_ms).await?;
                 let insert = "INSERT INTO events (id, customer, group_id, type, subject, source, created_ms, data) \
-                    SELECT $1, coalesce(customer, ''), id, $3, $4, $5, $6, $7 FROM groups WHERE id = $2";
+                    VALUES ($1, coalesce((SELECT customer FROM groups WHERE id = $2), ''), $2, $3, $4, $5, $6, $7)";
                 sql(op, insert)
                     .bind(id)
-                    .bind(change.group)
+                    .bind(&group)
                     .bind(event.kind)
                     .bind(&event.subject)
                     .bind(source)
@@ -127,6 +128,9 @@ impl LifecycleEventRepository<'_> {
                     .execute(&mut tx)
                     .await?;
                 enqueue(&mut tx, id).await?;
+                for receiver in &event.receivers {
+                    enqueue_for_receiver(&mut tx, receiver, id, &group, now_ms).await?;
+                }
             }
         }
         tx.commit().await.map(|()| true)
@@ -136,8 +140,7 @@ impl LifecycleEventRepository<'_> {
     pub async fn list(self, filter: &EventFilter) -> Result<Vec<EventRecord>> {
         let (customer, group) = scope_columns(&filter.scope);
         let order = if filter.newest_first { "DESC" } else { "ASC" };
-        let text =
-            "SELECT id, type, subject, source, created_ms, data FROM events WHERE group_id <> ''";
+        let text = "SELECT id, type, subject, source, created_ms, data FROM events WHERE TRUE";
         sql("list lifecycle events", text)
             .append_if("AND customer = ?", customer)
             .append_if("AND group_id = ?", group)
@@ -241,7 +244,7 @@ impl LifecycleEventRepository<'_> {
 }
 
 /// Returns an ID that is higher than that of every recorded event.
-pub(super) async fn next_event_id(tx: &mut Transaction, now_ms: u64) -> Result<EventId> {
+async fn next_event_id(tx: &mut Transaction, now_ms: u64) -> Result<EventId> {
     let newest = sql(
         "read the latest event ID",
         "SELECT id FROM events ORDER BY id DESC LIMIT 1",
@@ -261,15 +264,16 @@ pub(super) async fn ensure_state(tx: &mut Transaction, group: GroupId) -> Result
 }
 
 /// Replaces a group's state by compare-and-swap.
-async fn swap_state(tx: &mut Transaction, change: &LifecycleChange) -> Result<bool> {
+async fn swap_state(tx: &mut Transaction, group: &str, change: &LifecycleChange) -> Result<bool> {
     let op = "save a lifecycle state";
     if change.version == 0 {
         // After its last event, a deleted group has no state either, and must not get one again.
-        let text = "INSERT INTO lifecycle_states (group_id, version, state) SELECT id, 0, '' FROM groups \
-            WHERE id = $1 AND deleted_s IS NULL ON CONFLICT (group_id) DO NOTHING";
-        sql(op, text).bind(change.group).execute(&mut *tx).await?;
+        let text = "INSERT INTO lifecycle_states (group_id, version, state) SELECT $1, 0, '' \
+            WHERE $1 = '' OR EXISTS (SELECT 1 FROM groups WHERE id = $1 AND deleted_s IS NULL) \
+            ON CONFLICT (group_id) DO NOTHING";
+        sql(op, text).bind(group).execute(&mut *tx).await?;
     }
-    let statement = |text: &'static str| sql(op, text).bind(change.group).bind(change.version);
+    let statement = |text: &'static str| sql(op, text).bind(group).bind(change.version);
     let swap = match &change.state {
         Some(state) => statement(
             "UPDATE lifecycle_states SET version = $2 + 1, state = $3 WHERE group_id = $1 AND version = $2",

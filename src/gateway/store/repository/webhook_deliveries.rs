@@ -1,11 +1,11 @@
-//! The outbox and delivery history of each webhook and alert receiver.
+//! The outbox and delivery history of each webhook and receiver.
 //!
 //! Of the pending deliveries of one group to one destination, only the oldest is scheduled. That
 //! keeps a group's events in order, without one group holding up another.
 
 use std::collections::BTreeMap;
 
-use warren_core::id::{GatewayId, WebhookId};
+use warren_core::id::{GatewayId, Name, WebhookId};
 
 use super::{DeliveryRepository, LeaseRepository};
 use crate::{
@@ -14,8 +14,6 @@ use crate::{
     db::{DbRow, Transaction, WriteLock, sql},
 };
 
-/// How long failed attempts are repeated, from the event or from a manual retry.
-pub const RETRY_PERIOD_MS: u64 = 24 * 3_600_000;
 /// No backoff is this long. An attempt that is further ahead was scheduled before the clock was set
 /// back.
 const MAX_WAIT_MS: u64 = 3_600_000;
@@ -57,12 +55,18 @@ impl DeliveryRepository<'_> {
             .await
     }
 
-    /// Counts the pending deliveries of each webhook that has any.
-    pub async fn count_pending(self) -> Result<BTreeMap<WebhookId, u32>> {
-        let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' AND group_id <> '' \
-            GROUP BY destination";
+    /// Returns the destination's delivery that was attempted most recently.
+    pub async fn last_attempted(self, destination: &Destination) -> Result<Option<DeliveryRecord>> {
+        let text = format!("{SELECT} AND d.attempts > 0 ORDER BY d.last_attempt_ms DESC LIMIT 1");
+        let query = sql("read a delivery", text).bind(destination);
+        query.fetch_optional(self.db, delivery_from_row).await
+    }
+
+    /// Counts the pending deliveries of each destination that has any.
+    pub async fn count_pending(self) -> Result<BTreeMap<Destination, u32>> {
+        let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' GROUP BY destination";
         let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
-        let counts: Vec<(WebhookId, u32)> = sql("count pending deliveries", text)
+        let counts: Vec<(Destination, u32)> = sql("count pending deliveries", text)
             .fetch_all(self.db, read)
             .await?;
         Ok(counts.into_iter().collect())
@@ -82,8 +86,9 @@ impl DeliveryRepository<'_> {
         Ok(counts.into_iter().collect())
     }
 
-    /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and
-    /// customer. Alerts come first, first attempts come before retries, and customers take turns.
+    /// Lists up to `limit` due deliveries, with at most `per_customer` for each webhook and
+    /// customer, and for each receiver. Receivers come first, first attempts come before retries,
+    /// and customers take turns.
     pub async fn list_due(
         self,
         now_ms: u64,
@@ -91,12 +96,13 @@ impl DeliveryRepository<'_> {
         limit: u32,
     ) -> Result<Vec<DueDelivery>> {
         let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
-                SELECT d.destination, d.event, d.group_id, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
-                row_number() OVER (PARTITION BY d.destination, e.customer ORDER BY d.next_attempt_ms, d.event) AS turn \
+                SELECT d.destination, d.event, w.id AS webhook, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
+                row_number() OVER (PARTITION BY d.destination, CASE WHEN w.id IS NOT NULL THEN e.customer END \
+                ORDER BY d.next_attempt_ms, d.event) AS turn \
                 FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
                 JOIN events e ON e.id = d.event \
                 WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
-            ) due WHERE turn <= $2 ORDER BY group_id <> '', attempts > 0, turn, next_attempt_ms, event LIMIT $3";
+            ) due WHERE turn <= $2 ORDER BY webhook IS NOT NULL, attempts > 0, turn, next_attempt_ms, event LIMIT $3";
         let query = sql("list due deliveries", text)
             .bind(now_ms)
             .bind(per_customer)
@@ -159,7 +165,7 @@ impl DeliveryRepository<'_> {
             .bind(destination)
             .bind(event)
             .bind(now_ms)
-            .bind(now_ms + RETRY_PERIOD_MS)
+            .bind(now_ms + DeliveryRecord::RETRY_PERIOD_MS)
             .execute(&mut tx)
             .await?;
         tx.commit().await
@@ -179,10 +185,31 @@ pub(super) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> 
         WHERE e.id = $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
     sql("queue an event for delivery", text)
         .bind(event)
-        .bind(RETRY_PERIOD_MS)
+        .bind(DeliveryRecord::RETRY_PERIOD_MS)
         .execute(tx)
         .await
         .map(drop)
+}
+
+/// Adds a delivery of a new event for one receiver.
+pub(super) async fn enqueue_for_receiver(
+    tx: &mut Transaction,
+    receiver: &Name,
+    event: EventId,
+    group: &str,
+    now_ms: u64,
+) -> Result<()> {
+    let destination = Destination::Receiver(receiver.clone());
+    let text = "INSERT INTO deliveries (destination, event, group_id, state, retry_until_ms) \
+        VALUES ($1, $2, $3, 'pending', $4)";
+    sql("queue an event for delivery", text)
+        .bind(&destination)
+        .bind(event)
+        .bind(group)
+        .bind(now_ms + DeliveryRecord::RETRY_PERIOD_MS)
+        .execute(&mut *tx)
+        .await?;
+    schedule_oldest(tx, &destination, group, now_ms).await
 }
 
 /// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled

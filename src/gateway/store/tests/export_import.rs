@@ -92,7 +92,7 @@ async fn populate(store: &Store) {
     store.audit_log().append(&audit_entry(7)).await.unwrap();
     webhooks::create_webhook(store, 1, Some(&acme), &[]).await;
     assert!(webhooks::record(store, site.id, 0, &["a"]).await);
-    webhooks::notify(store, "first").await;
+    webhooks::notify(store, 0, "first").await;
 }
 
 /// Reads everything that the repositories expose, for comparison.
@@ -131,7 +131,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
             .await
             .unwrap()
             .records,
-        store.notifier().load_state().await.unwrap(),
+        store.lifecycle_events().load_states().await.unwrap(),
         (
             store.select_webhooks(&Scope::All).all().await.unwrap(),
             store.deliveries().list_due(u64::MAX, 9, 9).await.unwrap(),

@@ -35,9 +35,10 @@ fn change(group: GroupId, version: u64, kinds: &[&'static str]) -> [LifecycleCha
         kind,
         subject: String::new(),
         data: "{}".to_owned(),
+        receivers: Vec::new(),
     };
     [LifecycleChange {
-        group,
+        group: Some(group),
         version,
         state: Some("{}".to_owned()),
         events: kinds.iter().map(event).collect(),
@@ -63,30 +64,28 @@ pub(super) async fn record(
         .unwrap()
 }
 
-/// Queues an alert notification for the receiver `ops`. The caller must have the lease.
-pub(super) async fn notify(store: &Store, data: &str) -> Destination {
-    let destination = Destination::Receiver(name("ops"));
-    let event = EventRecord {
+/// Records an event about the gateways for the receiver `ops`. The caller must have the lease.
+pub(super) async fn notify(store: &Store, version: u64, data: &str) -> Destination {
+    let event = NewEvent {
+        kind: "gateway",
+        subject: String::new(),
         data: data.to_owned(),
-        created_ms: NOW_MS,
-        ..EventRecord::default()
+        receivers: vec![name("ops")],
     };
-    let notifications = [(
-        destination.clone(),
-        DeliveryRecord {
-            event,
-            ..DeliveryRecord::default()
-        },
-    )];
-    let state = BTreeMap::from([("group/".to_owned(), data.to_owned())]);
+    let change = LifecycleChange {
+        group: None,
+        version,
+        state: Some(String::new()),
+        events: vec![event],
+    };
     assert!(
         store
-            .notifier()
-            .save_state(GATEWAY, &BTreeMap::new(), &state, &notifications)
+            .lifecycle_events()
+            .record(GATEWAY, "", &[change], NOW_MS)
             .await
             .unwrap()
     );
-    destination
+    Destination::Receiver(name("ops"))
 }
 
 async fn create_site(store: &Store, number: u64, customer: Option<&CustomerRecord>) -> GroupId {
@@ -306,38 +305,40 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
     assert!(store.deliveries().count_pending().await.unwrap().is_empty());
 }
 
-pub(super) async fn alerts_share_the_outbox_but_reach_only_their_receiver(fixture: TestStore) {
+pub(super) async fn gateway_events_reach_only_receivers_and_the_global_scope(fixture: TestStore) {
     let store = &fixture.store;
     let deliveries = store.deliveries();
-    let group = create_site(store, 1, None).await;
-    let webhook = create_webhook(store, 1, None, &[]).await;
+    let acme = create_customer(store, 1, "acme").await;
+    let group = create_site(store, 1, Some(&acme)).await;
+    let webhook = create_webhook(store, 1, Some(&acme), &[]).await;
     assert!(record(store, group, 0, &["a"]).await);
-    let ops = notify(store, "first").await;
-    notify(store, "second").await;
+    let ops = notify(store, 0, "first").await;
+    notify(store, 1, "second").await;
     assert_eq!(queued(store, webhook).await, ["a"]);
-    assert_eq!(
-        store
-            .lifecycle_events()
-            .list(&EventFilter::oldest(9))
-            .await
-            .unwrap()
-            .len(),
-        1
-    );
+    for (scope, count) in [(Scope::All, 3), (Scope::Customer(acme.into()), 1)] {
+        let filter = EventFilter {
+            scope,
+            ..EventFilter::oldest(9)
+        };
+        assert_eq!(
+            store.lifecycle_events().list(&filter).await.unwrap().len(),
+            count
+        );
+    }
     assert_eq!(
         deliveries.count_pending().await.unwrap(),
-        BTreeMap::from([(webhook, 1)])
+        BTreeMap::from([(Destination::Webhook(webhook), 1), (ops.clone(), 2)])
     );
     assert_eq!(
         due(store, NOW_MS).await,
-        ["a", "warren.alert"],
+        ["a", "gateway"],
         "the second waits for the first"
     );
 
     let first = deliveries.list_due(NOW_MS, 9, 1).await.unwrap().remove(0);
     assert!(
         first.destination == ops && first.is_global,
-        "alerts come first: {first:?}"
+        "receivers come first: {first:?}"
     );
     let attempt = AttemptRecord {
         destination: ops.clone(),
@@ -385,5 +386,31 @@ pub(super) async fn alerts_share_the_outbox_but_reach_only_their_receiver(fixtur
             .event
             .data,
         "second"
+    );
+}
+
+pub(super) async fn receiver_with_a_backlog_does_not_crowd_out_others(fixture: TestStore) {
+    let store = &fixture.store;
+    assert!(store.lease().acquire(GATEWAY, 600).await.unwrap());
+    for number in 1..=5 {
+        let customer = create_customer(store, number, &format!("c{number}")).await;
+        let mut changes = change(create_site(store, number, Some(&customer)).await, 0, &["a"]);
+        changes[0].events[0].receivers.push(name("ops"));
+        assert!(
+            store
+                .lifecycle_events()
+                .record(GATEWAY, "", &changes, NOW_MS)
+                .await
+                .unwrap()
+        );
+    }
+    assert_eq!(
+        store
+            .deliveries()
+            .list_due(NOW_MS, 2, 9)
+            .await
+            .unwrap()
+            .len(),
+        2
     );
 }

@@ -25,7 +25,7 @@ export function show() {
     [t`Type`, (receiver) => (receiver.type === 'email' ? t`Email` : t`Webhook`)],
     [t`Destination`, (receiver) => receiver.destination],
     [t`Last sent`, (receiver) => relativeTime(receiver.last_send_time) || t`Never`],
-    [t`Groups pending`, (receiver) => receiver.pending_groups, 'number'],
+    [t`Pending`, (receiver) => receiver.pending_deliveries, 'number'],
     can('admin') && [t`Actions`, ({ name }) =>
       actionButton(t`Send test`, () => sendTest(name).finally(list.refresh), { subject: name }), 'actions'],
   ], receivers, emptyState(t`No receivers configured`, t`Nobody is alerted when a group becomes unhealthy.`)));

@@ -18,6 +18,8 @@ const EVENT_NAMES = {
   'warren.resource.up': t`Resource up`,
   'warren.resource.down': t`Resource down`,
   'warren.resource.deleted': t`Resource deleted`,
+  'warren.condition.raised': t`Condition raised`,
+  'warren.condition.cleared': t`Condition cleared`,
 };
 
 // Returns the label of an event type.

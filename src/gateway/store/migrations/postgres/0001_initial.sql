@@ -378,12 +378,6 @@ CREATE TABLE gateways (
     last_seen_s BIGINT NOT NULL
 );
 
--- Alert state per group, and the alerts that wait to be batched per receiver, as JSON.
-CREATE TABLE notifier_state (
-    key TEXT NOT NULL PRIMARY KEY,
-    value TEXT NOT NULL
-);
-
 -- Endpoints that receive lifecycle events.
 CREATE TABLE webhooks (
     id TEXT NOT NULL PRIMARY KEY,
@@ -409,17 +403,18 @@ CREATE INDEX webhooks_by_customer ON webhooks (customer);
 
 -- What the events so far have said about each group and its agents and resources, as JSON.
 CREATE TABLE lifecycle_states (
-    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id) DEFERRABLE,
+    -- Empty for the conditions of the gateways.
+    group_id TEXT NOT NULL PRIMARY KEY,
     version BIGINT NOT NULL,
     state TEXT NOT NULL
 );
 
--- Lifecycle events and alert notifications. IDs increase in commit order, and begin with the time.
+-- Lifecycle events. IDs increase in commit order, and begin with the time.
 CREATE TABLE events (
     id TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     -- Empty if the group has no customer.
     customer TEXT NOT NULL,
-    -- Empty for an alert notification, whose subject is its receiver.
+    -- Empty for an event about the gateways.
     group_id TEXT NOT NULL,
     type TEXT NOT NULL,
     subject TEXT NOT NULL,

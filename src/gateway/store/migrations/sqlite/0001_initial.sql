@@ -421,12 +421,6 @@ CREATE TRIGGER revoked_credentials_lost AFTER DELETE ON revoked_credentials
     WHEN OLD.expires_s IS NULL OR OLD.expires_s > unixepoch()
     BEGIN INSERT INTO changes (source) VALUES ('reset'); END;
 
--- Alert state per group, and the alerts that wait to be batched per receiver, as JSON.
-CREATE TABLE notifier_state (
-    key TEXT NOT NULL PRIMARY KEY,
-    value TEXT NOT NULL
-) STRICT;
-
 -- Endpoints that receive lifecycle events.
 CREATE TABLE webhooks (
     id TEXT NOT NULL PRIMARY KEY,
@@ -452,17 +446,18 @@ CREATE INDEX webhooks_by_customer ON webhooks (customer);
 
 -- What the events so far have said about each group and its agents and resources, as JSON.
 CREATE TABLE lifecycle_states (
-    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    -- Empty for the conditions of the gateways.
+    group_id TEXT NOT NULL PRIMARY KEY,
     version INTEGER NOT NULL,
     state TEXT NOT NULL
 ) STRICT;
 
--- Lifecycle events and alert notifications. IDs increase in commit order, and begin with the time.
+-- Lifecycle events. IDs increase in commit order, and begin with the time.
 CREATE TABLE events (
     id TEXT NOT NULL PRIMARY KEY,
     -- Empty if the group has no customer.
     customer TEXT NOT NULL,
-    -- Empty for an alert notification, whose subject is its receiver.
+    -- Empty for an event about the gateways.
     group_id TEXT NOT NULL,
     type TEXT NOT NULL,
     subject TEXT NOT NULL,

@@ -1,0 +1,36 @@
+//! Fixtures for this crate's tests.
+
+use std::sync::Arc;
+
+use warren_core::id::GatewayId;
+use warren_gateway_config::config::notify::{
+    ReceiverConfig, ReceiverTransport, WebhookConfig, WebhookFormat, WebhookUrlSource,
+};
+use warren_identity::TokenKey;
+use warren_store::testing::{name, open_test_store};
+
+use crate::{EventTask, Receivers, lifecycle::WebhookSender};
+
+pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventTask> {
+    let url = WebhookUrlSource::File("unused".into());
+    let transport = ReceiverTransport::Webhook(WebhookConfig {
+        url,
+        secret_file: None,
+        format: WebhookFormat::Slack,
+    });
+    let receiver = ReceiverConfig {
+        name: name("ops"),
+        transport,
+        groups: Vec::new(),
+        customers: Vec::new(),
+        ca: None,
+    };
+    Arc::new(EventTask {
+        registry: Default::default(),
+        store: open_test_store(dir).await,
+        gateway: GatewayId::from_random(1),
+        peers: Default::default(),
+        receivers: Receivers::new(vec![receiver], ""),
+        sender: WebhookSender::new(Default::default(), &TokenKey::generate().unwrap(), ""),
+    })
+}
