@@ -10,8 +10,7 @@ const filled = (expr) => variables.reduce((text, [name, value]) => text.replace(
 
 const rules = process.argv.slice(2).flatMap((path) => {
   const board = JSON.parse(readFileSync(path, 'utf8'));
-  const asked = [...board.panels.flatMap((panel) => panel.targets ?? []), ...board.annotations.list.map((one) => one.target ?? {})];
-  return asked.filter((one) => one.expr).map((one) => filled(one.expr));
+  return board.panels.flatMap((panel) => panel.targets).map((target) => filled(target.expr));
 });
 // Equal ones are asked twice, and promtool warns of them.
 const unique = [...new Set(rules)];

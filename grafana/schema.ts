@@ -1,8 +1,7 @@
 // What a dashboard of ours may hold, from Grafana's published schema: that one leaves open what a panel's plugin takes, and
 // says enums where JSON has their text.
-import type { AnnotationQuery, Dashboard, DataQuery, DataSourceRef, Panel, RowPanel } from '@grafana/schema';
+import type { Dashboard, DataQuery, Panel } from '@grafana/schema';
 import type * as Stat from '@grafana/schema/dist/esm/raw/composable/stat/panelcfg/x/StatPanelCfg_types.gen';
-import type * as StateTimeline from '@grafana/schema/dist/esm/raw/composable/statetimeline/panelcfg/x/StateTimelinePanelCfg_types.gen';
 import type * as Table from '@grafana/schema/dist/esm/raw/composable/table/panelcfg/x/TablePanelCfg_types.gen';
 import type * as TimeSeries from '@grafana/schema/dist/esm/raw/composable/timeseries/panelcfg/x/TimeSeriesPanelCfg_types.gen';
 
@@ -15,19 +14,10 @@ type Json<T> = 0 extends 1 & T ? T
 
 // As the Prometheus data source has it.
 interface Query extends DataQuery {
-  datasource: DataSourceRef;
   expr: string;
-  legendFormat: string;
-  instant: boolean;
-  range: boolean;
+  legendFormat?: string;
+  instant?: boolean;
   format?: 'table';
-  editorMode: 'code';
-}
-interface Annotation extends Omit<AnnotationQuery, 'target'> {
-  target?: { refId: string; expr: string; interval: string };
-  titleFormat?: string;
-  textFormat?: string;
-  useValueForTime?: 'on' | 'off';
 }
 
 type Field = NonNullable<Panel['fieldConfig']>;
@@ -42,8 +32,6 @@ type Of<Type extends string, Options, Custom> = Omit<Panel, 'type' | 'title' | '
 type Known =
   | Of<'stat', Stat.Options, never>
   | Of<'timeseries', TimeSeries.Options, TimeSeries.FieldConfig>
-  | Of<'state-timeline', StateTimeline.Options, StateTimeline.FieldConfig>
-  | Of<'table', Table.Options, Table.FieldConfig & { filterable: boolean }>
-  | RowPanel;
+  | Of<'table', Table.Options, Table.FieldConfig & { filterable: boolean }>;
 
-export type Board = Json<Omit<Dashboard, 'panels' | 'annotations'> & { uid: string; panels: Known[]; annotations: { list: Annotation[] } }>;
+export type Board = Json<Omit<Dashboard, 'panels'> & { uid: string; panels: Known[] }>;

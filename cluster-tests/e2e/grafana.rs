@@ -1,374 +1,357 @@
-//! Tests the Grafana dashboards and Prometheus alert rules against a running group.
+//! Tests the alert rules and dashboards with real Prometheus and Alertmanager servers.
 //!
-//! Prometheus scrapes a gateway and three agents under load while faults are injected and repaired
-//! in turn. Then every panel, annotation, variable and rule expression is evaluated. The test fails
-//! if an expression is invalid or returns no data, or if an alert does not fire and resolve with
-//! its fault. Set `GRAFANA_FRAMES=FILE` to save the panel data for `grafana/draw`.
+//! Prometheus scrapes only the two gateways. Each step must cause exactly the notifications that it
+//! lists, every alert must fire and resolve, and every panel must have data. Set
+//! `GRAFANA_FRAMES=FILE` to save the panels' data for `grafana/draw`.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     env, fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime},
+    path::Path,
+    time::{Duration, SystemTime},
 };
 
 use serde_json::{Value, json};
-use warren_cluster_tests::cluster::{Cluster, Fault};
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Relay, Site,
-    faults::netns::{self, Firewall},
-    http,
-    load::{CallerProfile, Lifetime, SessionLoad},
-    target,
+    ExtraGateway, Postgres, Relay, Site,
+    faults::{disk::SmallDisk, netns, relay::CloseMode},
+    http, poll_until,
+    servers::http_app,
+    wait::sleep,
 };
 
-use crate::process;
+use crate::process::path_str;
 
+use alertmanager::Alertmanager;
 use prometheus::{Prometheus, Series};
+use scenarios::{SCENARIOS, TestGroup};
 
+mod alertmanager;
 mod dashboards;
 mod prometheus;
 mod scenarios;
 
-/// Replaces the `for` duration of every alert rule, to keep the test short.
-const PENDING_PERIOD: &str = "2s";
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const CALLERS: CallerProfile = CallerProfile {
-    callers: 12,
-    open_interval: Duration::from_millis(100),
-    lifetime: Lifetime::Between(Duration::from_secs(2), Duration::from_secs(2)),
-    request_interval: Duration::from_millis(100),
-    seed: 0,
-};
-/// Queries that return no data in this test, by title or by metric, each with the reason.
-const EXPECTED_EMPTY: [(&str, &str); 13] = [
-    ("customer", "the test group has no customer"),
-    ("Setup file", "the test gateway has no setup file"),
-    ("Queued command calls", "no command is called"),
-    ("Command calls over the limit", "no command is called"),
-    ("Config restore", "no backup is restored"),
-    ("Config sync failure", "the store does not fail"),
-    ("Dedicated port events", "no port is leased"),
-    ("Epoch grants", "the group needs no recovery"),
-    ("warren_agent_secret_refusals", "no secret is used"),
-    ("warren_gateway_ejections", "no agent is an outlier"),
-    ("warren_gateway_forwarded_tunnels", "no tunnel moves"),
-    (
-        "warren_group_bandwidth_report_failures",
-        "faults come later",
-    ),
-    ("warren_tunnel_bulk_connection", "no transfer is large"),
-];
-/// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
-const NO_COLLECTOR: &str = "http://127.0.0.1:9";
-/// The alert that needs an agent of another version. Set `WARREN_OLD_BIN` to test it.
-const VERSION_SKEW_ALERT: &str = "WarrenVersionSkew";
-/// Alerts that no scenario causes. `grafana/alerts/tests` tests them with synthetic series.
-const NOT_TRIGGERED: [&str; 10] = [
-    "WarrenAccessLogEntriesDropped",
-    "WarrenAgentIdentityCloned",
-    "WarrenAgentNotJoined",
-    "WarrenAuditEntriesDropped",
-    "WarrenGatewayDegraded",
-    "WarrenGroupDegraded",
-    "WarrenNotificationsFailing",
-    "WarrenProcessNotReady",
-    "WarrenResourceDegraded",
-    "WarrenResourcePortUnavailable",
-];
+const TIMEOUT: Duration = Duration::from_secs(150);
+/// Long enough for an unwanted alert to fire or resolve.
+const QUIET_PERIOD: Duration = Duration::from_secs(45);
+const DISK_KIB: u32 = 16 << 10;
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+const GATEWAY_WARNING: &str = "ticket WarrenGatewayWarning";
+/// The group that the group and site dashboards show.
+const SHOWN_GROUP: &str = "acme/one-of-three-killed";
 
 pub(crate) fn run_test() {
     assert!(
         rustix::process::geteuid().is_root(),
         "a small disk is mounted: run it as root"
     );
-    netns::run_isolated(run_in_namespace);
+    netns::run_isolated(|| {
+        let mut fleet = MonitoredFleet::start();
+        fleet.expect("no fault", &[], &[]);
+        fleet.fail_groups();
+        // Some groups stay broken meanwhile, and their alerts must neither resolve nor repeat.
+        fleet.restart_gateways();
+        fleet.fail_store();
+        fleet.kill_gateways();
+        let repaired = fleet.repair_groups(true);
+        fleet.expect("the last groups are repaired", &[], &repaired);
+        fleet.finish();
+    });
 }
 
-fn run_in_namespace() {
-    let mut run = MonitoredSite::start();
-    run.assert_no_alerts();
-    run.drain_agent();
-    run.create_resources();
-    run.compress_and_limit_traffic();
-    run.cut_tunnels();
-    run.fail_targets();
-    run.kill_one_agent();
-    run.kill_several_processes();
-    run.partition_follower();
-    run.freeze_leaders();
-    run.slow_down_disk();
-    run.fill_disk();
-    run.isolate_agent();
-    run.shorten_certificates();
-    run.mix_versions();
-    run.open_rogue_tunnels();
-    run.forward_through_peer_gateway();
-    run.send_plaintext_to_tls_ports();
-    run.assert_queries_and_alerts();
-}
+struct MonitoredFleet {
+    groups: Vec<TestGroup>,
+    site: Site,
+    second_gateway: ExtraGateway,
+    gateway_disk: SmallDisk,
+    postgres: Postgres,
+    /// The path to a receiver of the gateways' own notifications.
+    receiver: Relay,
 
-/// Returns the launch settings for the binary in `WARREN_OLD_BIN`, if that is set.
-fn other_version() -> Option<LaunchEnv> {
-    env::var_os("WARREN_OLD_BIN").map(LaunchEnv::with_binary)
-}
-
-struct MonitoredSite {
-    cluster: Cluster,
-    /// The second gateway, once it has been started.
-    second_gateway: Option<ExtraGateway>,
-    /// Command-line flags shared by all gateways.
-    gateway_args: Vec<String>,
-    _postgres: Postgres,
-
-    firewall: Firewall,
     prometheus: Prometheus,
+    /// Scrapes the agents of [`SHOWN_GROUP`].
+    site_prometheus: Prometheus,
+    alertmanager: Alertmanager,
     started_at: SystemTime,
-    echo: SocketAddr,
-    load: SessionLoad,
-    /// The time of the latest fault or repair.
-    last_change: Instant,
-    /// How long each alert took to fire after its fault, and to resolve after the repair.
-    alerts: BTreeMap<&'static str, (Duration, Option<Duration>)>,
+    resolved_alerts: BTreeSet<String>,
+    failures: Vec<String>,
 }
 
-impl MonitoredSite {
+impl MonitoredFleet {
     fn start() -> Self {
-        let firewall = Firewall::install();
         let postgres = Postgres::start(&[]);
+        let store = postgres.create_database("warren");
         let key = postgres.data_dir().with_file_name("operator.key");
-        let gateway_args = [
-            "--store",
-            &postgres.create_database("warren"),
-            "--operator-key-file",
-            process::path_str(&key),
-        ];
-        let gateway_args = gateway_args.map(str::to_owned).to_vec();
-        let traced = LaunchEnv::default().with_env("OTEL_EXPORTER_OTLP_ENDPOINT", NO_COLLECTOR);
-        let builder = Site::builder().gateway_args(&as_strs(&gateway_args));
-        let mut site = builder
-            .gateway_in(traced.clone())
-            .gateway_config("")
+        let args = ["--store", &store, "--operator-key-file", path_str(&key)];
+        let receiver = Relay::start(http_app::mirror());
+        let config = format!(
+            "notify: [{{name: ops, webhook: {{url: 'http://{}'}}}}]\n",
+            receiver.address()
+        );
+        let mut site = Site::builder()
+            .gateway_args(&args)
+            .gateway_config(&config)
             .start();
-        let relay = Relay::start(site.listen_addr());
-        let config = &site.write_file(
-            "agent.yaml",
-            "egress: {deny: [127.0.0.99/32]}\npeer_relay: false\n",
+        site.kill_gateway();
+        let data = site.path("gateway/data");
+        let gateway_disk = SmallDisk::mount_copy(&data, DISK_KIB);
+        let certificate = issue_certificate(&site, YEAR);
+        let access_log = data.join("access.log");
+        site.write_file(
+            "gateway.yaml",
+            &format!(
+                "{config}caller_cert: {certificate}\naccess_log: {}\n",
+                access_log.display()
+            ),
         );
-        for number in 1..=3 {
-            let name = format!("agent-{number}");
-            site.add_agent_at(&relay.url(), &traced, &name, &["--config", config]);
-        }
-        site.wait_for_members(3);
-        let prometheus = Prometheus::start(
-            &workspace_root().join("grafana/alerts/warren.yml"),
-            PENDING_PERIOD,
-        );
-        let echo = site.create_resource("echo", target::echo());
-        let load = SessionLoad::start(&[echo], CALLERS);
-        let started_at = SystemTime::now();
-        let last_change = Instant::now();
-        let mut cluster = Cluster::new(site);
-        // All agents share this relay.
-        cluster.tunnels.push(relay);
-        let mut run = Self {
-            cluster,
-            second_gateway: None,
-            gateway_args,
-            _postgres: postgres,
-            firewall,
-            prometheus,
-            started_at,
-            echo,
-            load,
-            last_change,
-            alerts: BTreeMap::new(),
-        };
-        run.update_scrape_targets();
-        run
-    }
+        site.restart_gateway_in(gateway_disk.launch_env());
+        let config = site.write_file("gateway-2.yaml", &config);
+        let mut second_gateway =
+            ExtraGateway::start(&site, 2, &[&args[..], &["--config", &config]].concat());
 
-    /// Updates the scrape targets. Needed after a restart, because the metrics ports change.
-    fn update_scrape_targets(&mut self) {
-        let mut gateways = vec![(
-            "gateway-1".to_owned(),
-            self.cluster.site.gateway.address("metrics"),
-        )];
-        let other = self
-            .second_gateway
-            .as_mut()
-            .map(|other| ("gateway-2".to_owned(), other.process.address("metrics")));
-        gateways.extend(other);
-        self.prometheus.set_scrape_targets("gateway", &gateways);
-        let agents: Vec<_> = self
-            .cluster
-            .site
-            .agents
-            .iter_mut()
-            .map(|agent| (agent.name.clone(), agent.process.address("metrics")))
+        for customer in ["acme", "globex", "initech"] {
+            site.run_json(&["customers", "create", customer]);
+        }
+        let gateways = [site.listen_addr(), second_gateway.process.address("listen")];
+        let mut groups: Vec<_> = SCENARIOS
+            .iter()
+            .map(|scenario| TestGroup::start(&site, gateways, scenario))
             .collect();
-        self.prometheus.set_scrape_targets("agents", &agents);
-    }
-
-    /// Waits until the alerts fire, and records the times.
-    fn wait_until_firing(&mut self, alerts: &[&'static str]) {
-        for alert in alerts {
-            self.prometheus.wait_for(
-                &format!("{alert} fires"),
-                &firing_query(alert),
-                WAIT_TIMEOUT,
-            );
-            self.alerts
-                .insert(alert, (self.last_change.elapsed(), None));
-        }
-    }
-
-    fn wait_until_resolved(&mut self, alerts: &[&'static str]) {
-        for alert in alerts {
-            let query = format!("absent({})", firing_query(alert));
-            self.prometheus
-                .wait_for(&format!("{alert} resolves"), &query, WAIT_TIMEOUT * 2);
-            self.alerts.entry(alert).or_default().1 = Some(self.last_change.elapsed());
-        }
-    }
-
-    /// Returns whether a query has any result now.
-    fn matches(&self, query: &str) -> bool {
-        !self
-            .prometheus
-            .query(query)
-            .expect("the expression is valid")
-            .is_empty()
-    }
-
-    /// Injects a fault, and heals it once its alerts fire.
-    fn inject_until_firing(&mut self, fault: Fault, victims: &[usize], alerts: &[&'static str]) {
-        self.last_change = Instant::now();
-        let entry = self.cluster.inject(fault, victims);
-        self.wait_until_firing(alerts);
-        self.last_change = Instant::now();
-        self.cluster.heal(entry);
-        self.cluster.site.wait_for_members(3);
-        self.update_scrape_targets();
-    }
-
-    /// Runs `promtool check metrics` on every process and returns its findings.
-    fn lint_metrics(&mut self) -> Vec<String> {
-        let others = self
-            .second_gateway
+        let alertmanager = Alertmanager::start();
+        let site_prometheus = Prometheus::start(None);
+        for group in groups
             .iter_mut()
-            .map(|other| &mut other.process);
-        let agents = self
-            .cluster
-            .site
-            .agents
-            .iter_mut()
-            .map(|agent| &mut agent.process);
-        let processes = std::iter::once(&mut self.cluster.site.gateway)
-            .chain(others)
-            .chain(agents);
-        let texts = processes.map(|process| http::metrics(process.address("metrics")));
-        texts
-            .map(|text| prometheus::lint_metrics(&text))
-            .filter(|findings| !findings.is_empty())
-            .collect()
+            .filter(|group| group.scenario.group == SHOWN_GROUP)
+        {
+            let agents = group
+                .agents
+                .iter_mut()
+                .map(|agent| agent.process.address("metrics"));
+            site_prometheus.set_scrape_targets("agent", &agents.collect::<Vec<_>>());
+        }
+        let mut fleet = Self {
+            groups,
+            site,
+            second_gateway,
+            gateway_disk,
+            postgres,
+            receiver,
+            prometheus: Prometheus::start(Some(alertmanager.address)),
+            site_prometheus,
+            alertmanager,
+            started_at: SystemTime::now(),
+            resolved_alerts: BTreeSet::new(),
+            failures: Vec::new(),
+        };
+        fleet.scrape_gateways(2);
+        fleet
     }
 
-    /// Asserts that every expression returned data and that every alert fired and resolved.
-    fn assert_queries_and_alerts(mut self) {
-        let mut failures = self.lint_metrics();
-        let opens = self.load.finish().len();
-        let seconds = self.started_at.elapsed().unwrap_or_default().as_secs();
-        let mut frames = Vec::new();
-        let mut query_count = 0;
-        for board in ["group-status", "gateway-fleet", "agent-raft"] {
-            let path = workspace_root().join(format!("grafana/dashboards/{board}.json"));
-            for query in dashboards::load_queries(&path, &format!("{seconds}s")) {
-                query_count += 1;
-                let location = format!("{} / {}", query.dashboard, query.title);
-                let found = self.prometheus.query_range(self.started_at, &query.expr);
-                let series = match found {
-                    Ok(series) => series,
-                    Err(error) => {
-                        failures.push(format!("{location}: {error} in {}", query.expr));
-                        continue;
-                    }
-                };
-                let may_be_empty = EXPECTED_EMPTY.iter().any(|(name, _)| {
-                    *name == query.title || name.starts_with("warren_") && query.expr.contains(name)
-                });
-                if !may_be_empty && !series.iter().any(Series::has_data) {
-                    failures.push(format!("{location} returned no data: {}", query.expr));
-                }
-                if let Some(id) = query.id {
-                    frames.push(panel_frame(&query.dashboard, id, &query.legend, &series));
-                }
+    /// Injects all faults that are independent of each other.
+    fn fail_groups(&mut self) {
+        self.receiver.refuse_connections();
+        self.receiver.cut(CloseMode::Reset);
+        issue_certificate(&self.site, Duration::from_secs(3600));
+        let gateway_alerts = [
+            "ticket WarrenNotificationsFailing",
+            "ticket WarrenLogEntriesDropped",
+            GATEWAY_WARNING,
+            "page WarrenGatewayCritical",
+        ]
+        .map(String::from);
+        let mut alerts = gateway_alerts.to_vec();
+        for group in &mut self.groups {
+            (group.scenario.inject)(&self.site, group);
+            alerts.extend(group.scenario.notification());
+            // Repeated, because the gateway frees space when it cannot update its copy of the store.
+            self.gateway_disk.fill();
+        }
+        self.expect("faults in all groups", &alerts, &[]);
+        self.check_dashboards();
+        for name in scenarios::INTENDED {
+            self.check_availability(name, 1.0);
+        }
+
+        self.receiver.heal();
+        self.gateway_disk.free_space();
+        issue_certificate(&self.site, YEAR);
+        let mut repaired = self.repair_groups(false);
+        repaired.extend(gateway_alerts);
+        self.expect("most groups are repaired", &[], &repaired);
+    }
+
+    /// Returns the notifications that should resolve.
+    fn repair_groups(&mut self, is_lasting: bool) -> Vec<String> {
+        let mut repaired = Vec::new();
+        for group in &mut self.groups {
+            if scenarios::LASTING.contains(&group.scenario.group) == is_lasting {
+                group.repair();
+                repaired.extend(group.scenario.notification());
             }
         }
-        let rules = self.prometheus.rules();
-        for (name, expr) in &rules {
-            let is_skipped = NOT_TRIGGERED.contains(&name.as_str())
-                || name == VERSION_SKEW_ALERT && other_version().is_none();
-            // A recording rule has a colon in its name.
-            match self.alerts.get(name.as_str()) {
-                Some((_, Some(_))) => {}
-                Some((_, None)) => failures.push(format!("{name} did not resolve")),
-                None if is_skipped || name.contains(':') => {}
-                None => failures.push(format!("{name} did not fire")),
-            }
-            match self.prometheus.query_range(self.started_at, expr) {
-                Ok(series) if series.iter().any(Series::has_data) || is_skipped => {}
-                Ok(_) => failures.push(format!("rule {name} returned no data: {expr}")),
-                Err(error) => failures.push(format!("rule {name}: {error} in {expr}")),
-            }
-        }
-        println!(
-            "{opens} opens; {query_count} expressions of dashboards and {} rules in {seconds} s",
-            rules.len()
+        repaired
+    }
+
+    fn restart_gateways(&mut self) {
+        self.site.upgrade_gateway(self.gateway_disk.launch_env());
+        self.scrape_gateways(2);
+        self.second_gateway.process.terminate();
+        self.second_gateway.process.wait(TIMEOUT);
+        self.second_gateway.restart(&self.site);
+        self.scrape_gateways(2);
+        self.expect("rolling restart of the gateways", &[], &[]);
+    }
+
+    fn fail_store(&mut self) {
+        let warning = [GATEWAY_WARNING.to_owned()];
+        let unscraped = ["ticket WarrenGatewayNotScraped".to_owned()];
+        self.postgres.stop();
+        self.expect("the store is down", &warning, &[]);
+        self.postgres.launch();
+        self.scrape_gateways(1);
+        self.expect(
+            "the store is back, and one gateway is not scraped",
+            &unscraped,
+            &warning,
         );
-        for (alert, (fired, resolved)) in &self.alerts {
-            match resolved {
-                Some(resolved) => {
-                    println!(
-                        "{alert}: fired after {fired:.1?}, ended {resolved:.1?} after the cure"
-                    )
+        self.scrape_gateways(2);
+        self.postgres.restart_as_standby();
+        self.expect("the store is read-only", &warning, &unscraped);
+        self.postgres.promote();
+        self.expect("the store is writable", &[], &warning);
+    }
+
+    fn kill_gateways(&mut self) {
+        let alerts = [GATEWAY_WARNING, "page WarrenNoGatewayReady"].map(String::from);
+        self.second_gateway.process.kill();
+        self.expect("one gateway is dead", &alerts[..1], &[]);
+        self.site.kill_gateway();
+        self.expect("both gateways are dead", &alerts[1..], &[]);
+        self.scrape_gateways(0);
+        self.expect("discovery drops the gateways", &[], &[]);
+        self.site.restart_gateway();
+        self.scrape_gateways(1);
+        self.expect("one gateway is back", &[], &alerts[1..]);
+        self.second_gateway.restart(&self.site);
+        self.scrape_gateways(2);
+        self.expect("both gateways are back", &[], &alerts[..1]);
+    }
+
+    /// Scrapes the first `count` gateways. Their metrics ports change with each restart.
+    fn scrape_gateways(&mut self, count: usize) {
+        let gateways = [&mut self.site.gateway, &mut self.second_gateway.process];
+        let addresses = gateways
+            .into_iter()
+            .take(count)
+            .map(|gateway| gateway.address("metrics"));
+        self.prometheus
+            .set_scrape_targets("gateway", &addresses.collect::<Vec<_>>());
+    }
+
+    /// Checks that exactly these notifications arrive. A late extra one fails the next step.
+    fn expect(&mut self, step: &str, firing: &[String], resolved: &[String]) {
+        println!("{step}");
+        let firing = firing.iter().map(|alert| format!("firing {alert}"));
+        let resolved = resolved.iter().map(|alert| format!("resolved {alert}"));
+        let mut missing: BTreeSet<_> = firing.chain(resolved).collect();
+        if missing.is_empty() {
+            sleep(QUIET_PERIOD);
+        }
+        poll_until(TIMEOUT, || {
+            for notification in self.alertmanager.take_notifications() {
+                let title = notification.title;
+                println!("  {title}: {}", notification.text);
+                if !missing.remove(&title) {
+                    self.failures.push(format!("{step}: unexpected {title}"));
                 }
-                None => println!("{alert}: fired after {fired:.1?}"),
+                if title.starts_with("resolved") {
+                    self.resolved_alerts.insert(notification.alert);
+                }
+            }
+            missing.is_empty().then_some(())
+        });
+        self.failures.extend(
+            missing
+                .iter()
+                .map(|title| format!("{step}: missing {title}")),
+        );
+    }
+
+    fn check_dashboards(&mut self) {
+        let mut frames = Vec::new();
+        for (board, prometheus) in [
+            ("gateway-fleet", &self.prometheus),
+            ("group-status", &self.prometheus),
+            ("site", &self.site_prometheus),
+        ] {
+            for query in dashboards::load_queries(board) {
+                let series = prometheus.query_range(self.started_at, &query.expr);
+                if !series.iter().any(Series::has_data) {
+                    self.failures
+                        .push(format!("{board}: no data for {}", query.expr));
+                }
+                let series = series
+                    .iter()
+                    .map(|one| json!({"labels": one.labels, "samples": one.samples}));
+                let series: Vec<_> = series.collect();
+                frames.push(json!({"board": board, "panel": query.panel, "legend": query.legend, "series": series}));
             }
         }
+        println!("{} dashboard queries", frames.len());
         if let Some(file) = env::var_os("GRAFANA_FRAMES") {
             fs::write(file, Value::from(frames).to_string()).expect("the frames can be written");
         }
-        assert!(failures.is_empty(), "{}", failures.join("\n"));
+    }
+
+    fn check_availability(&mut self, group: &str, expected: f64) {
+        let query = format!("avg_over_time(warren:group_available{{group='{group}'}}[1h])");
+        let recorded = self.prometheus.query_value(&query);
+        let line = format!("{group}: availability {recorded:.2}, expected {expected:.2}");
+        println!("{line}");
+        if (recorded - expected).abs() > 0.1 {
+            self.failures.push(line);
+        }
+    }
+
+    fn finish(mut self) {
+        for (index, scenario) in SCENARIOS.iter().enumerate() {
+            if !scenarios::INTENDED.contains(&scenario.group) {
+                let seen_by_caller = self.groups[index].availability_since(self.started_at);
+                self.check_availability(scenario.group, seen_by_caller);
+            }
+        }
+        let rules = read_grafana_file("alerts/warren.yml");
+        for alert in rules
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("- alert: "))
+        {
+            if !self.resolved_alerts.contains(alert) {
+                self.failures
+                    .push(format!("{alert} did not fire and resolve"));
+            }
+        }
+        for process in [
+            &mut self.site.gateway,
+            &mut self.groups[0].agents[0].process,
+        ] {
+            self.prometheus
+                .lint_metrics(&http::metrics(process.address("metrics")));
+        }
+        assert!(self.failures.is_empty(), "{}", self.failures.join("\n"));
     }
 }
 
-fn as_strs(words: &[String]) -> Vec<&str> {
-    words.iter().map(String::as_str).collect()
+/// Writes a public certificate that expires after `remaining`, and returns its path.
+fn issue_certificate(site: &Site, remaining: Duration) -> String {
+    let names = ["localhost", "127.0.0.1"].map(String::from);
+    let mut params = rcgen::CertificateParams::new(names).expect("the names are valid");
+    params.not_after = (SystemTime::now() + remaining).into();
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let certificate = params.self_signed(&key).expect("a certificate");
+    site.write_file("public.pem", &(certificate.pem() + &key.serialize_pem()))
 }
 
-fn firing_query(alert: &str) -> String {
-    // For disks, only the one that the test fills counts.
-    let instance = if alert == "WarrenDiskSpaceLow" {
-        "agent-4"
-    } else {
-        ".*"
-    };
-    format!("ALERTS{{alertname=\"{alert}\", alertstate=\"firing\", instance=~\"{instance}\"}}")
-}
-
-fn panel_frame(board: &str, panel: u64, legend: &str, series: &[Series]) -> Value {
-    let series: Vec<_> = series
-        .iter()
-        .map(|one| {
-            let finite = one.samples.iter().filter(|(_, value)| value.is_finite());
-            json!({"labels": one.labels, "samples": finite.collect::<Vec<_>>()})
-        })
-        .collect();
-    json!({"board": board, "panel": panel, "legend": legend, "series": series})
-}
-
-fn workspace_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+fn read_grafana_file(name: &str) -> String {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../grafana");
+    fs::read_to_string(dir.join(name)).expect("the file is in the repository")
 }

@@ -6,7 +6,7 @@
 //!
 //! Requires Debian's postgresql, nginx, wrk and openssh-server. `black_hole` and `connect_vs_port`
 //! also need root, iproute2 and nftables. `grafana` needs root, iproute2, nftables, postgresql,
-//! prometheus and strace.
+//! prometheus and prometheus-alertmanager.
 //!
 //! `cargo run --release -p warren-cluster-tests -F tools --bin e2e -- postgres nginx sftp idle
 //! leases authorization config_latency resume black_hole slow_reader connect_vs_port grafana`

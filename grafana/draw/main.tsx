@@ -19,9 +19,6 @@ function Board({ panels, frames, range }: { panels: Panel[]; frames: Frames[]; r
       {panels.map((panel) => {
         const { x, y, w, h } = panel.gridPos;
         const place = { position: 'absolute' as const, left: x * COLUMN, top: y * ROW };
-        if (panel.type === 'row') {
-          return <h5 key={panel.id} style={{ ...place, padding: '10px 4px', margin: 0 }}>{panel.title}</h5>;
-        }
         const size = { width: w * COLUMN - GAP, height: h * ROW - GAP };
         return (
           <div key={panel.id} style={{ ...place, ...size }}>
@@ -39,21 +36,16 @@ function Board({ panels, frames, range }: { panels: Panel[]; frames: Frames[]; r
 
 async function show() {
   const asked = new URLSearchParams(location.search);
-  const [from, until] = [Number(asked.get('from')), Number(asked.get('until'))];
   const board = await (await fetch(`/dashboards/${asked.get('board')}.json`)).json();
   const all: Frames[] = await (await fetch('/frames.json')).json();
   const frames = all.filter((one) => one.board === asked.get('board'));
   const times = frames.flatMap((one) => one.series.flatMap((series) => series.samples.map(([time]) => time * 1000)));
   const [first, last] = [times.reduce((a, b) => Math.min(a, b)), times.reduce((a, b) => Math.max(a, b))];
   const range = { from: dateTime(first), to: dateTime(last), raw: { from: dateTime(first), to: dateTime(last) } };
-  // A part of the board, by rows of its grid.
-  const shown: Panel[] = board.panels.filter(({ gridPos }: Panel) => gridPos.y >= from && gridPos.y < until);
-  const top = Math.min(...shown.map(({ gridPos }) => gridPos.y));
-  const panels = shown.map((panel) => ({ ...panel, gridPos: { ...panel.gridPos, y: panel.gridPos.y - top } }));
   createRoot(document.getElementById('root')!).render(
     <ThemeContext.Provider value={theme}>
       <GlobalStyles />
-      <Board panels={panels} frames={frames} range={range} />
+      <Board panels={board.panels} frames={frames} range={range} />
       <PortalContainer />
     </ThemeContext.Provider>,
   );

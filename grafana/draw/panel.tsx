@@ -1,4 +1,4 @@
-// Renders the contents of a panel. Grafana does not publish its state timeline component, so `Timeline` approximates it.
+// Renders the contents of a panel.
 import {
   createTheme, type DataFrame, FieldType, getDisplayProcessor, type TimeRange, toDataFrame,
 } from '@grafana/data';
@@ -42,14 +42,6 @@ function spaced(samples: Array<[number, number]>, { from, to }: TimeRange): Arra
   return Array.from({ length: to.unix() - from.unix() }, (_, second) => [from.unix() + second, values.get(from.unix() + second) ?? null]);
 }
 
-/** The field config of one series: the panel's defaults and its matching `byRegexp` overrides. */
-function seriesConfig({ fieldConfig }: Panel, name: string, labels: Record<string, string>) {
-  const matching = fieldConfig.overrides.filter(({ matcher }) => matcher.id === 'byRegexp' && new RegExp(`^${matcher.options}$`).test(name));
-  const overrides = Object.fromEntries(matching.flatMap(({ properties }) => properties.map(({ id, value }: any) => [id, value])));
-  const displayName = overrides.displayName?.replace(/\$\{__field\.labels\.(\w+)\}/g, (_: string, label: string) => labels[label]) ?? name;
-  return { ...fieldConfig.defaults, ...overrides, displayName };
-}
-
 /** All series that have samples, with their legend text. */
 function namedSeries(frames: Frames[]) {
   const all = frames.flatMap(({ legend, series }) => series.map((one) => ({ name: named(legend, one.labels), ...one })));
@@ -60,9 +52,9 @@ function namedSeries(frames: Frames[]) {
 const lastTime = (frames: Frames[]) => Math.max(...namedSeries(frames).map(({ samples }) => samples.at(-1)![0]));
 
 function lines({ panel, frames, range }: Props): DataFrame[] {
-  return namedSeries(frames).map(({ name, labels, samples }, index) => {
+  return namedSeries(frames).map(({ name, samples }, index) => {
     const points = spaced(samples, range);
-    const config = seriesConfig(panel, name, labels);
+    const config = { ...overridden(panel, name), displayName: name };
     const frame = toDataFrame({
       fields: [
         { name: 'Time', type: FieldType.time, values: points.map(([time]) => time * 1000) },
@@ -74,39 +66,6 @@ function lines({ panel, frames, range }: Props): DataFrame[] {
     value.display = getDisplayProcessor({ field: value, theme });
     return frame;
   });
-}
-
-/** A state timeline: one row per series, colored by the panel's value mappings. */
-function Timeline({ panel, frames, range, width, height }: Props) {
-  const rows = namedSeries(frames);
-  const [left, axis, legend] = [12 + 6.5 * Math.max(...rows.map(({ name }) => name.length)), 20, 24];
-  const states: Record<string, { text: string; color: string; index: number }> = panel.fieldConfig.defaults.mappings[0].options;
-  const color = (state: { color: string }) => theme.visualization.getColorByName(state.color);
-  const [from, to] = [range.from.unix(), range.to.unix()];
-  const x = (time: number) => left + ((time - from) / (to - from)) * (width - left);
-  const rowHeight = (height - axis - legend) / rows.length;
-  const ticks = Array.from({ length: to - from }, (_, second) => from + second).filter((time) => time % 120 === 0 && x(time) < width - 16);
-  return (
-    <svg width={width} height={height} fontSize={12} fill={theme.colors.text.primary} shapeRendering="crispEdges">
-      {rows.map(({ name, samples }, row) => (
-        <g key={row} transform={`translate(0 ${row * rowHeight})`}>
-          <text x={left - 8} y={rowHeight / 2} textAnchor="end" dominantBaseline="middle" fontSize={11}>{name}</text>
-          {samples.map(([time, value]) => (
-            <rect key={time} x={x(time)} y={rowHeight * 0.1} width={x(time + 1) - x(time) + 0.5} height={rowHeight * 0.8} fill={color(states[value])} />
-          ))}
-        </g>
-      ))}
-      {ticks.map((time) => (
-        <text key={time} x={x(time)} y={height - legend - 4} textAnchor="middle">{new Date(time * 1000).toISOString().slice(11, 16)}</text>
-      ))}
-      {Object.values(states).map((state) => (
-        <g key={state.text} transform={`translate(${4 + state.index * 100} ${height - 8})`}>
-          <rect y={-6} width={14} height={4} fill={color(state)} />
-          <text x={22}>{state.text}</text>
-        </g>
-      ))}
-    </svg>
-  );
 }
 
 function Lines(props: Props) {
@@ -140,27 +99,26 @@ function Stat({ panel, frames, width, height }: Props) {
 function table({ panel, frames }: Props): DataFrame {
   const organize = panel.transformations?.find(({ id }) => id === 'organize')?.options ?? {};
   const { excludeByName = {}, renameByName = {}, indexByName = {} } = organize;
-  const hidden = new Set(panel.fieldConfig.overrides
-    .filter(({ properties }) => properties.some(({ id, value }: any) => id === 'custom.hidden' && value)).map(({ matcher }) => matcher.options));
   const keys = [...new Set(frames.flatMap(({ series }) => series.flatMap(({ labels }) => Object.keys(labels))))];
   const known = keys.filter((key) => !excludeByName[key] && key !== '__name__');
   const end = lastTime(frames);
+  const valueName = (number: number) => (frames.length > 1 ? `Value #${'ABCDEFGH'[number]}` : 'Value');
   const rows = new Map<string, Record<string, unknown>>();
   frames.forEach(({ series }, number) => series.forEach(({ labels, samples }) => {
-    const id = labels.id ?? labels.agent ?? `${labels.group} ${labels.instance}`;
+    const id = frames.length > 1 ? labels.group ?? labels.instance : JSON.stringify(labels);
     const [time, value] = samples.at(-1) ?? [];
     // The queries ran one after another, so a later one may have one more sample.
     if (time !== undefined && time >= end - 1) {
-      rows.set(id, { ...rows.get(id), ...labels, [`Value #${'ABCDEFGH'[number]}`]: value });
+      rows.set(id, { ...rows.get(id), ...labels, [valueName(number)]: value });
     }
   }));
-  const names = [...known, ...frames.map((_, number) => `Value #${'ABCDEFGH'[number]}`)]
-    .filter((name) => !hidden.has(name)).sort((a, b) => (indexByName[a] ?? 99) - (indexByName[b] ?? 99));
-  const all = [...rows.values()].sort((a, b) => String(a.agent ?? a.group).localeCompare(String(b.agent ?? b.group)));
+  const names = [...known, ...frames.map((_, number) => valueName(number))]
+    .filter((name) => !excludeByName[name]).sort((a, b) => (indexByName[a] ?? 99) - (indexByName[b] ?? 99));
+  const all = [...rows.values()];
   return toDataFrame({
     fields: names.map((name) => {
       const shown = renameByName[name] ?? name;
-      const type = name.startsWith('Value #') ? FieldType.number : FieldType.string;
+      const type = name.startsWith('Value') ? FieldType.number : FieldType.string;
       const config = overridden(panel, shown);
       return { name: shown, type, config, values: all.map((row) => row[name] ?? null), display: getDisplayProcessor({ field: { type, config }, theme }) };
     }),
@@ -187,9 +145,7 @@ export function Drawing(props: Props) {
     case 'stat':
       return <Stat {...props} />;
     case 'table':
-      return <TableNG data={table(props)} width={props.width} height={props.height} enableVirtualization={false} />;
-    case 'state-timeline':
-      return <Timeline {...props} />;
+      return <TableNG data={table(props)} initialSortBy={props.panel.options.sortBy} width={props.width} height={props.height} enableVirtualization={false} />;
     default:
       return <Lines {...props} />;
   }

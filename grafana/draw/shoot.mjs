@@ -6,14 +6,6 @@ import { chromium } from 'playwright-core';
 
 const frames = process.env.FRAMES ?? 'frames.json';
 const pictures = process.env.PICTURES ?? '../pictures';
-// Board, the rows of its grid, the file.
-const shots = [
-  ['group-status', 0, 17, 'group-status'],
-  ['group-status', 17, 34, 'group-sessions'],
-  ['group-status', 34, 99, 'group-agents'],
-  ['gateway-fleet', 0, 21, 'gateway-fleet'],
-  ['agent-raft', 0, 21, 'agent-raft'],
-];
 const types = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css', '.json': 'application/json' };
 
 const server = createServer(async ({ url }, answer) => {
@@ -28,14 +20,14 @@ const server = createServer(async ({ url }, answer) => {
 });
 await new Promise((listening) => server.listen(0, '127.0.0.1', listening));
 const browser = await chromium.launch({
-  executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
+  executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium-headless-shell',
   args: ['--no-sandbox', '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'],
 });
 const page = await browser.newPage({ viewport: { width: 1392, height: 900 } });
 let wrong = 0;
 page.on('pageerror', (error) => { wrong += 1; console.error(String(error)); });
-for (const [board, from, until, name] of shots) {
-  await page.goto(`http://127.0.0.1:${server.address().port}/?board=${board}&from=${from}&until=${until}`);
+for (const name of ['gateway-fleet', 'group-status', 'site']) {
+  await page.goto(`http://127.0.0.1:${server.address().port}/?board=${name}`);
   await page.waitForSelector('#root > div > div');
   await page.waitForTimeout(1500);
   await (await page.$('#root > div')).screenshot({ path: join(pictures, `${name}.png`) });

@@ -13,9 +13,7 @@ from pathlib import Path
 from cluster import WORK, eventually, http_get
 from deployment import AGENT_VALUES, GATEWAY_VALUES, render
 
-VARIABLES = {
-    "$__rate_interval": "30s", "$__range": "10m", "${customer}": "(.+/)?", "$group": ".*", "$agent": ".*", "$gateway": ".*",
-}
+VARIABLES = {"$__rate_interval": "30s", "$__range": "10m", '="$group"': '=~".+"', "$instance": ".*"}
 
 
 @contextmanager

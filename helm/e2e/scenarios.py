@@ -371,8 +371,9 @@ def monitoring():
         assert not duplicates, duplicates
         SITE.kubectl("delete", f"pvc/data-{AGENTS}-2", f"pod/{AGENTS}-2")
         warren.wait_for_agents(3)
-        for metric in ("warren_agent_info", "warren_gateway_agent_serving"):
-            eventually(f"{metric} has both IDs", lambda: len(select(f'{metric}{{agent="{AGENTS}-2"}}')) == 2)
+        for metric in ("warren_agent_info", "warren_gateway_agent_status"):
+            ids = f'group by (id) ({metric}{{agent="{AGENTS}-2"}})'
+            eventually(f"{metric} has both IDs", lambda: len(select(ids)) == 2)
         # The replaced member has two IDs now, but every query must still work.
         duplicate_legends(select)
         assert "Evaluating rule failed" not in (WORK / "log" / "prometheus.log").read_text()

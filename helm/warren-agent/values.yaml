@@ -100,7 +100,7 @@ resources:
   limits: {memory: 512Mi}
 
 metrics:
-  # serviceMonitor and alerts require the Prometheus Operator CRDs.
+  # serviceMonitor requires the Prometheus Operator CRDs.
   serviceMonitor:
     enabled: false
     interval: 15s
@@ -108,11 +108,7 @@ metrics:
     # Applied after the chart's own rules, which set `instance` to a name.
     relabelings: []
     metricRelabelings: []
-  # Alert rules for both gateways and agents. If the charts share a Prometheus, enable them in only one chart.
-  alerts:
-    enabled: false
-    labels: {}
-  # Creates one ConfigMap per dashboard. The Grafana sidecar discovers them by these labels.
+  # Creates a ConfigMap with the site dashboard. The Grafana sidecar discovers it by these labels.
   dashboards:
     enabled: false
     labels: {grafana_dashboard: "1"}

@@ -153,9 +153,10 @@ metrics:
     # Applied after the chart's own rules, which set `instance` to a name.
     relabelings: []
     metricRelabelings: []
-  # Alert rules for both gateways and agents. If the charts share a Prometheus, enable them in only one chart.
   alerts:
     enabled: false
+    # Where you host the documentation site. Each alert's runbook_url starts with this.
+    docsUrl: https://docs.example.com/warren
     labels: {}
   # Creates one ConfigMap per dashboard. The Grafana sidecar discovers them by these labels.
   dashboards:

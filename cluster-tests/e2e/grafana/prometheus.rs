@@ -1,40 +1,23 @@
-//! A real Prometheus on loopback that scrapes the site.
+//! A real Prometheus on loopback.
 
 use std::{
     fs,
     io::{self, Read, Write},
     net::SocketAddr,
-    path::Path,
-    process::{Command, Stdio},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    process::Command,
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use warren_testkit::{ChildGuard, caller, eventually, ports};
+use warren_testkit::{ChildGuard, caller, ports};
 
-use crate::process::{start_server, write_file};
+use super::read_grafana_file;
+use crate::process::{run_checked, start_server, write_file};
 
-/// Scrapes and evaluates the rules once a second.
-const CONFIG: &str = "\
-global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}
-rule_files: [rules.yml]
-scrape_configs:
-  - job_name: warren-gateway
-    file_sd_configs: [{files: [gateway.json], refresh_interval: 1s}]
-  - job_name: warren-agent
-    file_sd_configs: [{files: [agents.json], refresh_interval: 1s}]
-";
-
-/// Shorter replacements for the rules' range windows and offsets, so that alerts resolve quickly.
-const WINDOWS: [(&str, &str); 6] = [
-    ("5m", "15s"),
-    ("10m", "80s"),
-    ("15m", "60s"),
-    ("30m", "20s"),
-    ("1h", "20s"),
-    ("6h", "30s"),
-];
+/// Shorter replacements for the rules' pending periods and range windows. A group's page must
+/// still wait for its agents to reconnect after a gateway outage.
+const DURATIONS: [(&str, &str); 4] = [("1m", "15s"), ("2m", "35s"), ("5m", "35s"), ("15m", "45s")];
 
 #[derive(Debug)]
 pub(crate) struct Prometheus {
@@ -52,34 +35,32 @@ pub(crate) struct Series {
 }
 
 impl Prometheus {
-    /// Starts Prometheus with the given rule file, after shortening its range windows and setting
-    /// every `for` to `pending`.
-    pub(crate) fn start(rules: &Path, pending: &str) -> Self {
+    /// Starts Prometheus. With an Alertmanager, it also evaluates the rules.
+    pub(crate) fn start(alertmanager: Option<SocketAddr>) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let text = fs::read_to_string(rules).expect("the rules can be read");
-        let text = WINDOWS.iter().fold(text, |text, (long, short)| {
-            text.replace(&format!("[{long}]"), &format!("[{short}]"))
-                .replace(&format!("offset {long}"), &format!("offset {short}"))
+        let mut config = json!({
+            "global": {"scrape_interval": "4s", "evaluation_interval": "1s"},
+            "scrape_configs": [{"job_name": "warren", "file_sd_configs": [{"files": ["targets.json"]}]}],
         });
-        let shortened = text.lines().map(|line| match line.split_once("for: ") {
-            Some((before, _)) if before.trim().is_empty() => format!("{before}for: {pending}\n"),
-            _ => format!("{line}\n"),
-        });
-        write_file(dir.path(), "rules.yml", &shortened.collect::<String>());
-        write_file(dir.path(), "prometheus.yml", CONFIG);
-        write_file(dir.path(), "gateway.json", "[]");
-        write_file(dir.path(), "agents.json", "[]");
+        if let Some(address) = alertmanager {
+            let mut rules = read_grafana_file("alerts/warren.yml");
+            for (long, short) in DURATIONS {
+                rules = rules
+                    .replace(&format!("[{long}]"), &format!("[{short}]"))
+                    .replace(&format!("for: {long}"), &format!("for: {short}"));
+            }
+            config["rule_files"] = json!([write_file(dir.path(), "rules.yml", &rules)]);
+            config["alerting"] =
+                json!({"alertmanagers": [{"static_configs": [{"targets": [address]}]}]});
+        }
+        write_file(dir.path(), "prometheus.yml", &config.to_string());
         let address = ports::reserve();
-        let log =
-            fs::File::create(dir.path().join("log")).expect("a temporary directory can be written");
         let mut command = Command::new("prometheus");
         command
             .current_dir(dir.path())
-            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-        command
-            .arg(format!("--web.listen-address={address}"))
-            .stdout(Stdio::null())
-            .stderr(log);
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
+            .args(["--log.level=warn", "--scrape.discovery-reload-interval=1s"])
+            .arg(format!("--web.listen-address={address}"));
         let server = start_server(&mut command, address);
         Self {
             address,
@@ -88,26 +69,30 @@ impl Prometheus {
         }
     }
 
-    /// Replaces the scrape targets of `job`. Each target is an instance name and an address.
-    pub(crate) fn set_scrape_targets(&self, job: &str, targets: &[(String, SocketAddr)]) {
-        let targets: Vec<_> = targets
-            .iter()
-            .map(|(name, address)| json!({"targets": [address.to_string()], "labels": {"instance": name}}))
-            .collect();
+    /// Replaces the scrape targets, which are named `PREFIX-1` and so on.
+    pub(crate) fn set_scrape_targets(&self, prefix: &str, addresses: &[SocketAddr]) {
+        let targets = addresses.iter().zip(1..).map(|(address, number)| {
+            json!({"targets": [address], "labels": {"instance": format!("{prefix}-{number}")}})
+        });
         // Written to another file and renamed, so that Prometheus never reads half a file.
-        let file = self.dir.path().join(format!("{job}.json"));
-        let temp_path = write_file(self.dir.path(), "new", &Value::from(targets).to_string());
+        let file = self.dir.path().join("targets.json");
+        let temp_path = write_file(
+            self.dir.path(),
+            "new",
+            &targets.collect::<Value>().to_string(),
+        );
         fs::rename(&temp_path, &file).expect("a temporary directory can be written");
     }
 
-    /// Runs an instant query. The error is the message from Prometheus.
-    pub(crate) fn query(&self, expr: &str) -> Result<Vec<Value>, String> {
-        let data = self.call_api(&format!("/api/v1/query?query={}", percent_encode(expr)))?;
-        Ok(data["result"].as_array().cloned().unwrap_or_default())
+    /// Returns the current value of an expression that has one series.
+    pub(crate) fn query_value(&self, expr: &str) -> f64 {
+        let series = self.query_range(SystemTime::now(), expr);
+        assert_eq!(series.len(), 1, "{expr}");
+        series[0].samples[0].1
     }
 
     /// Runs a range query from `from` until now, with a step of one second.
-    pub(crate) fn query_range(&self, from: SystemTime, expr: &str) -> Result<Vec<Series>, String> {
+    pub(crate) fn query_range(&self, from: SystemTime, expr: &str) -> Vec<Series> {
         let seconds = |time: SystemTime| {
             time.duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
@@ -115,50 +100,25 @@ impl Prometheus {
         };
         let start = seconds(from);
         let end = seconds(SystemTime::now());
-        let data = self.call_api(&format!(
-            "/api/v1/query_range?query={}&start={start}&end={end}&step=1",
-            percent_encode(expr)
-        ))?;
-        Ok(data["result"]
+        let query = percent_encode(expr);
+        let path = format!("/api/v1/query_range?query={query}&start={start}&end={end}&step=1");
+        let text = http_get(self.address, &path).expect("Prometheus responds");
+        let response: Value = serde_json::from_str(&text).expect("the response is JSON");
+        let result = response["data"]["result"]
             .as_array()
-            .into_iter()
-            .flatten()
-            .map(Series::from_json)
-            .collect())
+            .unwrap_or_else(|| panic!("{expr}: {text}"));
+        result.iter().map(Series::from_json).collect()
     }
 
-    /// Waits until an expression has a result.
-    pub(crate) fn wait_for(&self, description: &str, expr: &str, timeout: Duration) {
-        eventually(description, timeout, || {
-            let found = self
-                .query(expr)
-                .unwrap_or_else(|error| panic!("{expr}: {error}"));
-            (!found.is_empty()).then_some(())
-        });
-    }
-
-    /// Returns the name and expression of each loaded rule.
-    pub(crate) fn rules(&self) -> Vec<(String, String)> {
-        let loaded = self
-            .call_api("/api/v1/rules")
-            .expect("Prometheus lists its rules");
-        let groups = loaded["groups"].as_array().into_iter().flatten();
-        let rules = groups.flat_map(|group| group["rules"].as_array().into_iter().flatten());
-        let as_string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        rules
-            .map(|rule| (as_string(&rule["name"]), as_string(&rule["query"])))
-            .collect()
-    }
-
-    fn call_api(&self, path: &str) -> Result<Value, String> {
-        let text = http_get(self.address, path)
-            .map_err(|error| format!("Prometheus does not answer: {error}"))?;
-        let response: Value =
-            serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))?;
-        match response["status"].as_str() {
-            Some("success") => Ok(response["data"].clone()),
-            _ => Err(response["error"].to_string()),
-        }
+    /// Panics unless `metrics` pass `promtool check metrics`.
+    pub(crate) fn lint_metrics(&self, metrics: &str) {
+        let path = write_file(self.dir.path(), "metrics", metrics);
+        let file = fs::File::open(path).expect("the file was just written");
+        run_checked(
+            Command::new("promtool")
+                .args(["check", "metrics"])
+                .stdin(file),
+        );
     }
 }
 
@@ -181,28 +141,6 @@ impl Series {
     pub(crate) fn has_data(&self) -> bool {
         self.samples.iter().any(|(_, value)| value.is_finite())
     }
-}
-
-/// Runs `promtool check metrics` on `metrics` and returns its findings, or an empty string if there
-/// are none.
-pub(crate) fn lint_metrics(metrics: &str) -> String {
-    let mut promtool = Command::new("promtool");
-    promtool
-        .args(["check", "metrics"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut promtool = promtool.spawn().expect("promtool is installed");
-    let mut input = promtool.stdin.take().expect("the stream is piped");
-    input.write_all(metrics.as_bytes()).expect("promtool reads");
-    drop(input);
-    let output = promtool.wait_with_output().expect("promtool ends");
-    let findings = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(
-        output.status.success() || !findings.is_empty(),
-        "promtool gives no reason"
-    );
-    findings
 }
 
 /// Returns the response body of a GET request. Uses HTTP/1.0 to avoid chunked encoding.

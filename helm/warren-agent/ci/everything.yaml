@@ -40,7 +40,6 @@ extraVolumeMounts:
 podAntiAffinity: required
 metrics:
   serviceMonitor: {enabled: true, interval: 30s, labels: {release: prometheus}}
-  alerts: {enabled: true, labels: {release: prometheus}}
   dashboards: {enabled: true}
 otlp:
   endpoint: https://collector.example.com:4317

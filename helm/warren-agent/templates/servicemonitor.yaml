@@ -17,8 +17,7 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .interval }}
-      # Dashboards and alerts select Warren's processes by `job`. They identify each by `instance`, which would be the
-      # pod's changing IP address.
+      # Dashboards identify a process by `instance`, which would be the pod's changing IP address.
       relabelings:
         - {targetLabel: job, replacement: warren}
         - sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]

@@ -51,7 +51,8 @@ callers:
     - {name: files, port: 22, targetPort: 15022, type: LoadBalancer, annotations: {example.com/internal: "true"}}
 metrics:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}
-  alerts: {enabled: true, labels: {release: prometheus}}
+# with: runbook_url: https://wiki.example.com/reference/alerts.html
+  alerts: {enabled: true, docsUrl: "https://wiki.example.com/", labels: {release: prometheus}}
   dashboards: {enabled: true}
 otlp:
   endpoint: https://collector.example.com:4317

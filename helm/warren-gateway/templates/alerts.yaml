@@ -10,6 +10,6 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- $.Files.Get "alerts.yml" | nindent 2 }}
+  {{- $.Files.Get "alerts.yml" | replace "https://docs.example.com/warren" (trimSuffix "/" .docsUrl) | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use serde_json::Value;
-use warren_core::metric_description::MetricKind;
+use warren_core::metric_description::{MetricInfo, MetricKind};
 
 use super::repo_root;
 use crate::telemetry::metrics_catalog;
@@ -13,7 +13,6 @@ const TARGET_LABELS: [&str; 2] = ["job", "instance"];
 
 #[test]
 fn dashboards_and_rules_match_metric_catalog() {
-    let mut seen = BTreeSet::new();
     for (location, expr) in expressions() {
         for (name, labels) in extract_series(&expr) {
             let metric = find_metric(&name)
@@ -21,33 +20,18 @@ fn dashboards_and_rules_match_metric_catalog() {
             for label in labels {
                 let bucket = label == "le" && name.ends_with("_bucket");
                 assert!(
-                    bucket || TARGET_LABELS.contains(&&*label) || metric.1.contains(&&*label),
+                    bucket || TARGET_LABELS.contains(&&*label) || metric.labels.contains(&&*label),
                     "{location}: `{name}` has no label `{label}`"
                 );
             }
-            seen.insert(metric.0);
         }
     }
-    // Every metric is used somewhere, so that no user has to write a query for it.
-    let unseen: Vec<_> = metrics_catalog::all()
-        .map(|metric| metric.name)
-        .filter(|name| !seen.contains(name))
-        .collect();
-    assert!(
-        unseen.is_empty(),
-        "on no dashboard and in no rule: {unseen:?}"
-    );
 }
 
 #[test]
 fn panels_have_description_and_matching_unit() {
-    let mut panels = 0;
     for (path, board) in dashboards() {
         for panel in board["panels"].as_array().unwrap() {
-            if panel["type"] == "row" {
-                continue;
-            }
-            panels += 1;
             let location = format!("{}: {}", path.display(), panel["title"]);
             assert!(
                 panel["description"]
@@ -56,8 +40,6 @@ fn panels_have_description_and_matching_unit() {
                 "{location}"
             );
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap();
-            // Grafana's `clocks` also takes seconds, and shows them as 01m:10s.
-            let unit = if unit == "clocks" { "s" } else { unit };
             for target in panel["targets"].as_array().unwrap() {
                 let expr = target["expr"].as_str().unwrap();
                 if let Some(expected) = expected_unit(expr).filter(|_| panel["type"] != "table") {
@@ -66,7 +48,25 @@ fn panels_have_description_and_matching_unit() {
             }
         }
     }
-    assert!(panels > 60, "only {panels} panels were found");
+}
+
+#[test]
+fn empty_queries_are_not_shown_as_good_news() {
+    for (path, board) in dashboards() {
+        let text = board.to_string();
+        // Grafana gives "No data" the color of the lowest threshold.
+        for panel in board["panels"].as_array().unwrap() {
+            let lowest = &panel["fieldConfig"]["defaults"]["thresholds"]["steps"][0];
+            assert!(
+                panel["type"] != "stat" || lowest["color"] == "text",
+                "{}",
+                panel["title"]
+            );
+        }
+        for fallback in ["noValue", "vector("] {
+            assert!(!text.contains(fallback), "{}: {fallback}", path.display());
+        }
+    }
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn alerts_have_runbook_and_test() {
             continue;
         };
         alerts.insert(name.to_owned());
-        for text in ["summary", "description", "runbook"] {
+        for text in ["summary", "description"] {
             assert!(
                 rule["annotations"][text]
                     .as_str()
@@ -90,11 +90,12 @@ fn alerts_have_runbook_and_test() {
                 "{name}: {text}"
             );
         }
-        let link = format!("docs/reference/alerts.md#{}", name.to_lowercase());
-        assert_eq!(rule["annotations"]["docs"], link.as_str(), "{name}");
+        let link = format!("/reference/alerts.html#{}", name.to_lowercase());
+        let url = rule["annotations"]["runbook_url"].as_str().unwrap();
+        assert!(url.ends_with(&link), "{name}: {url}");
         let severity = rule["labels"]["severity"].as_str().unwrap();
         assert!(
-            ["critical", "warning", "info"].contains(&severity),
+            ["critical", "warning"].contains(&severity),
             "{name}: {severity}"
         );
         assert!(
@@ -102,7 +103,8 @@ fn alerts_have_runbook_and_test() {
             "no test in grafana/alerts/tests fires {name}"
         );
     }
-    let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
+    assert!(alerts.len() <= 12, "too many alerts: {alerts:?}");
+    let headings = page.lines().filter_map(|line| line.strip_prefix("## "));
     let explained: BTreeSet<_> = headings.map(str::to_owned).collect();
     assert_eq!(
         alerts, explained,
@@ -125,16 +127,14 @@ fn series_are_extracted_from_promql() {
     assert_eq!(found.len(), 2);
 }
 
-/// Returns the name and labels of the metric that a series belongs to.
-fn find_metric(series: &str) -> Option<(&'static str, &'static [&'static str])> {
-    metrics_catalog::all()
-        .find(|metric| match metric.kind {
-            MetricKind::Histogram => ["_bucket", "_sum", "_count"]
-                .iter()
-                .any(|part| series.strip_suffix(part) == Some(metric.name)),
-            MetricKind::Counter | MetricKind::Gauge => series == metric.name,
-        })
-        .map(|metric| (metric.name, metric.labels))
+/// Returns the metric that a series belongs to.
+fn find_metric(series: &str) -> Option<&'static MetricInfo> {
+    metrics_catalog::all().find(|metric| match metric.kind {
+        MetricKind::Histogram => ["_bucket", "_sum", "_count"]
+            .iter()
+            .any(|part| series.strip_suffix(part) == Some(metric.name)),
+        MetricKind::Counter | MetricKind::Gauge => series == metric.name,
+    })
 }
 
 /// Returns Warren's series in a PromQL expression, each with the labels in its selector.
@@ -173,14 +173,12 @@ fn extract_series(expr: &str) -> Vec<(String, Vec<String>)> {
 /// Infers the Grafana unit of an expression from its metric names, if possible.
 fn expected_unit(expr: &str) -> Option<&'static str> {
     let has = |part: &str| expr.contains(part);
-    if has("histogram_quantile") || has("_timestamp_seconds") && has("time()") {
+    if has("histogram_quantile") {
         Some("s")
-    } else if has("_uncompressed_bytes_total") {
-        Some("none")
-    } else if has("_bytes_total") || has("_bytes_per_second") {
+    } else if has("_bytes_total") {
         Some("Bps")
     } else if has("_bytes") {
-        Some(if has("/") { "percentunit" } else { "bytes" })
+        Some("bytes")
     } else {
         None
     }
@@ -199,9 +197,6 @@ fn expressions() -> Vec<(String, String)> {
                 take(&panel["title"], &target["expr"]);
             }
         }
-        for annotation in board["annotations"]["list"].as_array().unwrap() {
-            take(&annotation["name"], &annotation["target"]["expr"]);
-        }
         for variable in board["templating"]["list"].as_array().unwrap() {
             take(&variable["name"], &variable["query"]["query"]);
         }
@@ -215,7 +210,7 @@ fn expressions() -> Vec<(String, String)> {
             rule["expr"].as_str().unwrap().to_owned(),
         ));
     }
-    assert!(all.len() > 100, "only {} expressions were found", all.len());
+    assert!(all.len() > 40, "only {} expressions were found", all.len());
     all
 }
 

@@ -1,1 +1,0 @@
-../../grafana/alerts/warren.yml
