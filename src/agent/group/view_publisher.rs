@@ -116,8 +116,12 @@ impl ViewPublisher {
 
     /// Replaces the state of a log that has not caught up with the fallback state, if there is one.
     /// Such a view has no epoch, so gateways do not count it as a vote on the group's members.
-    fn hide_incomplete_log(&self, view: GroupView) -> GroupView {
+    fn hide_incomplete_log(&self, mut view: GroupView) -> GroupView {
         let Some(state) = self.context.fallback.lock().clone() else {
+            // The entries that are being replayed may give this member the vote of its lost log.
+            if let Some(role) = view.roles.get_mut(&view.me) {
+                *role = MembershipRole::Learner;
+            }
             return view;
         };
         let raft = RaftReport {

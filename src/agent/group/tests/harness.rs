@@ -120,16 +120,17 @@ impl TestCluster {
         for number in 2..=size {
             cluster.join(number).await;
         }
-        // A promotion can commit without a follower, which then rejects the new voter until the
-        // leader or a gateway vouches for it.
-        for number in 1..=size {
-            cluster
-                .wait_for_view(number, "all vote", |view| {
-                    voter_count(view) == usize::try_from(size).unwrap()
-                })
+        cluster.wait_for_voters(size.try_into().unwrap()).await;
+        cluster
+    }
+
+    /// Waits until every running member knows `count` voters. A promotion can commit without a
+    /// follower, which then rejects the new voter until the leader or a gateway vouches for it.
+    pub(super) async fn wait_for_voters(&self, count: usize) {
+        for number in self.running.keys() {
+            self.wait_for_view(*number, "all vote", |view| voter_count(view) == count)
                 .await;
         }
-        cluster
     }
 
     pub(super) fn dir(&self, number: u64) -> PathBuf {

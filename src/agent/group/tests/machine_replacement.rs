@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::harness::{TestCluster, has_resource, voter_count};
+use super::harness::{TestCluster, has_resource};
 use crate::options::Tuning;
 
 /// Replaces machines like a cloud instance group, which waits for each new machine but knows
@@ -18,23 +18,12 @@ async fn rolling_machine_replacement_keeps_quorum() {
     for number in 2..=3 {
         cluster.join(number).await;
     }
-    cluster
-        .wait_for_view(1, "all vote", |view| voter_count(view) == 3)
-        .await;
+    cluster.wait_for_voters(3).await;
     for old in 1..=3 {
         cluster.join(old + 10).await;
-        let new = old + 10;
-        cluster
-            .wait_for_view(new, "with a vote", |view| {
-                view.roles.get(&view.me) == Some(&warren_core::group::view::MembershipRole::Voter)
-            })
-            .await;
+        cluster.wait_for_voters(4).await;
         cluster.stop(old).await;
-        cluster
-            .wait_for_view(new, "past demoting the dead voter", |view| {
-                voter_count(view) == 3
-            })
-            .await;
+        cluster.wait_for_voters(3).await;
     }
     assert!(cluster.put_resource(12, 1, "db").await.unwrap().is_ok());
     cluster

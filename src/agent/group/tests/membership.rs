@@ -115,9 +115,7 @@ async fn log_is_compacted_by_size_while_a_voter_is_cut_off() {
     cluster.start(1).await.bootstrap().await.unwrap();
     cluster.join(2).await;
     cluster.join(3).await;
-    cluster
-        .wait_for_view(1, "all vote", |view| voter_count(view) == 3)
-        .await;
+    cluster.wait_for_voters(3).await;
     cluster.isolate(3);
     for edit in 1..=EDITS {
         cluster
@@ -171,9 +169,7 @@ async fn new_member_gets_snapshot_after_compaction() {
     assert_eq!(view.state.config, original.state.config);
     drop(group);
     // Both start from their snapshots.
-    cluster
-        .wait_for_view(1, "both vote", |view| voter_count(view) == 2)
-        .await;
+    cluster.wait_for_voters(2).await;
     let addresses = [cluster.stop(2).await, cluster.stop(1).await];
     cluster.start_at(2, addresses[0]).await;
     cluster.start_at(1, addresses[1]).await;

@@ -79,15 +79,12 @@ async fn member_with_lost_or_corrupt_log_rejoins_as_learner() {
             .join(&cluster.peers(), TEST_TIMEOUT)
             .await
             .unwrap();
+        let demoted = cluster.group(3).watch_view().borrow().applied;
         let votes = |view: &GroupView| voter_count(view) == 3 && has_resource(view, "db");
-        assert_ne!(
-            cluster
-                .wait_for_view(number, "a voter again", votes)
-                .await
-                .raft
-                .log_id,
-            old_log
-        );
+        let view = cluster.wait_for_view(number, "a voter again", votes).await;
+        assert_ne!(view.raft.log_id, old_log);
+        assert!(view.applied >= demoted, "this is the vote of its old log");
+        cluster.wait_for_voters(3).await;
     }
     replicate(&cluster, 2, "web").await;
     cluster.shutdown().await;
