@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use warren_core::{
     id::GatewayId,
-    status::{ConditionKind, Severity},
+    status::{Condition, ConditionKind, Severity},
 };
 use warren_proxy::{peering::PeerGateways, registry::Registry};
 use warren_store::{Store, clock::now_ms};
@@ -76,15 +76,26 @@ impl EventTask {
     }
 
     /// Returns those of this gateway's warning and critical conditions that `filter` accepts. Their
-    /// key is the code, so a condition that several gateways raise is one problem.
+    /// key omits this gateway, so a condition that several gateways raise is one problem.
     pub(crate) fn own_conditions(&self, filter: impl Fn(ConditionKind) -> bool) -> KeyedConditions {
         let id = self.gateway.to_string();
         let all = self.registry.health().gateway_conditions().current();
-        all.iter()
+        let describe = |one: &Condition| EventCondition::new(&id, &format!("gateway {id}"), one);
+        let mut keyed = KeyedConditions::new();
+        for one in all
+            .iter()
             .filter(|one| one.kind.severity() > Severity::Info && filter(one.kind))
-            .map(|one| EventCondition::new(&id, &format!("gateway {id}"), one))
-            .map(|one| (one.code.clone(), one))
-            .collect()
+        {
+            if one.kind == ConditionKind::PeerGatewayOffline {
+                // Each gateway in the list is an outage of its own.
+                for peer in one.detail.split(", ") {
+                    keyed.insert(peer.to_owned(), describe(&Condition::new(one.kind, peer)));
+                }
+            } else {
+                keyed.insert(one.kind.code().to_owned(), describe(one));
+            }
+        }
+        keyed
     }
 
     /// Returns whether a condition of this gateway prevents it from recording events.

@@ -1,13 +1,17 @@
 //! The state of the gateways together.
 
-use super::{ConditionSet, Severity, StateReason, count, decide_state};
+use super::{Condition, ConditionKind, ConditionSet, Severity, StateReason, count, decide_state};
 
 /// Decides the state of the deployment from each gateway's conditions, which are `None` for one that
 /// does not respond.
 pub fn assess_deployment(gateways: &[Option<ConditionSet>]) -> StateReason {
     let responding = || gateways.iter().flatten();
     let total = count(gateways.iter());
-    let impaired = total - count(responding().filter(|own| own.severity() <= Some(Severity::Info)));
+    // An offline peer is counted itself.
+    let is_own_problem = |one: &Condition| {
+        one.kind.severity() > Severity::Info && one.kind != ConditionKind::PeerGatewayOffline
+    };
+    let impaired = total - count(responding().filter(|own| !own.iter().any(is_own_problem)));
     let is_critical = responding().any(|own| own.severity() == Some(Severity::Critical));
     decide_state([
         (!responding().any(ConditionSet::is_ready)).then_some(StateReason::NoGatewayReady),
@@ -22,12 +26,13 @@ pub fn assess_deployment(gateways: &[Option<ConditionSet>]) -> StateReason {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{Condition, ConditionKind};
 
     #[test]
     fn deployment_is_critical_only_without_a_ready_gateway() {
         let healthy = || Some(ConditionSet::default());
         let with = |kind| Some(ConditionSet::from_iter([Condition::new(kind, "")]));
+        let one_dead = assess_deployment(&[with(ConditionKind::PeerGatewayOffline), None]);
+        assert_eq!(one_dead.to_string(), "problems at 1 of 2 gateways");
         for (gateways, severity) in [
             (
                 [healthy(), with(ConditionKind::NotAccepting)],

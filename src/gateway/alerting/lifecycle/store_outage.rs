@@ -2,11 +2,15 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
 use warren_core::{
     group::timing::{Timing, millis},
     id::Name,
 };
+use warren_store::EventRecord;
 
 use super::{
     event::{GATEWAYS_SUBJECT, unrecorded_event},
@@ -14,9 +18,22 @@ use super::{
 };
 use crate::{EventTask, deliverer::deliver_from_memory, event_task::TICK};
 
+/// How many events may wait for a receiver that is down.
+const MAX_QUEUED_EVENTS: usize = 32;
+
 /// Sends one receiver an event when this gateway loses its store, and one when it is back. Runs
 /// until it is dropped.
 pub(crate) async fn report(task: Arc<EventTask>, receiver: Name) {
+    let (events, mut queue) = mpsc::channel(MAX_QUEUED_EVENTS);
+    let deliver = async {
+        while let Some(event) = queue.recv().await {
+            deliver_from_memory(&task, &receiver, event).await;
+        }
+    };
+    tokio::join!(watch_store(&task, events), deliver);
+}
+
+async fn watch_store(task: &EventTask, events: mpsc::Sender<EventRecord>) {
     let mut tracker = EventTracker::default();
     let started = Instant::now();
     let delay = Timing::current().settle_delay;
@@ -29,7 +46,7 @@ pub(crate) async fn report(task: Arc<EventTask>, receiver: Name) {
         for change in changes {
             let source = task.sender.source();
             let event = unrecorded_event(change.kind, GATEWAYS_SUBJECT, source, &change.data);
-            deliver_from_memory(&task, &receiver, event).await;
+            events.send(event).await.ok();
         }
         sleep(TICK).await;
     }

@@ -92,3 +92,16 @@ async fn only_changed_groups_are_exchanged() {
     run_round(&near, &mut near_exchange, now_ms).await;
     assert!(is_down());
 }
+
+#[tokio::test]
+async fn second_offline_gateway_is_another_problem() {
+    let dir = tempfile::tempdir().unwrap();
+    let observer = start_observer(&dir, 1).await;
+    let own = observer.task.registry.health().gateway_conditions();
+    own.set(ConditionKind::PeerGatewayOffline, Some("b at x"));
+    let first = observer.gateway_conditions();
+    own.set(ConditionKind::PeerGatewayOffline, Some("a at y, b at x"));
+    let both = observer.gateway_conditions();
+    assert_eq!(both.len(), 2);
+    assert!(first.keys().all(|key| both.contains_key(key)));
+}
