@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::{Shutdown, SocketAddr, TcpStream},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
@@ -34,6 +34,10 @@ fn serve(mut socket: TcpStream) -> io::Result<()> {
             sleep(TIMEOUT);
             return Ok(());
         }
+        Some(b"/slow" | b"/half-close") => {
+            sleep(CALL_TIMEOUT * 3);
+            200
+        }
         Some(b"/error") => 503,
         _ => 200,
     };
@@ -49,6 +53,10 @@ fn call(caller: u8, address: SocketAddr, path: &str) -> bool {
         socket.connect(&address.into())?;
         socket.set_read_timeout(Some(CALL_TIMEOUT))?;
         socket.write_all(format!("GET /{path} HTTP/1.1\r\nhost: localhost\r\n\r\n").as_bytes())?;
+        if path == "half-close" {
+            socket.shutdown(Shutdown::Write)?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+        }
         let mut status = [0; 12];
         socket.read_exact(&mut status).map(|()| status)
     };
@@ -85,6 +93,7 @@ fn every_gateway_reports_failing_sessions_and_a_dead_peer() {
     let cases = [
         ("tcp-reset", "reset", &[][..]),
         ("tcp-hang", "hang", &[]),
+        ("tcp-slow", "slow", &[]),
         ("http-error", "error", http),
         ("http-hang", "hang", http),
     ];
@@ -97,6 +106,9 @@ fn every_gateway_reports_failing_sessions_and_a_dead_peer() {
         });
         callers.push(start_caller(1, address, path, Witness::current()));
     }
+    let patient = site.create_resource("patient", server);
+    assert!(call(1, patient, "half-close"));
+    callers.push(start_caller(1, patient, "half-close", Witness::default()));
     let abused = site.create_resource_with("abused", server, http);
     callers.push(start_caller(8, abused, "error", Witness::default()));
     callers.push(start_caller(
@@ -108,7 +120,7 @@ fn every_gateway_reports_failing_sessions_and_a_dead_peer() {
 
     IS_BROKEN.store(true, Relaxed);
     eventually("the outage has lasted", TIMEOUT, || {
-        (oracle.check().during_outage >= 40).then_some(())
+        (oracle.check().during_outage >= 50).then_some(())
     });
     oracle.assert_holds();
     for (name, ..) in cases {
@@ -120,7 +132,10 @@ fn every_gateway_reports_failing_sessions_and_a_dead_peer() {
                 .contains("recent sessions failed")
         );
     }
-    assert_eq!(site.resource("abused")["state"], "healthy");
+    eventually("bad requests are excused", TIMEOUT, || {
+        (site.resource("abused")["state"] == "healthy").then_some(())
+    });
+    assert_ne!(site.resource("patient")["severity"], "critical");
 
     IS_BROKEN.store(false, Relaxed);
     eventually("both gateways report the recovery", TIMEOUT, || {

@@ -4,12 +4,13 @@
 //! remove one. A series that would only say "none" or "not this state" is left out, so that an idle
 //! group has few.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{collections::BTreeMap, fmt::Write, time::Instant};
 
 use warren_core::{
+    group::view::MembershipRole,
     id::{AgentId, GroupId, Name},
     metric_description::MetricKind,
-    status::{ConditionKind, ConditionSet, Severity, StateReason},
+    status::{ConditionKind, ConditionSet, MemberStatus, Severity, StateReason},
 };
 use warren_store::clock::now_ms;
 use warren_tunnel::Liveness;
@@ -180,6 +181,13 @@ impl Scrape {
                     true => Some("leader"),
                     false => Some(view.members.get(id)?.role?.into_str()),
                 });
+            let is_spare = role == Some(MembershipRole::Learner.into_str())
+                && member.status == MemberStatus::Active
+                && member.conditions.severity() <= Some(Severity::Info);
+            // At most five agents vote, so an idle group's series do not grow with its size.
+            if is_idle && is_spare {
+                continue;
+            }
             let sessions = evaluation.usage.get(id).map_or(0, |usage| usage.sessions);
             let id = id.to_string();
             let labels = [
@@ -268,12 +276,15 @@ impl Scrape {
     }
 
     fn add_sample(&mut self, name: &'static str, suffix: &str, labels: &Labels<'_>, value: f64) {
-        let line = format!("{name}{suffix}{} {value}\n", self.format_labels(labels));
-        self.lines.entry(name).or_default().push_str(&line);
+        let labels = self.format_labels(labels);
+        _ = writeln!(
+            self.lines.entry(name).or_default(),
+            "{name}{suffix}{labels} {value}"
+        );
     }
 
     fn format_labels(&self, labels: &Labels<'_>) -> String {
-        let mut text = String::new();
+        let mut text = String::with_capacity(128);
         for &(name, value) in labels {
             if self.has_group_labels || !GROUP_LABELS.contains(&name) {
                 let separator = if text.is_empty() { "{" } else { "," };

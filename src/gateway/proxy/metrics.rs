@@ -140,7 +140,7 @@ pub const CATALOG: &[MetricInfo] = &[
         AGENT_STATUS,
         Gauge,
         &["group", "agent", "id", "status", "role"],
-        "The agent's status and its Raft role (leader, voter, learner or none). The value is 1.",
+        "The agent's status and its Raft role (leader, voter, learner or none). The value is 1. An idle group omits its healthy learners.",
     ),
     metric(
         AGENT_SESSIONS,

@@ -30,9 +30,10 @@ pub enum CallerOutcome {
     Answered { has_sent: bool },
     /// The caller waited in vain. That is a failure if the target has responded in such a case.
     Unanswered { has_sent: bool },
-    /// The target responded after the caller had closed its side. The caller may have given up, or
-    /// may only have finished sending.
+    /// The target responded after the caller had given up, so its silence is a failure.
     Late,
+    /// The caller has closed its side before the response, and may or may not be listening.
+    Unclear,
     /// The session failed, whatever the caller had sent.
     Unserved(&'static str),
     /// The session failed, possibly because of the caller's request.
@@ -64,8 +65,6 @@ pub struct OutcomeWindow {
     failing_since_s: u64,
     last_error: &'static str,
     has_answered: bool,
-    /// When a response was last [`CallerOutcome::Late`]. Silence then proves nothing for a while.
-    late_at_s: Option<u64>,
     speaks_first: bool,
 }
 
@@ -104,8 +103,6 @@ impl OutcomeWindow {
             sessions: (outcome != CallerOutcome::Reset).into(),
             ..OutcomeCounts::default()
         };
-        let expects_answer =
-            self.has_answered && self.late_at_s.is_none_or(|at_s| now_s - at_s > MAX_AGE_S);
         match outcome {
             CallerOutcome::Answered { has_sent } => {
                 self.has_answered = true;
@@ -113,11 +110,12 @@ impl OutcomeWindow {
             }
             // A pool has opened the connection, and not used it.
             CallerOutcome::Unanswered { has_sent: false } if !self.speaks_first => return,
-            CallerOutcome::Unanswered { .. } if !expects_answer => counts.unanswered = 1,
             CallerOutcome::Late => {
-                self.late_at_s = Some(now_s);
-                counts.unanswered = 1;
+                self.has_answered = true;
+                return;
             }
+            CallerOutcome::Unclear => counts.unanswered = 1,
+            CallerOutcome::Unanswered { .. } if !self.has_answered => counts.unanswered = 1,
             CallerOutcome::Unanswered { .. } => {
                 return self.record(caller, CallerOutcome::Failed("no_response"), now_s);
             }
@@ -169,7 +167,10 @@ impl OutcomeWindow {
         }
         if failed_at_s.is_some_and(|at_s| now_s - at_s > recovery_s) {
             // These failures must not add to those that a peer has now.
-            summary.counts = OutcomeCounts::default();
+            summary.counts = OutcomeCounts {
+                sessions: summary.counts.sessions - summary.counts.failed,
+                ..OutcomeCounts::default()
+            };
             summary.failing_seconds = 0;
         }
         (!summary.served.is_empty() || !summary.failing.is_empty()).then_some(summary)
@@ -247,11 +248,18 @@ impl OutcomeSummary {
             counts.reset = 0;
         }
         let half = counts.sessions / 2;
+        // Only a recent success shows that the target still works for the other callers.
+        let is_in_doubt = self.counts.failed > half
+            && self
+                .served
+                .values()
+                .all(|age_s| *age_s >= WINDOW_S.min(self.failing_for_s));
         let reasons = [
             (counts.failed > half).then_some(StateReason::SessionsFailing),
             (counts.failed > half / 2 && counts.failed >= MIN_FAILING_SECONDS)
                 .then_some(StateReason::SomeSessionsFailing),
             (counts.reset > half).then_some(StateReason::SessionsReset),
+            is_in_doubt.then_some(StateReason::SomeCallersFailing),
             (counts.unanswered > half).then_some(StateReason::SessionsUnanswered),
         ];
         reasons.into_iter().flatten().min()

@@ -20,6 +20,8 @@ pub struct ResourceObservations {
     pub has_down_target: bool,
     /// See [`super::GroupObservations::is_view_partial`].
     pub is_view_partial: bool,
+    /// Peer gateways serve the group, and their reports have stopped arriving.
+    pub lacks_peer_reports: bool,
     pub needs_failover: bool,
     /// The numbers of agents that the resource selects, and of those that are enabled and serving.
     pub selected: u32,
@@ -81,6 +83,7 @@ pub fn assess_resource(
         observed
             .has_down_target
             .then_some(StateReason::SomeTargetsDown),
+        (observed.lacks_peer_reports && !has_succeeded).then_some(StateReason::SessionsElsewhere),
         (observed.passing == 0 && !has_succeeded).then_some(unknown),
     ])
 }

@@ -127,8 +127,12 @@ state_reasons! {
 
     // No redundancy was lost, so there is nothing to repair.
     SingleAgent: AtRisk Info "single_agent", "only one agent, so there is no failover";
+    SomeCallersFailing: Unknown Info "some_callers_failing",
+        "a few callers fail, and those that were served have not called since";
     SessionsUnanswered: Unknown Info "sessions_unanswered",
         "callers close before any response, which is normal only for some protocols";
+    SessionsElsewhere: Unknown Info "sessions_elsewhere",
+        "its callers may use another gateway, whose report is unavailable";
     HealthChecksOff: Unknown Info "health_checks_off", "health checks are off, and no session has succeeded recently";
     NotChecked: Unknown Info "not_checked", "no agent has a conclusive, recent health check";
     SomeAgentsServing { serving, members }: Healthy Info "some_agents_serving", "{serving} of {members} agents available";

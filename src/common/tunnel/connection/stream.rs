@@ -439,7 +439,7 @@ impl SessionStream {
 
     /// Closes the sending direction once the queued bytes are sent.
     pub fn finish(&self) {
-        self.meter.finished.store(true, Relaxed);
+        self.meter.finished_at.get_or_init(now);
         self.shared
             .with_session(self.session, |state| state.bundle.finish(self.session));
     }
@@ -572,7 +572,7 @@ impl SessionStream {
                 Poll::Pending
             }
             Ok(count) => {
-                self.meter.sent.fetch_add(count as u64, Relaxed);
+                self.meter.count_sent(count);
                 Poll::Ready(Ok(count))
             }
             Err(SessionSendError::Finished) => Poll::Ready(Err(io::Error::new(

@@ -72,18 +72,24 @@ impl ResponseObserver {
                 self.classify(read.as_ref().ok()?, after)
             });
             let mut observed = pin!(observed);
-            let record = |read| {
-                if let Some((caller, outcome)) = caller.zip(self.caller_outcome(read)) {
+            let record = |outcome| {
+                if let Some((caller, outcome)) = caller.zip(outcome) {
                     self.group
                         .record_outcome(&self.session.resource, caller, outcome);
                 }
             };
-            tokio::select! {
-                read = &mut observed => return record(read.ok()),
-                () = self.wait_until_abandoned() => record(None),
-            }
-            if let Ok(Ok(late @ FirstRead::Data(_))) = timeout(FIRST_READ_TIMEOUT, observed).await {
-                record(Some(late));
+            let read = tokio::select! {
+                read = &mut observed => {
+                    record(self.caller_outcome(read.as_ref().ok()));
+                    Ok(read)
+                }
+                () = self.wait_until_abandoned() => {
+                    record(self.caller_outcome(None));
+                    timeout(FIRST_READ_TIMEOUT, observed).await
+                }
+            };
+            if matches!(read, Ok(Ok(FirstRead::Data(_)))) && self.has_given_up() {
+                record(Some(CallerOutcome::Late));
             }
         });
     }
@@ -96,7 +102,7 @@ impl ResponseObserver {
             let sent = self.meter.sent();
             sleep(MIN_IDLE_TIMEOUT).await;
             if self.meter.is_finished() {
-                return;
+                return sleep(MIN_CALLER_WAIT).await;
             }
             silence = if self.meter.sent() == sent {
                 silence + MIN_IDLE_TIMEOUT
@@ -106,21 +112,43 @@ impl ResponseObserver {
         }
     }
 
+    /// Returns when the caller closed its side, if it had waited first. TCP does not tell a close from
+    /// a half-close, but a caller that still listens closes its side along with its request.
+    fn left_at(&self) -> Option<Instant> {
+        let requested_at = self.meter.requested_at().unwrap_or(self.started);
+        self.meter
+            .finished_at()
+            .filter(|at| *at >= requested_at + MIN_CALLER_WAIT)
+    }
+
+    /// A response right after the close may be one to the end of the input.
+    fn has_given_up(&self) -> bool {
+        self.left_at()
+            .is_some_and(|at| at.elapsed() >= MIN_CALLER_WAIT)
+    }
+
     /// Returns what the first read, or the lack of one, says about the resource.
-    fn caller_outcome(&self, read: Option<FirstRead>) -> Option<CallerOutcome> {
+    fn caller_outcome(&self, read: Option<&FirstRead>) -> Option<CallerOutcome> {
         let waited = self.started.elapsed();
         let has_sent = self.meter.sent() > 0;
         let is_waiting = has_sent || waited < MIN_IDLE_TIMEOUT && !self.meter.is_finished();
-        let response = read.as_ref().and_then(|read| self.classify(read, waited));
-        let is_late = waited >= MIN_CALLER_WAIT && self.meter.is_finished();
+        let response = read.and_then(|read| self.classify(read, waited));
         match (response, read) {
-            (Some(Response::Answered { .. }), _) if is_late => Some(CallerOutcome::Late),
-            (Some(Response::Answered { .. }), _) => Some(CallerOutcome::Answered { has_sent }),
+            (Some(Response::Answered { .. }), _) => Some(match self.left_at() {
+                None => CallerOutcome::Answered { has_sent },
+                Some(_) if self.has_given_up() => CallerOutcome::Unanswered { has_sent },
+                Some(_) => CallerOutcome::Unclear,
+            }),
+            (_, None) if self.meter.is_finished() && self.left_at().is_none() => {
+                has_sent.then_some(CallerOutcome::Unclear)
+            }
             (Some(Response::Failed(fault)), _) if is_waiting => {
                 Some(CallerOutcome::Failed(fault.into_str()))
             }
             // The session's record accounts for this.
-            (None, Some(FirstRead::Reset(reason))) if reason != ResetReason::CallerDisconnected => {
+            (None, Some(FirstRead::Reset(reason)))
+                if *reason != ResetReason::CallerDisconnected =>
+            {
                 None
             }
             _ => (waited >= MIN_CALLER_WAIT).then_some(CallerOutcome::Unanswered { has_sent }),

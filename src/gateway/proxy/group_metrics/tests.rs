@@ -154,3 +154,54 @@ fn status_gauge_covers_a_limited_number_of_enrolled_agents() {
         .with_health_tracker(|tracker| tracker.facts.enrolled.extend((1..=300).map(enrolled)));
     assert_eq!(count_serving(), MAX_AGENT_SERIES);
 }
+
+#[tokio::test]
+async fn learners_add_no_series_to_an_idle_group() {
+    let metrics = new_metrics();
+    let registry = &metrics.registry;
+    add_offline_group(registry, test_group_id());
+    let members = [1, 2, 3, 4, 5, 6, 7, 8];
+    let mut agents = Vec::new();
+    for number in members {
+        let agent = connect_agent(registry, number, echo_handler).await;
+        let mut group = group_at(number, &members, &["db"]);
+        for member in std::sync::Arc::make_mut(&mut group.snapshot.members)
+            .values_mut()
+            .skip(5)
+        {
+            member.role = Some(MembershipRole::Learner);
+        }
+        group.report(registry, &agent.tunnel);
+        agents.push(agent);
+    }
+    let enrolled = members.map(|id| {
+        (
+            test_agent_id(id),
+            Box::new(EnrolledAgent::named(name(&format!("a{id}")))),
+        )
+    });
+    let entry = registry.get_or_create_group(test_group_id());
+    entry.with_health_tracker(|tracker| tracker.facts.enrolled = enrolled.into());
+    let mut all = samples(&metrics);
+    all.retain(|line| line.contains("group="));
+    assert_eq!(all.len(), 10, "{all:#?}");
+}
+
+#[tokio::test]
+async fn resource_is_unknown_without_the_reports_of_its_other_gateways() {
+    let registry = &new_metrics().registry;
+    let agent = connect_agent(registry, 1, echo_handler).await;
+    group_at(1, &[1], &["db"]).report(registry, &agent.tunnel);
+    let reports = PeerGroupReports {
+        agents: [(test_agent_id(1), RemoteAgent::default())].into(),
+        ..Default::default()
+    };
+    registry.set_peer_reports(test_group_id(), reports);
+    let reason = || {
+        let report = registry.health().evaluate_health(test_group_id(), now_ms());
+        report.evaluation.resources[&name("db")].reason
+    };
+    assert_eq!(reason(), StateReason::SessionsElsewhere);
+    registry.confirm_peer_reports();
+    assert_eq!(reason(), StateReason::Ok);
+}

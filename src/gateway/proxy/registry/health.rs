@@ -90,6 +90,8 @@ pub struct GroupFacts {
     pub usage: BTreeMap<AgentId, AgentUsage>,
     /// See [`GroupObservations::is_view_partial`].
     pub is_view_partial: bool,
+    /// Peer gateways serve the group, and their reports have stopped arriving.
+    pub lacks_peer_reports: bool,
     /// What the callers at all gateways have recently experienced.
     pub outcomes: ResourceOutcomes,
     /// The last evaluation's expectation for each resource in `outcomes`.

@@ -203,6 +203,7 @@ impl<'a> HealthRegistry<'a> {
             facts.usage = state.total_usage(now);
             facts.remote_agents = state.agents_at_peers(now);
             facts.is_view_partial = state.is_view_partial(now);
+            facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
             facts.outcomes = state.outcomes.summarize(has_peer_reports);
             drop(state);
             facts.locked_by = covering

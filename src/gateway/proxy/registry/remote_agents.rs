@@ -265,10 +265,7 @@ impl Registry {
 
     fn groups_with_peer_reports(&self) -> Vec<Arc<GroupEntry>> {
         let mut groups = self.all_groups();
-        groups.retain(|entry| {
-            let state = entry.state.lock();
-            !state.remote_agents.is_empty() || !state.usage.peers.is_empty()
-        });
+        groups.retain(|entry| entry.state.lock().is_reported_by_peers());
         groups
     }
 }
@@ -284,6 +281,13 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
+    /// Returns whether the peers' last reports, however old, mention the group.
+    pub(super) fn is_reported_by_peers(&self) -> bool {
+        !self.remote_agents.is_empty()
+            || !self.usage.peers.is_empty()
+            || !self.outcomes.peers.is_empty()
+    }
+
     fn has_member_at_peer(&self) -> bool {
         self.recent_remote_agents(Instant::now())
             .any(|(id, _)| self.is_member(*id))

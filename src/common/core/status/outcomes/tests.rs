@@ -6,6 +6,7 @@ const OK: CallerOutcome = CallerOutcome::Answered { has_sent: true };
 const FAILED: CallerOutcome = CallerOutcome::Failed("reset");
 const UNANSWERED: CallerOutcome = CallerOutcome::Unanswered { has_sent: true };
 const DOWN: Option<StateReason> = Some(StateReason::SessionsFailing);
+const IN_DOUBT: Option<StateReason> = Some(StateReason::SomeCallersFailing);
 
 impl OutcomeWindow {
     /// Records these callers' sessions in each of the seconds, and judges the result.
@@ -77,7 +78,8 @@ fn bad_requests_do_not_count_once_another_caller_is_served() {
         "its success is from before"
     );
     window.run(20..21, &[(2, OK)]);
-    assert_eq!(window.run(21..200, &[(1, FAILED); 9]), None);
+    assert_eq!(window.run(21..30, &[(1, FAILED); 9]), None);
+    assert_eq!(window.run(30..200, &[(1, FAILED); 9]), IN_DOUBT);
     assert_eq!(window.run(200..201, &[(2, FAILED)]), DOWN);
 }
 
@@ -130,23 +132,23 @@ fn silence_is_a_failure_only_where_the_target_used_to_respond() {
 
 #[test]
 fn resets_after_a_response_are_a_warning() {
-    let verdict = OutcomeWindow::default().run(0..5, &[(1, OK), (1, CallerOutcome::Reset)]);
-    assert_eq!(verdict, Some(StateReason::SessionsReset));
+    let reason = OutcomeWindow::default().run(0..5, &[(1, OK), (1, CallerOutcome::Reset)]);
+    assert_eq!(reason, Some(StateReason::SessionsReset));
 }
 
 #[test]
 fn caller_that_has_never_worked_does_not_outweigh_one_with_a_pool() {
     let mut window = OutcomeWindow::default();
     window.record(2, OK, 0);
-    assert_eq!(window.run(5..50, &[(1, FAILED)]), None);
+    assert_eq!(window.run(5..50, &[(1, FAILED)]), IN_DOUBT);
 }
 
 #[test]
 fn slow_responses_to_half_closed_sessions_are_not_critical() {
     let mut window = OutcomeWindow::default();
     window.record(1, OK, 0);
-    let verdict = window.run(1..20, &[(1, UNANSWERED), (1, CallerOutcome::Late)]);
-    assert_eq!(verdict, Some(StateReason::SessionsUnanswered));
+    let reason = window.run(1..20, &[(1, CallerOutcome::Unclear)]);
+    assert_eq!(reason, Some(StateReason::SessionsUnanswered));
 }
 
 #[test]
@@ -163,4 +165,22 @@ fn neither_one_crash_nor_ended_failures_add_up_across_gateways() {
     let mut busy = summarize(90..100, &[(1, OK), (1, OK), (1, OK), (1, OK), (1, FAILED)]);
     busy.merge(&summarize(0..5, &[(1, FAILED); 100]));
     assert_eq!(busy.judge(u64::MAX), None);
+}
+
+#[test]
+fn target_that_is_always_too_slow_is_down() {
+    let sessions = [(1, UNANSWERED), (1, CallerOutcome::Late)];
+    assert_eq!(OutcomeWindow::default().run(0..10, &sessions), DOWN);
+}
+
+#[test]
+fn successes_count_after_their_gateways_failures_have_ended() {
+    let mut busy = OutcomeWindow::default();
+    busy.record(1, FAILED, 0);
+    busy.run(0..10, &[(1, OK); 50]);
+    let mut quiet = OutcomeWindow::default();
+    quiet.run(5..10, &[(1, FAILED)]);
+    let mut total = busy.summarize(9).unwrap();
+    total.merge(&quiet.summarize(9).unwrap());
+    assert_eq!(total.judge(u64::MAX), None);
 }

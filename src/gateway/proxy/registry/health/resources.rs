@@ -80,6 +80,7 @@ impl ResourceEvaluator<'_> {
             has_health_checks: known.resource.probe != HealthCheckMode::Off,
             has_down_target: down_targets.is_some(),
             is_view_partial: self.group.is_view_partial,
+            lacks_peer_reports: facts.lacks_peer_reports,
             needs_failover: self.group.needs_failover(),
             ..ResourceObservations::default()
         };
