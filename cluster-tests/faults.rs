@@ -8,6 +8,7 @@
 
 use std::{
     fmt::Debug,
+    net::SocketAddr,
     panic::{AssertUnwindSafe, catch_unwind},
     thread,
     time::{Duration, Instant},
@@ -16,10 +17,10 @@ use std::{
 use warren_testkit::{
     Site,
     faults::netns,
-    load::{LoadResults, SeededRng},
+    load::{LoadResults, SeededRng, SessionLoad},
     requirements::{self, Requirement},
     status_oracle::StatusOracle,
-    wait::epoch,
+    wait::{epoch, sleep},
 };
 
 use crate::{
@@ -86,6 +87,15 @@ impl Recorder {
     /// Multiplies a fault's minimum duration by the run's duration factor.
     fn scale_duration(&self, time: Duration) -> Duration {
         time * self.duration_factor
+    }
+
+    /// In a stretched run, keeps calling a failing resource until the status oracle can judge it.
+    fn prolong_outage(&self, resource: SocketAddr) {
+        if self.duration_factor > 1 {
+            let callers = SessionLoad::opens(resource, 20, Duration::from_secs(10));
+            sleep(self.scale_duration(Duration::from_secs(15)));
+            callers.finish();
+        }
     }
 
     /// A random number below `end`, drawn from the seed.
@@ -203,7 +213,7 @@ pub struct FaultRun {
 
 impl FaultCase {
     /// Runs the case once. It fails if a requirement is missing. `duration_factor` lengthens
-    /// faults whose duration is adjustable.
+    /// faults whose duration is adjustable. Above 1, the status oracle also gets its own callers.
     pub fn run(&self, seed: u64, duration_factor: u32) -> FaultRun {
         let mut recorder = Recorder {
             measurements: Vec::new(),
@@ -215,7 +225,7 @@ impl FaultCase {
             // The gateway's records can only be dated if the clock starts before the first session.
             epoch();
             let mut test = || {
-                let status = StatusOracle::start();
+                let status = StatusOracle::start().with_canary(duration_factor > 1);
                 (self.test)(&mut recorder);
                 status.assert_holds();
             };

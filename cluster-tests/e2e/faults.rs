@@ -33,7 +33,8 @@ pub(crate) struct FaultsArgs {
     /// Seed of the first run. Each later run adds one
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Multiply the duration of adjustable faults, such as a loss of quorum, by this factor
+    /// Multiply the duration of adjustable faults, such as a loss of quorum, by this factor. Above 1,
+    /// extra callers check status throughout, which disturbs the measurements
     #[arg(long, default_value_t = 1)]
     stretch: u32,
     /// Record the results in FAULTS.md

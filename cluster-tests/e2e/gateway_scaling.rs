@@ -15,7 +15,7 @@ use tokio::{
 };
 use warren_api::v1;
 use warren_testkit::{
-    Deployment, Postgres, caller, eventually,
+    Deployment, Postgres, Process, caller, eventually, http,
     rpc::{RpcClient, admin::EmptyResponse},
     usage,
     wait::{sleep, sleep_until},
@@ -38,7 +38,7 @@ const MAX_CPU_RATIO: f64 = 0.5;
 pub(crate) struct ScalingArgs {
     #[arg(long, default_value_t = 5000)]
     agents: usize,
-    /// Gateways in the second round
+    /// Gateways in the second round, or 1 for no second round
     #[arg(long, default_value_t = 3)]
     gateways: usize,
     /// New sessions per second in the measurement with traffic
@@ -77,6 +77,9 @@ pub(crate) fn run_command(args: &ScalingArgs) -> ExitCode {
 
     println!("gateways  load      CPU ms/s of each gateway  MiB of each gateway  statements/s");
     let single = measure_round(&mut deployment, &ports, args);
+    if args.gateways == 1 {
+        return ExitCode::SUCCESS;
+    }
     runtime.block_on(tunnels.shutdown());
     deployment.grow_to(args.gateways);
     // The first gateway would keep the memory of the first round.
@@ -194,6 +197,7 @@ fn measure_round(deployment: &mut Deployment, ports: &[u16], args: &ScalingArgs)
     let tunnels = sum_metric(deployment, "warren_gateway_tunnels");
     sleep(SETTLE_TIME);
     let idle = measure(deployment, "idle", || sleep(period));
+    measure_scrape(&mut deployment.site.gateway);
     let busy = measure(deployment, "sessions", || {
         let started = Instant::now();
         for number in 0..args.opens * u32::try_from(args.seconds).expect("a short time") {
@@ -210,6 +214,17 @@ fn measure_round(deployment: &mut Deployment, ports: &[u16], args: &ScalingArgs)
         "tunnels were lost"
     );
     [idle, busy]
+}
+
+/// Prints the median time of a scrape.
+fn measure_scrape(gateway: &mut Process) {
+    let mut times = [(); 9].map(|()| {
+        let started = Instant::now();
+        http::metrics(gateway.address("metrics"));
+        started.elapsed()
+    });
+    times.sort();
+    println!("{:8}  scrape    {:.0?}", "", times[times.len() / 2]);
 }
 
 fn measure(deployment: &mut Deployment, load: &str, run: impl FnOnce()) -> f64 {

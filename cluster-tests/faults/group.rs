@@ -166,7 +166,8 @@ pub(super) fn leader_paused(recorder: &mut Recorder) {
     const LIMIT: Duration = Duration::from_secs(2);
     let mut cluster = Cluster::with_agents(3);
     let old = cluster.site.leader_index();
-    let stale = revision(&cluster.site).to_string();
+    let first = revision(&cluster.site);
+    let stale = first.to_string();
     let frozen = Instant::now();
     let freeze = cluster.inject(Fault::Freeze, &[old]);
     recorder.check_write("write during the fault", &cluster.site, frozen, LIMIT);
@@ -192,7 +193,7 @@ pub(super) fn leader_paused(recorder: &mut Recorder) {
         &mut cluster,
         old,
         "the member replicates the write",
-        |raft| !raft.is_leader && raft.revision == 1,
+        |raft| !raft.is_leader && raft.revision == first + 1,
     );
     recorder.check_duration(
         "old leader becomes a follower after SIGCONT",
@@ -206,12 +207,13 @@ pub(super) fn leader_paused(recorder: &mut Recorder) {
 pub(super) fn member_restarts_at_same_address(recorder: &mut Recorder) {
     let mut cluster = Cluster::with_agents(3);
     let follower = cluster.follower_index();
+    let first = revision(&cluster.site);
     let kill = cluster.inject(Fault::Kill, &[follower]);
     write_until_acknowledged(&cluster.site, "meanwhile");
     let start = Instant::now();
     cluster.heal(kill);
     wait_for_raft(&mut cluster, follower, "the member catches up", |raft| {
-        raft.revision == 1
+        raft.revision == first + 1
     });
     recorder.check_duration(
         "restart and catch-up",
@@ -224,7 +226,7 @@ pub(super) fn member_restarts_at_same_address(recorder: &mut Recorder) {
         &mut cluster,
         follower,
         "the member replicates the write",
-        |raft| raft.revision == 2,
+        |raft| raft.revision == first + 2,
     );
     recorder.check_duration(
         "next write replicated",
@@ -277,6 +279,7 @@ pub(super) fn members_swap_addresses(recorder: &mut Recorder) {
     let ports = files
         .each_ref()
         .map(|file| fs::read(file).expect("a port that was picked"));
+    let first = revision(&cluster.site);
     let kill = cluster.inject(Fault::Kill, &followers);
     fs::write(&files[0], &ports[1]).expect("agent data directory");
     fs::write(&files[1], &ports[0]).expect("agent data directory");
@@ -288,7 +291,7 @@ pub(super) fn members_swap_addresses(recorder: &mut Recorder) {
             &mut cluster,
             index,
             "the member applies the write",
-            |raft| raft.revision == 1,
+            |raft| raft.revision == first + 1,
         );
     }
     recorder.check_duration(

@@ -7,8 +7,8 @@ use std::{
 };
 
 use warren_testkit::{
-    AgentProcess, CliOutput, GROUP, LaunchEnv, Site, caller, eventually, load::Latencies, target,
-    wait::uptime,
+    AgentProcess, CliOutput, GROUP, LaunchEnv, Site, caller, eventually, load::Latencies,
+    status_oracle::CANARY, target, wait::uptime,
 };
 
 use super::WAIT_TIMEOUT;
@@ -126,7 +126,10 @@ pub(super) fn resource_names(site: &Site) -> Vec<String> {
         .into_iter()
         .flatten()
         .filter_map(|item| item["name"].as_str());
-    names.map(str::to_owned).collect()
+    names
+        .filter(|name| *name != CANARY)
+        .map(str::to_owned)
+        .collect()
 }
 
 pub(super) const DAY: Duration = Duration::from_secs(86_400);

@@ -42,6 +42,7 @@ pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
         caller::open_echo(echo).expect("session to the healthy target");
         site.sessions_per_member("echo").len() == 2
     });
+    recorder.prolong_outage(refusing);
 }
 
 /// Fault 30: a target never completes the TCP handshake.
@@ -75,7 +76,9 @@ pub(super) fn target_does_not_respond(recorder: &mut Recorder) {
         Duration::from_millis(100),
         DIAL_TIMEOUT,
     );
-    recorder.check_sessions(&Cluster::new(site), &results);
+    let cluster = Cluster::new(site);
+    recorder.check_sessions(&cluster, &results);
+    recorder.prolong_outage(hole);
 }
 
 /// Fault 33: a target has recovered, but every agent still reports it as down.

@@ -14,6 +14,7 @@ use warren_testkit::{
             AgentStatus, Attempt, CALL_TIMEOUT, ListSessionsRequest, ListSessionsResponse, Session,
         },
     },
+    status_oracle::CANARY,
     thread_group::lock,
     wait::uptime,
 };
@@ -92,7 +93,11 @@ pub(crate) fn fetch_records(site: &Site) -> Vec<SessionRecord> {
     let mut page_token = String::new();
     loop {
         let page = list_sessions(&admin, page_token).expect("the gateway lists its sessions");
-        records.extend(page.sessions.into_iter().map(SessionRecord::from));
+        let sessions = page
+            .sessions
+            .into_iter()
+            .filter(|one| one.resource != CANARY);
+        records.extend(sessions.map(SessionRecord::from));
         page_token = page.next_page_token;
         if page_token.is_empty() {
             return records;

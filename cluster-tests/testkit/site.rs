@@ -10,6 +10,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Command, Output},
+    sync::OnceLock,
     thread,
     time::Duration,
 };
@@ -19,8 +20,15 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    LaunchEnv, Process, Relay, RestClient, eventually, faults::netns, poll_until, rest::list_items,
-    rpc::RpcClient, status_oracle::Witness, warren, with_empty_release,
+    LaunchEnv, Process, Relay, RestClient, eventually,
+    faults::netns,
+    load::SessionLoad,
+    poll_until,
+    rest::list_items,
+    rpc::RpcClient,
+    status_oracle::{MAX_LAG, Witness},
+    wait::sleep,
+    warren, with_empty_release,
 };
 
 /// Longer than a process needs to drain and exit.
@@ -32,6 +40,8 @@ pub const GROUP: &str = "site";
 /// A gateway, one group, and its agents, all on loopback.
 #[derive(Debug)]
 pub struct Site {
+    /// Dropped first, so that its callers stop before the processes do.
+    canary: OnceLock<SessionLoad>,
     dir: TempDir,
     pub gateway: Process,
     /// The first admin's connection to the gateway.
@@ -147,6 +157,7 @@ impl SiteBuilder {
         let gateway_args = args;
         let agents = Vec::new();
         let site = Site {
+            canary: OnceLock::new(),
             dir,
             gateway,
             api: admin_rest_client(&gateway_ready, &gateway_ready),
@@ -542,6 +553,9 @@ impl Site {
             "the group does not have {count} active members: {}",
             self.status()
         );
+        if let Some(callers) = Witness::current().start_canary(self, count) {
+            self.canary.get_or_init(|| callers);
+        }
     }
 
     /// The index of the agent that leads the group.
@@ -791,6 +805,9 @@ impl Drop for Site {
             {
                 eprintln!("logs are kept in {}", self.dir.path().display());
             }
+        } else if self.canary.get().is_some() {
+            // Status must also recover from the last fault.
+            sleep(MAX_LAG + Duration::from_secs(5));
         }
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! The oracle knows nothing about faults. It watches every gateway and [`SessionLoad`] that its
 //! thread starts, and matches sessions to resources by their port.
-//!
-//! [`SessionLoad`]: crate::load::SessionLoad
 
 use std::{
     cell::RefCell,
@@ -17,12 +15,18 @@ use std::{
 use serde_json::Value;
 
 use crate::{
+    Site,
+    load::SessionLoad,
+    target,
     thread_group::lock,
     wait::{sleep, uptime},
 };
 
+/// The resource of [`StatusOracle::with_canary`].
+pub const CANARY: &str = "canary";
+const CANARY_CALLERS: usize = 4;
 /// How long status may lag behind the callers.
-const MAX_LAG: Duration = Duration::from_secs(15);
+pub(crate) const MAX_LAG: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A session that takes longer may have waited out an outage.
 const MAX_PROMPT_OPEN: Duration = Duration::from_secs(2);
@@ -53,6 +57,7 @@ pub struct StatusFindings {
 struct StatusEvidence {
     calls: BTreeMap<u16, Vec<Call>>,
     reports: Vec<Report>,
+    wants_canary: bool,
 }
 
 #[derive(Debug)]
@@ -68,6 +73,7 @@ struct Report {
     at: Duration,
     is_healthy: bool,
     is_critical: bool,
+    is_canary: bool,
     text: String,
 }
 
@@ -77,6 +83,13 @@ impl StatusOracle {
         let evidence = Arc::default();
         CURRENT.set(Witness(Arc::downgrade(&evidence)));
         Self(evidence)
+    }
+
+    /// Adds an echo resource and its callers to the first site whose members are ready, so that
+    /// reports are judged while the test itself has no callers.
+    pub fn with_canary(self, wants_canary: bool) -> Self {
+        lock(&self.0).wants_canary = wants_canary;
+        self
     }
 
     /// Judges the reports so far. Let the callers finish first.
@@ -90,10 +103,14 @@ impl StatusOracle {
                 .calls
                 .get(&report.port)
                 .map_or(&[][..], Vec::as_slice);
-            if !report.is_critical
-                || calls
-                    .first()
-                    .is_some_and(|first| first.started + MAX_LAG <= report.at)
+            let lag = if report.is_critical {
+                MAX_LAG
+            } else {
+                Duration::ZERO
+            };
+            if calls
+                .first()
+                .is_some_and(|first| first.started + lag <= report.at)
             {
                 settled.insert(report.port);
             }
@@ -102,7 +119,9 @@ impl StatusOracle {
                 report
                     .is_healthy
                     .then_some("healthy while most sessions failed")
-            } else if settled.contains(&report.port) && have_all_succeeded(calls, report.at) {
+            } else if settled.contains(&report.port)
+                && have_all_succeeded(calls, report.at, report.is_canary)
+            {
                 findings.during_service += 1;
                 report
                     .is_critical
@@ -140,6 +159,17 @@ impl Witness {
     /// Returns the witness of the calling thread's oracle.
     pub fn current() -> Self {
         CURRENT.with_borrow(Self::clone)
+    }
+
+    /// See [`StatusOracle::with_canary`].
+    pub(crate) fn start_canary(&self, site: &Site, members: usize) -> Option<SessionLoad> {
+        let evidence = self.0.upgrade()?;
+        let is_wanted = std::mem::take(&mut lock(&evidence).wants_canary);
+        is_wanted.then(|| {
+            let port = site.create_resource(CANARY, target::echo());
+            site.wait_for_members(members);
+            SessionLoad::opens(port, CANARY_CALLERS, POLL_INTERVAL)
+        })
     }
 
     /// Records that a session has just had its first response, or has failed.
@@ -198,8 +228,9 @@ impl Report {
                 .parse()
                 .ok()?,
             at: uptime(),
-            is_healthy: is_healthy(resource) || is_healthy(group),
+            is_healthy: is_healthy(resource) || is_healthy(group) && resource["state"] != "unknown",
             is_critical: rated.any(|one| one["severity"] == "critical"),
+            is_canary: resource["name"] == CANARY,
             text: format!(
                 "{gateway} says {} of {}, and {} of its group",
                 resource["reason"], resource["name"], group["reason"]
@@ -225,13 +256,17 @@ fn have_most_failed(calls: &[Call], at: Duration) -> bool {
 }
 
 /// Returns whether sessions succeeded just before and after `at`, and none failed near it.
-fn have_all_succeeded(calls: &[Call], at: Duration) -> bool {
-    let near = || {
+/// The canary's callers never pause, so a brief failure excuses only the reports close to it.
+fn have_all_succeeded(calls: &[Call], at: Duration, is_canary: bool) -> bool {
+    let within = |margin| {
         calls
             .iter()
-            .filter(|call| call.ended + MAX_LAG >= at && call.started <= at + MAX_LAG)
+            .filter(move |call| call.ended + margin >= at && call.started <= at + margin)
     };
-    near().all(|call| call.is_ok && call.ended - call.started < MAX_PROMPT_OPEN)
+    let is_bad = |call: &&Call| !call.is_ok || call.ended - call.started >= MAX_PROMPT_OPEN;
+    let is_brief = is_canary && within(MAX_LAG).filter(is_bad).count() < 3;
+    let near = || within(if is_brief { POLL_INTERVAL } else { MAX_LAG });
+    !near().any(|call| is_bad(&call))
         && near().any(|call| call.ended < at)
         && near().any(|call| (at..at + POLL_INTERVAL).contains(&call.started))
 }
@@ -264,6 +299,7 @@ mod tests {
                 at,
                 is_healthy,
                 is_critical: !is_healthy,
+                is_canary: false,
                 text: String::new(),
             }];
             assert_eq!(oracle.check().violations.len(), violations, "{second}");
