@@ -270,31 +270,18 @@ impl Scrape {
         if self.has_group_labels {
             self.add_sample(name, "", labels, value);
         } else {
-            let labels = self.format_labels(labels);
-            *self.sums.entry((name, labels)).or_default() += value;
+            let mut text = String::new();
+            write_labels(&mut text, labels, false);
+            *self.sums.entry((name, text)).or_default() += value;
         }
     }
 
     fn add_sample(&mut self, name: &'static str, suffix: &str, labels: &Labels<'_>, value: f64) {
-        let labels = self.format_labels(labels);
-        _ = writeln!(
-            self.lines.entry(name).or_default(),
-            "{name}{suffix}{labels} {value}"
-        );
-    }
-
-    fn format_labels(&self, labels: &Labels<'_>) -> String {
-        let mut text = String::with_capacity(128);
-        for &(name, value) in labels {
-            if self.has_group_labels || !GROUP_LABELS.contains(&name) {
-                let separator = if text.is_empty() { "{" } else { "," };
-                text.extend([separator, name, "=\"", value, "\""]);
-            }
-        }
-        if !text.is_empty() {
-            text.push('}');
-        }
-        text
+        let text = self.lines.entry(name).or_default();
+        text.push_str(name);
+        text.push_str(suffix);
+        write_labels(text, labels, self.has_group_labels);
+        _ = writeln!(text, " {value}");
     }
 
     fn into_text(mut self) -> String {
@@ -316,6 +303,19 @@ impl Scrape {
             text.extend([&*lines, "\n"]);
         }
         text
+    }
+}
+
+fn write_labels(text: &mut String, labels: &Labels<'_>, has_group_labels: bool) {
+    let mut separator = '{';
+    for &(name, value) in labels {
+        if has_group_labels || !GROUP_LABELS.contains(&name) {
+            _ = write!(text, "{separator}{name}=\"{value}\"");
+            separator = ',';
+        }
+    }
+    if separator == ',' {
+        text.push('}');
     }
 }
 

@@ -365,7 +365,7 @@ fn find_remote_agents(
     let Some(view) = observed.view.as_deref() else {
         return BTreeMap::new();
     };
-    if !view.members.keys().any(|id| observed.is_connected(id)) {
+    if facts.remote_agents.is_empty() || !view.members.keys().any(|id| observed.is_connected(id)) {
         return BTreeMap::new();
     }
     let remote = facts.remote_agents.iter().filter(|(id, _)| {
@@ -515,6 +515,10 @@ fn count_unreachable_resources_by_agent(
     seen: &ObservedAgents,
     remote: &BTreeMap<AgentId, RemoteAgent>,
 ) -> BTreeMap<AgentId, u32> {
+    let down_by_resource = agents_down_by_resource(view);
+    if down_by_resource.is_empty() {
+        return BTreeMap::new();
+    }
     let serving = seen
         .iter()
         .filter(|(_, member)| member.serving_tunnels() > 0);
@@ -525,7 +529,7 @@ fn count_unreachable_resources_by_agent(
         .filter(|id| view.members.contains_key(id))
         .collect();
     let mut path_failures = BTreeMap::new();
-    for (resource, down) in agents_down_by_resource(view) {
+    for (resource, down) in down_by_resource {
         let selected = selected_agents(view, resource, &serving);
         if selected
             .iter()

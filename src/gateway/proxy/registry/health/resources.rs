@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_api::v1::FailingTarget;
 use warren_core::{
-    config::{HealthCheckMode, Resource},
+    config::{HealthCheckMode, Resource, ResourceKind},
     group::state::{HealthState, MemberAdminState, Revision},
     id::{AgentId, Name},
     status::{
@@ -53,11 +53,12 @@ impl ResourceEvaluator<'_> {
             &self.facts.remote_agents,
             self.serving,
         );
-        let statuses = self.view.resources.iter().map(|(name, known)| {
+        let mut statuses = BTreeMap::new();
+        for (name, known) in self.view.resources.iter() {
             let failing = failing.remove(name).unwrap_or_default();
-            (name.clone(), self.evaluate(name, known, failing))
-        });
-        statuses.collect()
+            statuses.insert(name.clone(), self.evaluate(name, known, failing));
+        }
+        statuses
     }
 
     fn evaluate(
@@ -96,8 +97,13 @@ impl ResourceEvaluator<'_> {
         let reason = assess_resource(&observed, sessions, facts.now_s - since_s);
 
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
-        let selected = super::selected_agents(self.view, name, self.serving);
-        let wrong_folders = describe_wrong_folders(self.view, self.seen, name, &selected);
+        let selected = || super::selected_agents(self.view, name, self.serving);
+        let wrong_folders = match known.resource.kind {
+            ResourceKind::Folder(_) => {
+                describe_wrong_folders(self.view, self.seen, name, &selected())
+            }
+            _ => None,
+        };
         conditions.set(
             ConditionKind::ResourceLocked,
             observed.is_locked.then_some(""),
@@ -113,7 +119,7 @@ impl ResourceEvaluator<'_> {
                 conditions.raise(ConditionKind::NoSelectedAgent, &detail);
             }
             StateReason::HealthChecksFailing => {
-                for id in selected {
+                for id in selected() {
                     let kind = reported_condition(self.seen, id, name);
                     let health = self.view.resource_health.get(&(id, name.clone()));
                     let detail = health.map_or("", |health| health.detail.as_str());
