@@ -25,7 +25,7 @@ use warren_core::{
     id::Name,
     net::destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
 };
-use warren_net::{dial::connect_first_with, keepalive::keepalive};
+use warren_net::{conditions::ProcessConditions, dial::connect_first_with, keepalive::keepalive};
 
 use crate::{config::ReloadableConfig, metrics};
 
@@ -122,6 +122,10 @@ impl TargetDialer {
             resolved: ResolvedTargets::default(),
             outcomes: None,
         }
+    }
+
+    pub(crate) fn report_dns_failures_to(&mut self, conditions: ProcessConditions) {
+        self.resolver.0.report_to(conditions);
     }
 
     fn check_not_paused(&self) -> Result<(), DialFailure> {

@@ -178,6 +178,7 @@ pub(super) async fn build(
     pause.update(PauseRequest::pending(&config.data_dir));
     let mut targets = TargetDialer::new(group.watch_view(), egress.clone());
     targets.listeners = config.metrics_bound.into_iter().chain(peer_bound).collect();
+    targets.report_dns_failures_to(conditions.clone());
     targets.is_paused = pause.is_paused.subscribe();
     targets.own = Some(Arc::new(OwnDeclaration {
         name: config.name.clone(),

@@ -68,7 +68,9 @@ async fn resolve_denied_names(
     mut config: watch::Receiver<Arc<ReloadableConfig>>,
     names_tx: watch::Sender<Arc<ResolvedNames>>,
 ) {
-    let resolver = CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS);
+    let mut resolver = CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS);
+    // The cache retries a failed lookup sooner, so that a host that has moved is denied again.
+    resolver.0.pass_on_failures();
     let mut cache = DeniedNameCache::default();
     let mut lookups = JoinSet::new();
     loop {

@@ -9,7 +9,7 @@ use std::{
 
 /// A DNS resolver for targets and peers. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct CanonicalResolver(warren_net::dial::Resolver);
+pub(crate) struct CanonicalResolver(pub(super) warren_net::dial::Resolver);
 
 impl CanonicalResolver {
     pub(crate) fn new(max_concurrent: usize) -> Self {

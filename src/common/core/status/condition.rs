@@ -182,6 +182,8 @@ condition_kinds! {
             "wait for the agent to catch up; if it does not, check that the group has quorum";
         ReportRejected: Warning "report_rejected", "the gateway has rejected this agent's status report",
             "raise the customer's quota if one is named; otherwise upgrade the agent, or check whether it was modified";
+        DnsFailing: Warning "dns_failing", "DNS lookups fail, so their last good answers are used",
+            "repair the site's name servers; the answers are lost after a day, or if the agent restarts";
         ClockSkew: Warning "clock_skew", "clock differs from the gateway's",
             "synchronize the clocks of the agent and the gateway with NTP";
         CertificateExpiring: Warning "certificate_expiring", "certificate renewal is overdue",

@@ -2,25 +2,36 @@
 //!
 //! The system resolver waits 5 s for its first name server before it tries the second. A caller
 //! with a shorter timeout would restart the lookup each time and never succeed. A lookup therefore
-//! continues after its caller gives up, later callers join it, and a slow result is cached.
+//! continues after its caller gives up, later callers join it, and meanwhile they get the last
+//! good answer. So do the callers of a lookup that fails for lack of a name server (RFC 8767).
 
 use std::{
     collections::HashMap,
     fmt, io,
     net::{IpAddr, ToSocketAddrs},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::{Instant, sleep, timeout},
+};
+use warren_core::status::ConditionKind;
 
-/// Only lookups slower than this are cached, because they may have outlasted a caller's timeout.
+use crate::conditions::ProcessConditions;
+
+/// How long a caller waits for a lookup if there is an earlier answer.
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(800);
-/// How long the result of a slow lookup is cached.
-const CACHE_TTL: Duration = Duration::from_secs(60);
-/// A cached result older than this is still returned, but triggers a new lookup in the background.
-const REFRESH_AGE: Duration = Duration::from_secs(10);
+/// After a slow or failed lookup, callers get the last good answer at once for this long.
+const TROUBLE_PERIOD: Duration = Duration::from_secs(60);
+/// Meanwhile, lookups run in the background and are at least this far apart.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How long an answer may stand in for a lookup (RFC 8767, section 5).
+const MAX_STALE_AGE: Duration = Duration::from_secs(24 * 3_600);
+/// Beyond this many hosts, the oldest answer is forgotten.
+const MAX_HOSTS: usize = 4_096;
 
 /// A cloneable form of `io::Result<Vec<IpAddr>>`.
 type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
@@ -32,14 +43,30 @@ pub struct Resolver {
     lookup_fn: Arc<LookupFn>,
     hosts: Arc<Mutex<HashMap<String, HostState>>>,
     permits: Arc<Semaphore>,
+    conditions: Option<ProcessConditions>,
+    hides_failures: bool,
 }
 
-/// The lookup in flight and the cached result for one host. It is removed when the host has
+/// The lookup in flight and the last good answer for one host. It is removed when the host has
 /// neither.
 #[derive(Debug, Default)]
 struct HostState {
     in_flight: Option<watch::Receiver<Option<LookupResult>>>,
-    cached: Option<(Vec<IpAddr>, Instant)>,
+    last_good: Option<(Vec<IpAddr>, Instant)>,
+    /// When the last lookup ended, if it was slow or failed.
+    troubled_at: Option<Instant>,
+    has_failed: bool,
+}
+
+impl HostState {
+    fn last_good(&self) -> Option<Vec<IpAddr>> {
+        let (addresses, at) = self.last_good.as_ref()?;
+        (at.elapsed() < MAX_STALE_AGE).then(|| addresses.clone())
+    }
+
+    fn was_troubled_within(&self, period: Duration) -> bool {
+        self.troubled_at.is_some_and(|at| at.elapsed() < period)
+    }
 }
 
 impl Resolver {
@@ -61,30 +88,41 @@ impl Resolver {
             lookup_fn: Arc::new(lookup_fn),
             hosts: Arc::default(),
             permits: Arc::new(Semaphore::new(max_concurrency)),
+            conditions: None,
+            hides_failures: true,
         }
+    }
+
+    /// Makes a failed lookup an error, for a caller that keeps old answers itself.
+    pub const fn pass_on_failures(&mut self) {
+        self.hides_failures = false;
+    }
+
+    /// Raises `dns_failing` in `conditions` while old answers stand in for failed lookups.
+    pub fn report_to(&mut self, conditions: ProcessConditions) {
+        self.conditions = Some(conditions);
     }
 
     /// Resolves a host name or IP address to at least one address, in the system's order.
     ///
-    /// Has no timeout, and takes 5 s or more while a name server is down. Dropping the future does
-    /// not cancel the lookup.
+    /// Has no timeout. A new name takes 5 s or more while a name server is down. Dropping the future
+    /// does not cancel the lookup.
     ///
     /// # Errors
     ///
-    /// Fails if the lookup fails or returns no address.
+    /// Fails if the name has no address, or if the lookup fails and none has succeeded for a day.
     pub async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         if let Ok(literal) = host.parse() {
             return Ok(vec![literal]);
         }
-        let mut in_flight = {
+        let (mut in_flight, last_good) = {
             let mut hosts = self.hosts.lock();
             let state = hosts.entry(host.to_owned()).or_default();
-            let cached = state
-                .cached
-                .as_ref()
-                .filter(|(_, at)| at.elapsed() < CACHE_TTL);
-            if let Some((addresses, _)) = cached.filter(|(_, at)| at.elapsed() < REFRESH_AGE) {
-                return Ok(addresses.clone());
+            let last_good = state.last_good();
+            if state.was_troubled_within(RETRY_INTERVAL)
+                && let Some(addresses) = last_good
+            {
+                return Ok(addresses);
             }
             // The lookup task is gone if its runtime has shut down.
             state
@@ -92,12 +130,22 @@ impl Resolver {
                 .take_if(|in_flight| in_flight.has_changed().is_err());
             let in_flight = state
                 .in_flight
-                .get_or_insert_with(|| self.spawn_lookup(host.to_owned()));
-            if let Some((addresses, _)) = cached {
-                return Ok(addresses.clone());
+                .get_or_insert_with(|| self.spawn_lookup(host.to_owned()))
+                .clone();
+            if state.was_troubled_within(TROUBLE_PERIOD)
+                && let Some(addresses) = last_good
+            {
+                return Ok(addresses);
             }
-            in_flight.clone()
+            (in_flight, last_good)
         };
+        if let Some(addresses) = last_good
+            && timeout(SLOW_LOOKUP_THRESHOLD, in_flight.changed())
+                .await
+                .is_err()
+        {
+            return Ok(addresses);
+        }
         let stopped = |_| io::Error::other("the DNS lookup was canceled");
         let result = in_flight
             .wait_for(Option::is_some)
@@ -115,8 +163,18 @@ impl Resolver {
         tokio::spawn(async move {
             let started = Instant::now();
             let result = this.run_lookup(host.clone()).await;
-            this.record_result(&host, &result, started.elapsed());
+            let is_error = result.is_err();
+            let (result, was_failing) = this.record_result(&host, result, started.elapsed());
+            let is_stale = is_error && result.is_ok();
+            if is_stale || was_failing {
+                this.update_condition();
+            }
             sender.send_replace(Some(result));
+            if is_stale {
+                // The host may never be looked up again.
+                sleep(TROUBLE_PERIOD).await;
+                this.update_condition();
+            }
         });
         in_flight
     }
@@ -137,27 +195,73 @@ impl Resolver {
         }
     }
 
-    fn record_result(&self, host: &str, result: &LookupResult, elapsed: Duration) {
+    /// Returns the result for the callers, and whether the host's previous lookup had failed.
+    fn record_result(
+        &self,
+        host: &str,
+        result: LookupResult,
+        elapsed: Duration,
+    ) -> (LookupResult, bool) {
         let mut hosts = self.hosts.lock();
-        if let Some(state) = hosts.get_mut(host) {
-            state.in_flight = None;
-            match result {
-                Ok(addresses) if elapsed > SLOW_LOOKUP_THRESHOLD => {
-                    state.cached = Some((addresses.clone(), Instant::now()))
+        let before = hosts.remove(host).unwrap_or_default();
+        let now = Instant::now();
+        let has_failed = result.is_err();
+        let last_good = match (result, before.last_good) {
+            (Ok(addresses), _) => (addresses, now),
+            (Err((_, error)), Some(last))
+                if self.hides_failures && is_temporary(&error) && now < last.1 + MAX_STALE_AGE =>
+            {
+                if !before.has_failed {
+                    tracing::warn!(host, error, "DNS lookup failed, using the last good answer");
                 }
-                Ok(_) => state.cached = None,
-                // Keep serving the cached result until it expires.
-                Err(_) => {}
+                last
             }
-        }
-        let is_cached = |state: &HostState| {
-            state
-                .cached
-                .as_ref()
-                .is_some_and(|(_, at)| at.elapsed() < CACHE_TTL)
+            (failed, _) => return (failed, before.has_failed),
         };
-        hosts.retain(|_, state| state.in_flight.is_some() || is_cached(state));
+        if hosts.len() >= MAX_HOSTS {
+            let answered_at = |state: &HostState| state.last_good.as_ref().map(|(_, at)| *at);
+            let oldest = hosts
+                .values()
+                .filter(|state| state.in_flight.is_none())
+                .filter_map(answered_at)
+                .min();
+            hosts.retain(|_, state| state.in_flight.is_some() || answered_at(state) != oldest);
+        }
+        let addresses = last_good.0.clone();
+        let state = HostState {
+            in_flight: None,
+            last_good: Some(last_good),
+            troubled_at: (has_failed || elapsed > SLOW_LOOKUP_THRESHOLD).then_some(now),
+            has_failed,
+        };
+        hosts.insert(host.to_owned(), state);
+        (Ok(addresses), before.has_failed)
     }
+
+    fn update_condition(&self) {
+        if let Some(conditions) = &self.conditions {
+            let hosts = self.hosts.lock();
+            let failing = hosts
+                .iter()
+                .filter(|(_, state)| state.has_failed && state.was_troubled_within(TROUBLE_PERIOD));
+            conditions.set(
+                ConditionKind::DnsFailing,
+                failing.map(|(host, _)| host.as_str()).min(),
+            );
+        }
+    }
+}
+
+/// Returns whether the error is `EAI_AGAIN` of glibc, musl or Windows, as opposed to "no such name".
+/// The standard library passes on only its text.
+fn is_temporary(error: &str) -> bool {
+    [
+        "Temporary failure in name resolution",
+        "Try again",
+        "(os error 11002)",
+    ]
+    .iter()
+    .any(|text| error.ends_with(text))
 }
 
 fn no_addresses_error() -> LookupResult {
@@ -214,7 +318,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn fast_result_is_not_cached() {
         let (resolver, _) = resolver(Duration::ZERO);
         for number in 0..3 {
@@ -223,7 +327,34 @@ mod tests {
                 [IpAddr::from([10, 0, 0, number])]
             );
         }
-        assert!(resolver.hosts.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_good_answer_outlasts_an_outage_for_a_day_but_not_a_deleted_name() {
+        let error = Arc::new(Mutex::new(None::<&str>));
+        let shared = error.clone();
+        let mut resolver = Resolver::with_lookup_fn(1, move |_| match *shared.lock() {
+            Some(text) => Err(io::Error::other(text)),
+            None => Ok(vec![[10, 0, 0, 1].into()]),
+        });
+        let conditions = ProcessConditions::default();
+        resolver.report_to(conditions.clone());
+        let is_raised = || conditions.current().contains(ConditionKind::DnsFailing);
+        let outage = Some("Temporary failure in name resolution");
+        for (pause, next_error, is_resolved) in [
+            (TROUBLE_PERIOD, None, true),
+            (TROUBLE_PERIOD, outage, true),
+            (MAX_STALE_AGE, outage, false),
+            (TROUBLE_PERIOD, None, true),
+            (TROUBLE_PERIOD, Some("Name or service not known"), false),
+            (TROUBLE_PERIOD, outage, false),
+        ] {
+            sleep(pause).await;
+            assert!(!is_raised());
+            *error.lock() = next_error;
+            assert_eq!(resolver.resolve("db").await.is_ok(), is_resolved);
+            assert_eq!(is_raised(), is_resolved && next_error.is_some());
+        }
     }
 
     #[tokio::test]
