@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, TcpStream},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -193,7 +193,7 @@ fn refusal_in_the_greeting_is_retried_unless_every_agent_gets_it() {
             socket.write_all(client_line.as_bytes()).unwrap();
             BufReader::new(socket).lines().next().unwrap().unwrap() + "\r\n"
         };
-        (0..3).for_each(|_| assert_eq!(first_line(), greeting));
+        (0..10).for_each(|_| assert_eq!(first_line(), greeting));
         let ejections = count_ejections(&mut site, "");
         has_penalty.store(true, Relaxed);
         (0..100).for_each(|_| assert_eq!(first_line(), greeting));
@@ -208,4 +208,16 @@ fn refusal_in_the_greeting_is_retried_unless_every_agent_gets_it() {
         .map(|agent| site.member_status(&agent.id))
         .collect();
     assert_eq!(statuses, ["degraded", "active", "active"]);
+
+    // A server that hands out one record per connection has no greeting.
+    let records = ["220 call-0", "421 call-1", "100 call-2"];
+    let next = Arc::new(AtomicUsize::new(0));
+    let server = target::serve(move |mut socket| {
+        writeln!(socket, "{}", records[next.fetch_add(1, Relaxed) % 3])
+    });
+    let address = site.create_resource_with("records", server, &["--health-check", "off"]);
+    for record in records {
+        let mut lines = BufReader::new(caller::connect(address).unwrap()).lines();
+        assert_eq!(lines.next().unwrap().unwrap(), record);
+    }
 }

@@ -21,6 +21,8 @@ use super::{
 };
 use crate::{group::state::Revision, id::AgentId};
 
+/// A refusal is discarded for a retry, so it takes this many greetings to establish the protocol.
+const MIN_GREETINGS: u8 = 4;
 /// A member's circuit breaker for a resource opens after this many consecutive sessions fail
 /// through that member but succeed through another.
 pub const MAX_CONSECUTIVE_MISSES: u32 = 3;
@@ -95,7 +97,8 @@ pub(super) struct PathBreakers {
     times: ResponseTimes,
     /// How many more sessions may go unanswered before silence is normal.
     answer_credit: u32,
-    has_greeting: bool,
+    /// How many answers in a row have looked like a greeting.
+    greetings: u8,
     /// Whether each member has its own callers, whose response times cannot be compared.
     pub(super) is_sticky: bool,
 }
@@ -158,7 +161,7 @@ impl PathBreakers {
     pub(super) fn expectation(&self) -> ResponseExpectation {
         ResponseExpectation {
             deadline: self.times.deadline(),
-            has_greeting: self.has_greeting,
+            has_greeting: self.greetings >= MIN_GREETINGS,
         }
     }
 
@@ -284,7 +287,11 @@ impl PathBreakers {
     ) -> Option<(AgentId, OutlierEvidence)> {
         let fault = match response {
             Response::Answered { after, is_greeting } => {
-                self.has_greeting = is_greeting;
+                self.greetings = if is_greeting {
+                    self.greetings.saturating_add(1)
+                } else {
+                    0
+                };
                 self.record_answer(agent, after, now);
                 None
             }

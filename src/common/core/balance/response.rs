@@ -87,10 +87,9 @@ fn is_refusal(bytes: &[u8]) -> bool {
         b"Exceeded MaxStartups",
         b"* BYE",
     ];
-    let is_error_reply = matches!(
-        bytes,
-        [b'4' | b'5', b'0'..=b'5', b'0'..=b'9', b' ' | b'-', ..]
-    );
+    // No other codes may replace a greeting (RFC 5321, section 4.3.2; RFC 7504, section 3).
+    let is_error_reply = matches!(bytes.first_chunk(), Some(b"421" | b"521" | b"554"))
+        && matches!(bytes.get(3), Some(b' ' | b'-'));
     is_error_reply || prefixes.iter().any(|prefix| bytes.starts_with(prefix))
 }
 
@@ -157,6 +156,7 @@ mod tests {
             ),
             ("HTTP/1.0 404 Not Found\r\n", answer),
             ("4217", answer),
+            ("412 call-1", answer),
             ("H", answer),
         ];
         for (bytes, expected) in table {
