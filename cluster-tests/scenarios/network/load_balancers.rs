@@ -326,6 +326,8 @@ fn documented_passthrough_configs_keep_sessions_and_addresses() {
         let port = ports::reserve().port();
         let mut config = documented_config(heading).replace("10.0.2.5:443", &front.to_string());
         config = config.replace("10.0.2.5:20001", &orders.to_string());
+        // These gateways have different main ports.
+        config = config.replace("port: 8443", &format!("port: {port}"));
         for (number, (listen, metrics)) in (1..).zip(listen.iter().zip(&metrics)) {
             config = config
                 .replace(&format!("10.0.1.1{number}:8443"), &listen.to_string())
