@@ -10,13 +10,46 @@ const HEAD_LEN: usize = 32;
 /// Whether closing a session now would interrupt its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
-    /// A request or transaction is in progress, or the stream could not be parsed.
+    /// A request, transaction or dump is in progress, tables are locked, or the stream could not be
+    /// parsed.
     Busy,
-    /// Nothing is in progress, but the client has logged in, validated the connection or prepared a
-    /// statement, so a request will probably follow.
-    RequestExpected,
     /// The last statement or transaction has completed.
     Idle,
+}
+
+/// What a client's next request on an idle session is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestKind {
+    /// It validates the connection, so the client is prepared for a dead one.
+    Ping,
+    /// Pools validate with it, but their cleanup or a script may send it too.
+    PossiblePing,
+    /// It begins another call of the application.
+    NewWork,
+    /// It may belong to the call that has just committed, as a pool's cleanup does.
+    Other,
+}
+
+impl RequestKind {
+    /// Classifies a statement by its text.
+    pub(crate) fn of_statement(text: &[u8]) -> Self {
+        let keywords = [
+            "begin", "start ", "insert", "update", "delete", "replace", "merge",
+        ];
+        match text.trim_ascii() {
+            // Drivers without a ping message send a statement that does nothing.
+            b"" | b"-- ping" => Self::Ping,
+            b";" => Self::PossiblePing,
+            _ if keywords.iter().any(|keyword| has_prefix(text, keyword)) => Self::NewWork,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Returns whether a statement starts with `prefix`, ignoring case and leading whitespace.
+pub(crate) fn has_prefix(text: &[u8], prefix: &str) -> bool {
+    let start = text.trim_ascii_start().get(..prefix.len());
+    start.is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
 }
 
 /// A sans-I/O state machine that observes both directions of a session. It changes no bytes.
@@ -29,6 +62,9 @@ pub trait ActivityTracker: Debug + Send {
     fn observe_server(&mut self, bytes: &[u8]);
 
     fn activity(&self) -> Activity;
+
+    /// Classifies the client's next bytes on an idle session, without observing them.
+    fn classify_request(&self, bytes: &[u8]) -> RequestKind;
 
     /// Returns the message with which a client ends its session.
     fn encode_quit(&self) -> Bytes;

@@ -1,11 +1,13 @@
-//! Retires a database session: closes it between two transactions, as a server that shuts down
-//! would.
+//! Retires a database session: closes it at a moment when its client can cope with that.
+//!
+//! The end of a transaction is no such moment. One call of an application is several exchanges, and
+//! pools skip validation for about a second after use. A session is closed when it is quiet, or in
+//! place of a ping. Only at the end of a drain is new work refused too.
 //!
 //! ```text
 //! client                        gate                          server
-//!   │ ◀────────── the response that ends a transaction ───────── │
+//!   │ ◀───────────────── EOF ─── │                               │
 //!   │ a request ──▶ (discarded)  │ ── quit, EOF ───────────────▶ │
-//!   │ ◀── shutdown error, EOF ── │ ◀──────────────────────── EOF │
 //! ```
 //!
 //! One lock covers both the decision and the forwarding of the client's bytes. A request is
@@ -14,7 +16,7 @@
 use std::{
     future::poll_fn,
     io::{self, IoSlice},
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
@@ -25,17 +27,21 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
-    time::{Sleep, sleep},
+    time::{Instant, Sleep, sleep},
 };
 use warren_net::tls::SocketStream;
 use warren_tunnel::{SessionError, SessionStream, relay::RelayEndpoint};
 
-use crate::activity::{Activity, ActivityTracker};
+use crate::activity::{Activity, ActivityTracker, RequestKind};
 
-/// How long a retirement waits for an [expected request](Activity::RequestExpected). Closing a
-/// connection that a pool has just validated would pass the error on to the application.
-const EXPECTED_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a client's input is discarded after the shutdown error. Closing a socket that has
+/// A session is quiet after this long. HikariCP validates a connection that has been unused for 0.5 s,
+/// and pgx one that has been unused for 1 s.
+const QUIET_PERIOD: Duration = Duration::from_millis(1_500);
+/// The same at the end of a drain. A pool's cleanup follows a commit sooner.
+const URGENT_QUIET_PERIOD: Duration = Duration::from_millis(400);
+/// A [`RequestKind::PossiblePing`] that follows a response sooner is answered.
+const MIN_PAUSE_BEFORE_PING: Duration = Duration::from_millis(50);
+/// How long a client's input is discarded after its EOF was sent. Closing a socket that has
 /// unread bytes resets it, and the client could lose the last response.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of one read from a client's session, in bytes.
@@ -49,6 +55,8 @@ pub struct IdleGate(Arc<Mutex<GateState>>);
 struct GateState {
     tracker: Box<dyn ActivityTracker>,
     phase: GatePhase,
+    /// When a request or its response was last forwarded.
+    last_used: Instant,
     /// Why the session is retired.
     reason: String,
     /// The task that waits for the client's bytes.
@@ -59,11 +67,12 @@ struct GateState {
 enum GatePhase {
     Open,
     Retiring {
-        waits_for_expected_request: bool,
+        is_urgent: bool,
     },
-    /// Holds what the server has yet to be sent.
+    /// Holds what the server and the client have yet to be sent.
     Retired {
         quit: Bytes,
+        error: Option<Bytes>,
     },
     /// The client has closed its side first.
     ClientClosed,
@@ -74,19 +83,28 @@ impl IdleGate {
         let state = GateState {
             tracker,
             phase: GatePhase::Open,
+            last_used: Instant::now(),
             reason: String::new(),
             reader: None,
         };
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Makes the session close when it is next between transactions, which may be after this
-    /// returns. `reason` becomes part of the client's error message.
-    pub async fn retire(&self, reason: String) {
+    /// Closes the session at the first good moment, which may never come. Once `urgent` resolves, new
+    /// work is refused with an error that includes `reason`.
+    pub async fn retire(&self, reason: String, urgent: impl Future<Output = ()>) {
         self.0.lock().reason = reason;
-        self.0.lock().start_retiring(true);
-        sleep(EXPECTED_REQUEST_TIMEOUT).await;
-        self.0.lock().start_retiring(false);
+        let mut urgent = pin!(urgent);
+        let mut is_urgent = false;
+        loop {
+            let Some(remaining) = self.0.lock().close_if_quiet(is_urgent, Instant::now()) else {
+                return;
+            };
+            tokio::select! {
+                () = sleep(remaining) => {}
+                () = &mut urgent, if !is_urgent => is_urgent = true,
+            }
+        }
     }
 
     /// Returns the reason if the gate has closed the session.
@@ -99,7 +117,7 @@ impl IdleGate {
     /// empty for EOF. While the gate is open, returns `None` and wakes the task when it closes.
     fn take_quit(&self, cx: &Context<'_>, max_len: usize) -> Option<Bytes> {
         let mut state = self.0.lock();
-        if let GatePhase::Retired { quit } = &mut state.phase {
+        if let GatePhase::Retired { quit, .. } = &mut state.phase {
             return Some(quit.split_to(max_len.min(quit.len())));
         }
         if !state
@@ -115,6 +133,8 @@ impl IdleGate {
     /// Returns whether the client's `bytes`, which are empty at EOF, may be forwarded.
     fn admit_client_bytes(&self, bytes: &[u8]) -> bool {
         let mut state = self.0.lock();
+        let now = Instant::now();
+        state.close_in_place_of(bytes, now);
         if matches!(state.phase, GatePhase::Retired { .. }) {
             return false;
         }
@@ -122,55 +142,84 @@ impl IdleGate {
             state.phase = GatePhase::ClientClosed;
         }
         state.tracker.observe_client(bytes);
-        state.close_if_idle();
+        state.last_used = now;
         true
     }
 
     /// Observes the first `len` bytes of `slices`.
     fn observe_server_bytes(&self, slices: &[IoSlice<'_>], mut len: usize) {
         let mut state = self.0.lock();
+        // A notification does not show that the client is using the session.
+        if state.tracker.activity() == Activity::Busy {
+            state.last_used = Instant::now();
+        }
         for slice in slices {
             let written = &slice[..len.min(slice.len())];
             state.tracker.observe_server(written);
             len -= written.len();
         }
-        state.close_if_idle();
     }
 
-    /// Returns the client's last message if the gate has closed the session.
-    fn shutdown_error(&self) -> Option<Bytes> {
-        let message = format!(
-            "closing the connection between transactions: {}",
-            self.retirement_reason()?
-        );
-        Some(self.0.lock().tracker.encode_shutdown_error(&message))
+    /// Once the gate has closed, returns the client's last bytes, which may be empty. Does so once.
+    fn take_error(&self) -> Option<Bytes> {
+        match &mut self.0.lock().phase {
+            GatePhase::Retired { error, .. } => error.take(),
+            _ => None,
+        }
     }
 }
 
 impl GateState {
-    fn start_retiring(&mut self, waits_for_expected_request: bool) {
-        if matches!(self.phase, GatePhase::Open | GatePhase::Retiring { .. }) {
-            self.phase = GatePhase::Retiring {
-                waits_for_expected_request,
-            };
-            self.close_if_idle();
+    /// Returns how soon the session can be quiet, or `None` if it is closed.
+    fn close_if_quiet(&mut self, is_urgent: bool, now: Instant) -> Option<Duration> {
+        if !matches!(self.phase, GatePhase::Open | GatePhase::Retiring { .. }) {
+            return None;
+        }
+        self.phase = GatePhase::Retiring { is_urgent };
+        let period = if is_urgent {
+            URGENT_QUIET_PERIOD
+        } else {
+            QUIET_PERIOD
+        };
+        if self.tracker.activity() == Activity::Busy {
+            return Some(period);
+        }
+        if now < self.last_used + period {
+            return Some(self.last_used + period - now);
+        }
+        // Some pools would take an error for the answer to their validation, and pass it on.
+        self.close(Bytes::new());
+        None
+    }
+
+    /// Closes the session if the client can do without an answer to `request`.
+    fn close_in_place_of(&mut self, request: &[u8], now: Instant) {
+        let GatePhase::Retiring { is_urgent } = self.phase else {
+            return;
+        };
+        if self.tracker.activity() == Activity::Busy {
+            return;
+        }
+        match self.tracker.classify_request(request) {
+            RequestKind::Ping => self.close(Bytes::new()),
+            RequestKind::PossiblePing if now >= self.last_used + MIN_PAUSE_BEFORE_PING => {
+                self.close(Bytes::new())
+            }
+            RequestKind::NewWork if is_urgent => {
+                let message = format!(
+                    "closing the connection between transactions: {}",
+                    self.reason
+                );
+                self.close(self.tracker.encode_shutdown_error(&message));
+            }
+            _ => {}
         }
     }
 
-    fn close_if_idle(&mut self) {
-        let GatePhase::Retiring {
-            waits_for_expected_request,
-        } = self.phase
-        else {
-            return;
-        };
-        match self.tracker.activity() {
-            Activity::Busy => return,
-            Activity::RequestExpected if waits_for_expected_request => return,
-            Activity::RequestExpected | Activity::Idle => {}
-        }
+    fn close(&mut self, error: Bytes) {
         self.phase = GatePhase::Retired {
             quit: self.tracker.encode_quit(),
+            error: Some(error),
         };
         if let Some(reader) = self.reader.take() {
             reader.wake();
@@ -204,23 +253,47 @@ impl<S> GatedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for GatedStream<S> {
+impl<S: AsyncWrite + Unpin> GatedStream<S> {
+    /// Sends the client its last bytes and EOF, if the gate has closed.
+    fn poll_close_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(error) = self.gate.as_ref().and_then(IdleGate::take_error) {
+            self.closing = Some(Closing::Sending(error));
+        }
+        if let Some(Closing::Sending(error)) = &mut self.closing {
+            let mut stream = Pin::new(&mut self.stream);
+            // If these fail, the client has gone.
+            while !error.is_empty()
+                && let Ok(written @ 1..) = ready!(stream.as_mut().poll_write(cx, error))
+            {
+                error.advance(written);
+            }
+            let _ = ready!(stream.poll_shutdown(cx));
+            self.closing = Some(Closing::Lingering(Box::pin(sleep(LINGER_TIMEOUT))));
+        }
+        Poll::Ready(())
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, gate, .. } = self.get_mut();
-        let Some(gate) = gate.as_ref().filter(|_| out.remaining() > 0) else {
-            return Pin::new(stream).poll_read(cx, out);
-        };
+        let this = self.get_mut();
         let start = out.filled().len();
         loop {
+            // Until it is told, the client takes the connection for a healthy one.
+            ready!(this.poll_close_client(cx));
+            let stream = Pin::new(&mut this.stream);
+            let Some(gate) = this.gate.as_ref().filter(|_| out.remaining() > 0) else {
+                return stream.poll_read(cx, out);
+            };
             if let Some(quit) = gate.take_quit(cx, out.remaining()) {
                 out.put_slice(&quit);
                 return Poll::Ready(Ok(()));
             }
-            ready!(Pin::new(&mut *stream).poll_read(cx, out))?;
+            ready!(stream.poll_read(cx, out))?;
             if gate.admit_client_bytes(&out.filled()[start..]) {
                 return Poll::Ready(Ok(()));
             }
@@ -235,12 +308,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let written = ready!(Pin::new(&mut this.stream).poll_write(cx, bytes))?;
-        if let Some(gate) = &this.gate {
-            gate.observe_server_bytes(&[IoSlice::new(bytes)], written);
-        }
-        Poll::Ready(Ok(written))
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -249,6 +317,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        if this.closing.is_some() {
+            // Only notifications can follow.
+            return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
+        }
         let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?;
         if let Some(gate) = &this.gate {
             gate.observe_server_bytes(slices, written);
@@ -265,44 +337,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self {
-            stream,
-            gate,
-            closing,
-        } = self.get_mut();
-        if closing.is_none() {
-            *closing = gate
-                .as_ref()
-                .and_then(IdleGate::shutdown_error)
-                .map(Closing::Sending);
-        }
-        let mut stream = Pin::new(stream);
-        loop {
-            match closing {
-                None => return stream.poll_shutdown(cx),
-                Some(Closing::Sending(error)) if error.is_empty() => {
-                    ready!(stream.as_mut().poll_shutdown(cx))?;
-                    *closing = Some(Closing::Lingering(Box::pin(sleep(LINGER_TIMEOUT))));
-                }
-                Some(Closing::Sending(error)) => {
-                    match ready!(stream.as_mut().poll_write(cx, error))? {
-                        0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                        written => error.advance(written),
-                    }
-                }
-                Some(Closing::Lingering(timer)) => {
-                    if timer.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(Ok(()));
-                    }
-                    let mut buffer = [0; 1_024];
-                    let mut discarded = ReadBuf::new(&mut buffer);
-                    let read = ready!(stream.as_mut().poll_read(cx, &mut discarded));
-                    if read.is_err() || discarded.filled().is_empty() {
-                        return Poll::Ready(Ok(()));
-                    }
-                }
+        let this = self.get_mut();
+        ready!(this.poll_close_client(cx));
+        let mut stream = Pin::new(&mut this.stream);
+        let Some(Closing::Lingering(timer)) = &mut this.closing else {
+            return stream.poll_shutdown(cx);
+        };
+        while timer.as_mut().poll(cx).is_pending() {
+            let mut buffer = [0; 1_024];
+            let mut discarded = ReadBuf::new(&mut buffer);
+            let read = ready!(stream.as_mut().poll_read(cx, &mut discarded));
+            if read.is_err() || discarded.filled().is_empty() {
+                break;
             }
         }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -317,11 +366,17 @@ impl<S: SocketStream> SocketStream for GatedStream<S> {
 pub struct GatedSession {
     session: SessionStream,
     gate: Option<IdleGate>,
+    /// Whether the client has been sent EOF. Locked while sending, so that EOF follows a whole chunk.
+    is_finished: tokio::sync::Mutex<bool>,
 }
 
 impl GatedSession {
     pub const fn new(session: SessionStream, gate: Option<IdleGate>) -> Self {
-        Self { session, gate }
+        Self {
+            session,
+            gate,
+            is_finished: tokio::sync::Mutex::const_new(false),
+        }
     }
 
     fn poll_recv(&self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, SessionError>> {
@@ -346,23 +401,36 @@ impl RelayEndpoint for GatedSession {
     }
 
     async fn recv(&self) -> Result<Option<Bytes>, SessionError> {
-        poll_fn(|cx| self.poll_recv(cx)).await
+        let received = poll_fn(|cx| self.poll_recv(cx)).await;
+        if let Some(error) = self.gate.as_ref().and_then(IdleGate::take_error) {
+            let mut is_finished = self.is_finished.lock().await;
+            if !error.is_empty() {
+                // If this fails, the client has gone.
+                let _ = self.session.send_bytes(error).await;
+            }
+            self.session.finish();
+            *is_finished = true;
+        }
+        received
     }
 
     async fn send(&self, bytes: Bytes) -> io::Result<()> {
-        if let Some(gate) = &self.gate {
+        let Some(gate) = &self.gate else {
+            return self.session.send_bytes(bytes).await;
+        };
+        let is_finished = self.is_finished.lock().await;
+        if !*is_finished {
+            self.session.send_bytes(bytes.clone()).await?;
             gate.observe_server_bytes(&[IoSlice::new(&bytes)], bytes.len());
         }
-        self.session.send_bytes(bytes).await
+        Ok(())
     }
 
     async fn close(&self) {
-        let Some(error) = self.gate.as_ref().and_then(IdleGate::shutdown_error) else {
-            return self.session.finish();
-        };
-        // If this fails, the client has gone.
-        let _ = self.session.send_bytes(error).await;
-        self.session.close_retired().await;
+        match self.gate.as_ref().and_then(IdleGate::retirement_reason) {
+            Some(_) => self.session.close_retired().await,
+            None => self.session.finish(),
+        }
     }
 }
 

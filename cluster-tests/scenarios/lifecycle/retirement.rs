@@ -23,6 +23,9 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(25);
+/// What the clients print after a close without an error. The MySQL client's codes start at 2000.
+const POSTGRES_CLOSED: &str = "connection to server was lost";
+const MYSQL_CLOSED: &str = "ERROR 20";
 
 /// A database's command-line client, which keeps its connection open between statements, as a pool
 /// does.
@@ -185,7 +188,7 @@ fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
 
     fixture.site.agents[0].process.terminate();
     wait_for_retired(&mut second.process, 1);
-    assert_contains(&idle.finish(), "57P01");
+    assert_contains(&idle.finish(), POSTGRES_CLOSED);
     assert_eq!(busy.run("CREATE TABLE kept AS SELECT 7"), "SELECT 1");
     assert_eq!(busy.run("COMMIT"), "COMMIT");
     assert!(fixture.site.agents[0].process.wait(TIMEOUT).success());
@@ -195,7 +198,7 @@ fn shutdown_closes_forwarded_postgres_sessions_between_transactions() {
     assert_eq!(last.run("TABLE kept"), "7");
     second.process.terminate();
     assert!(second.process.wait(TIMEOUT).success());
-    assert_contains(&last.finish(), "gateway is shutting down");
+    assert_contains(&last.finish(), POSTGRES_CLOSED);
 }
 
 #[test]
@@ -229,7 +232,7 @@ fn agent_drain_and_connect_shutdown_close_idle_mysql_and_http_connections() {
         .site
         .run_json(&["agents", "drain", &agent, "--force"]);
     wait_for_retired(&mut fixture.site.gateway, 1);
-    assert_contains(&idle.finish(), "ERROR 1053 (08S01)");
+    assert_contains(&idle.finish(), MYSQL_CLOSED);
     assert_eq!(busy.run("SELECT n FROM kept"), "7");
     writeln!(busy.process.stdin.as_mut().unwrap(), "COMMIT;").unwrap();
     wait_for_retired(&mut fixture.site.gateway, 2);
@@ -259,7 +262,7 @@ fn agent_drain_and_connect_shutdown_close_idle_mysql_and_http_connections() {
     keep_alive.read_exact(&mut [0]).unwrap();
     connect.terminate();
     assert!(connect.wait(TIMEOUT).success());
-    assert_contains(&tunneled.finish(), "warren connect is shutting down");
+    assert_contains(&tunneled.finish(), MYSQL_CLOSED);
     // A reset would be an error.
     keep_alive.read_to_end(&mut Vec::new()).unwrap();
 }
@@ -316,7 +319,7 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
         (count_retired(&mut fixture.site.gateway) + count_retired(&mut second.process) == 10)
             .then_some(())
     });
-    assert_contains(&pool.pop().unwrap().finish(), "maximum age");
+    assert_contains(&pool.pop().unwrap().finish(), POSTGRES_CLOSED);
 }
 
 #[test]
@@ -365,6 +368,6 @@ fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
         (open_count() == 0).then_some(())
     });
     for shell in shells {
-        assert_contains(&shell.finish(), "57P01");
+        assert_contains(&shell.finish(), POSTGRES_CLOSED);
     }
 }

@@ -3,12 +3,16 @@
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex},
     task::JoinHandle,
+    time::timeout,
 };
 
 use super::*;
 use crate::postgres::PostgresTracker;
 
-const QUERY: &[u8] = b"Q\0\0\0\x06;\0";
+const PING: &[u8] = b"Q\0\0\0\x06;\0";
+const QUERY: &[u8] = b"Q\0\0\0\x0binsert\0";
+const CLEANUP: &[u8] = b"Q\0\0\0\x0ereset all\0";
+const NEVER: Duration = Duration::from_secs(3_600);
 const EMPTY_RESULT: &[u8] = b"I\0\0\0\x04Z\0\0\0\x05I";
 const BEGUN: &[u8] = b"C\0\0\0\x05\0Z\0\0\0\x05T";
 const COMMITTED: &[u8] = b"C\0\0\0\x05\0Z\0\0\0\x05I";
@@ -38,9 +42,9 @@ impl GatedPipe {
         }
     }
 
-    async fn start_retiring(&self) {
+    async fn start_retiring(&self, urgent_after: Duration) {
         let gate = self.gate.clone();
-        tokio::spawn(async move { gate.retire("a test".to_owned()).await });
+        tokio::spawn(async move { gate.retire("a test".to_owned(), sleep(urgent_after)).await });
         sleep(Duration::from_millis(1)).await;
     }
 
@@ -49,20 +53,20 @@ impl GatedPipe {
         assert_forwarded(&mut self.server, &mut self.client, response).await;
     }
 
-    /// Checks the last bytes of both sides. The client never closes its own side.
-    async fn assert_retired(mut self) {
+    /// Returns the client's last bytes, which must not wait for the server. The client never closes
+    /// its own side.
+    async fn finish(mut self) -> String {
+        let mut error = String::new();
+        let closed = timeout(QUIET_PERIOD * 2, self.client.read_to_string(&mut error));
+        closed.await.unwrap().unwrap();
         let mut received = Vec::new();
         self.server.read_to_end(&mut received).await.unwrap();
         assert_eq!(received, b"X\0\0\0\x04");
+        self.server.write_all(b"A\0\0\0\x04").await.unwrap();
         drop(self.server);
-        let mut error = String::new();
-        self.client.read_to_string(&mut error).await.unwrap();
-        assert!(
-            error.starts_with('E') && error.contains("C57P01") && error.contains("a test"),
-            "{error}"
-        );
         self.copying.await.unwrap().unwrap();
         assert_eq!(self.gate.retirement_reason().unwrap(), "a test");
+        error
     }
 }
 
@@ -74,37 +78,49 @@ async fn assert_forwarded(from: &mut DuplexStream, to: &mut DuplexStream, bytes:
 }
 
 #[tokio::test(start_paused = true)]
-async fn transaction_completes_and_the_next_request_is_never_forwarded() {
+async fn session_is_closed_without_an_error_once_it_is_quiet() {
+    let mut pipe = GatedPipe::new();
+    pipe.start_retiring(NEVER).await;
+    pipe.exchange(QUERY, BEGUN).await;
+    sleep(QUIET_PERIOD * 10).await;
+    for _ in 0..100 {
+        pipe.exchange(QUERY, COMMITTED).await;
+        sleep(QUIET_PERIOD / 2).await;
+    }
+    assert_eq!(pipe.finish().await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_is_closed_in_place_of_a_ping_unless_that_follows_a_commit() {
+    let mut pipe = GatedPipe::new();
+    pipe.start_retiring(NEVER).await;
+    pipe.exchange(QUERY, COMMITTED).await;
+    pipe.exchange(PING, EMPTY_RESULT).await;
+    sleep(MIN_PAUSE_BEFORE_PING).await;
+    pipe.client.write_all(PING).await.unwrap();
+    assert_eq!(pipe.finish().await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn end_of_a_drain_refuses_new_work_but_not_the_cleanup_after_a_commit() {
     let mut pipe = GatedPipe::new();
     pipe.exchange(QUERY, BEGUN).await;
-    pipe.gate.retire("a test".to_owned()).await;
-    pipe.exchange(QUERY, BEGUN).await;
+    pipe.start_retiring(Duration::ZERO).await;
     pipe.exchange(QUERY, COMMITTED).await;
+    pipe.exchange(CLEANUP, COMMITTED).await;
     pipe.client.write_all(QUERY).await.unwrap();
-    pipe.assert_retired().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn validated_connection_gets_to_run_its_statement() {
-    let mut pipe = GatedPipe::new();
-    pipe.exchange(QUERY, EMPTY_RESULT).await;
-    pipe.start_retiring().await;
-    pipe.exchange(QUERY, COMMITTED).await;
-    pipe.assert_retired().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn unused_connection_is_retired() {
-    let pipe = GatedPipe::new();
-    pipe.start_retiring().await;
-    pipe.assert_retired().await;
+    let error = pipe.finish().await;
+    assert!(
+        error.contains("C57P01") && error.contains("a test"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn unparsable_stream_passes_unchanged() {
     let mut pipe = GatedPipe::new();
     pipe.exchange(b"GET / HTTP/1.1", b"HTTP/1.1 200 OK").await;
-    pipe.gate.retire("a test".to_owned()).await;
+    pipe.start_retiring(Duration::ZERO).await;
     pipe.exchange(QUERY, COMMITTED).await;
     pipe.exchange(QUERY, COMMITTED).await;
     assert_eq!(pipe.gate.retirement_reason(), None);

@@ -14,7 +14,7 @@ use super::{
     packet::{self, HEADER_LEN, payload_len},
 };
 use crate::{
-    activity::{Activity, ActivityTracker, MessageScanner},
+    activity::{Activity, ActivityTracker, MessageScanner, RequestKind, has_prefix},
     reader::ByteReader,
     rejection::{Rejection, RejectionKind},
 };
@@ -46,7 +46,6 @@ const COM_RESET_CONNECTION: u8 = 0x1f;
 const COM_STMT_BULK_EXECUTE: u8 = 0xfa;
 
 const STATUS_IN_TRANS: u16 = 1;
-const STATUS_AUTOCOMMIT: u16 = 1 << 1;
 const STATUS_MORE_RESULTS_EXISTS: u16 = 1 << 3;
 const STATUS_CURSOR_EXISTS: u16 = 1 << 6;
 const STATUS_LAST_ROW_SENT: u16 = 1 << 7;
@@ -77,8 +76,9 @@ struct ExchangeState {
     /// The prepared statements that have rows left to fetch.
     cursors: BTreeSet<u32>,
     is_in_transaction: bool,
-    /// The last command has completed a transaction, implicit or not.
-    has_result: bool,
+    /// The server's status shows neither of these.
+    has_table_locks: bool,
+    is_dump: bool,
 }
 
 /// A command, by the form of its response.
@@ -165,10 +165,17 @@ impl ActivityTracker for MysqlTracker {
         {
             return Activity::Busy;
         }
-        if state.has_result {
-            Activity::Idle
-        } else {
-            Activity::RequestExpected
+        Activity::Idle
+    }
+
+    fn classify_request(&self, bytes: &[u8]) -> RequestKind {
+        match bytes.get(HEADER_LEN..).unwrap_or_default() {
+            [COM_PING] => RequestKind::PossiblePing,
+            [COM_STMT_EXECUTE, ..] => RequestKind::NewWork,
+            [COM_QUERY | COM_STMT_PREPARE, body @ ..] if !statement_text(body).is_empty() => {
+                RequestKind::of_statement(statement_text(body))
+            }
+            _ => RequestKind::Other,
         }
     }
 
@@ -190,7 +197,17 @@ impl ExchangeState {
         let is_sending = self.is_client_continued || self.is_uploading || self.has_long_data;
         let is_receiving =
             self.is_server_continued || !self.unanswered.is_empty() || !self.cursors.is_empty();
-        is_sending || is_receiving || self.is_in_transaction
+        is_sending || is_receiving || self.is_in_transaction || self.has_table_locks || self.is_dump
+    }
+
+    /// `text` is the start of a statement.
+    fn on_query(&mut self, text: &[u8]) {
+        // `FLUSH TABLES` locks with `WITH READ LOCK` or `FOR EXPORT`, which may lie beyond `text`.
+        let locking = ["lock", "flush table ", "flush tables "];
+        self.has_table_locks |= locking.iter().any(|prefix| has_prefix(text, prefix));
+        self.has_table_locks &= !has_prefix(text, "unlock");
+        // `mysqldump` reads each table with this hint, and pauses while its output is blocked.
+        self.is_dump |= has_prefix(text, "select /*!40001");
     }
 
     /// Returns `None` if the session cannot be followed after this packet.
@@ -209,6 +226,9 @@ impl ExchangeState {
         let statement = reader.read_array().map(u32::from_le_bytes);
         if matches!(code, COM_STMT_EXECUTE | COM_STMT_CLOSE | COM_STMT_RESET) {
             self.cursors.remove(&statement?);
+        }
+        if code == COM_QUERY {
+            self.on_query(statement_text(&payload[1..]));
         }
         let command = match code {
             // The agent replaces `COM_CHANGE_USER` with a statement.
@@ -229,6 +249,8 @@ impl ExchangeState {
             | COM_SET_OPTION => Command::Simple,
             COM_RESET_CONNECTION => {
                 self.cursors.clear();
+                self.has_table_locks = false;
+                self.is_dump = false;
                 self.has_long_data = false;
                 Command::Simple
             }
@@ -301,8 +323,7 @@ impl ExchangeState {
     }
 
     fn end_result(&mut self, command: Command, status: u16) {
-        let was_in_transaction =
-            std::mem::replace(&mut self.is_in_transaction, status & STATUS_IN_TRANS != 0);
+        self.is_in_transaction = status & STATUS_IN_TRANS != 0;
         let is_statement = matches!(command, Command::Statement { .. });
         if is_statement && status & STATUS_MORE_RESULTS_EXISTS != 0 {
             self.phase = ResponsePhase::Start;
@@ -316,9 +337,6 @@ impl ExchangeState {
             }
         }
         self.complete_command();
-        // Without autocommit, the server reports a transaction only once a statement has used a
-        // table.
-        self.has_result = is_statement && (was_in_transaction || status & STATUS_AUTOCOMMIT != 0);
     }
 
     fn fail_command(&mut self, command: Command) {
@@ -330,7 +348,6 @@ impl ExchangeState {
     fn complete_command(&mut self) {
         self.unanswered.pop_front();
         self.phase = ResponsePhase::Start;
-        self.has_result = false;
     }
 
     /// Returns the number of packets that follow a `COM_STMT_PREPARE_OK`.
@@ -360,6 +377,11 @@ impl Command {
             Self::Prepare | Self::Simple | Self::Statistics => None,
         }
     }
+}
+
+/// Skips the empty list of attributes that precedes a query with `CLIENT_QUERY_ATTRIBUTES`.
+fn statement_text(body: &[u8]) -> &[u8] {
+    body.strip_prefix(&[0, 1]).unwrap_or(body)
 }
 
 /// Returns the status flags of an `OK_Packet`, which follow two length-encoded integers.

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::{TERMINATE, error::encode_shutdown_error};
-use crate::activity::{Activity, ActivityTracker, MessageScanner};
+use crate::activity::{Activity, ActivityTracker, MessageScanner, RequestKind};
 
 /// Tracks a session from the server's `AuthenticationOk` on.
 #[derive(Debug)]
@@ -29,9 +29,6 @@ struct ExchangeState {
     /// The server's last message, apart from asynchronous ones, was `ReadyForQuery` outside a
     /// transaction.
     is_ready: bool,
-    /// A statement has completed or failed since the last `ReadyForQuery`, and before it.
-    has_result: bool,
-    had_result: bool,
 }
 
 /// The progress of `COPY FROM STDIN`, during which the server ignores `Sync`.
@@ -93,11 +90,24 @@ impl ActivityTracker for PostgresTracker {
         if !is_between_messages || !state.is_ready || state.unanswered > 0 || state.needs_sync {
             return Activity::Busy;
         }
-        if state.had_result {
-            Activity::Idle
-        } else {
-            Activity::RequestExpected
-        }
+        Activity::Idle
+    }
+
+    fn classify_request(&self, bytes: &[u8]) -> RequestKind {
+        let mut strings = bytes
+            .get(5..)
+            .unwrap_or_default()
+            .split_inclusive(|byte| *byte == 0);
+        let text = match bytes.first() {
+            Some(b'Q') => strings.next(),
+            // In `Parse`, the text follows the statement's name.
+            Some(b'P') => strings.nth(1),
+            // `Bind` runs a prepared statement.
+            Some(b'B') => return RequestKind::NewWork,
+            _ => None,
+        };
+        let text = text.and_then(|text| text.strip_suffix(&[0]));
+        text.map_or(RequestKind::Other, RequestKind::of_statement)
     }
 
     fn encode_quit(&self) -> Bytes {
@@ -160,7 +170,6 @@ impl ExchangeState {
                 };
                 self.unanswered = self.unanswered.checked_sub(1)?;
                 self.is_ready = status == b'I';
-                self.had_result = std::mem::take(&mut self.has_result);
                 return Some(());
             }
             // CommandComplete.
@@ -168,13 +177,9 @@ impl ExchangeState {
                 if let CopyIn::Done { syncs } = std::mem::take(&mut self.copy_in) {
                     self.unanswered = self.unanswered.checked_sub(syncs)?;
                 }
-                self.has_result = true;
             }
             // ErrorResponse.
-            b'E' => {
-                self.copy_in = CopyIn::None;
-                self.has_result = true;
-            }
+            b'E' => self.copy_in = CopyIn::None,
             // CopyInResponse.
             b'G' => self.copy_in = CopyIn::Started,
             b'1' | b'2' | b'3' | b'c' | b'H' | b'I' | b'K' | b'n' | b'R' | b's' | b'T' | b't'
@@ -199,7 +204,7 @@ mod tests {
     use super::*;
     use crate::{
         activity::{
-            Activity::{Busy, Idle, RequestExpected},
+            Activity::{Busy, Idle},
             testing::{Step, assert_steps},
         },
         postgres::message::encode,
@@ -231,7 +236,7 @@ mod tests {
         let mut tracker = PostgresTracker::default();
         assert_eq!(tracker.activity(), Busy);
         tracker.observe_server(&messages("RSK0"));
-        assert_eq!(tracker.activity(), RequestExpected);
+        assert_eq!(tracker.activity(), Idle);
         tracker
     }
 
@@ -251,15 +256,24 @@ mod tests {
     }
 
     #[test]
-    fn request_is_expected_after_a_check_or_a_prepare() {
-        assert_steps(
-            logged_in,
-            &[client("Q", Busy), server("I0", RequestExpected)],
-        );
-        assert_steps(
-            logged_in,
-            &[client("PDS", Busy), server("1tT0", RequestExpected)],
-        );
+    fn session_is_idle_after_a_check_or_a_prepare() {
+        assert_steps(logged_in, &[client("Q", Busy), server("I0", Idle)]);
+        assert_steps(logged_in, &[client("PDS", Busy), server("1tT0", Idle)]);
+    }
+
+    #[test]
+    fn requests_are_classified_by_their_first_message() {
+        for (message_type, body, expected) in [
+            (b'Q', &b"-- ping\0"[..], RequestKind::Ping),
+            (b'P', b"\0\0\0\0", RequestKind::Ping),
+            (b'P', b"s1\0 INSERT INTO t\0\0\0", RequestKind::NewWork),
+            (b'B', b"\0s1\0", RequestKind::NewWork),
+            (b'Q', b"RESET ALL\0", RequestKind::Other),
+            (b'Q', b" ", RequestKind::Other),
+        ] {
+            let request = encode(message_type, &[body]);
+            assert_eq!(logged_in().classify_request(&request), expected);
+        }
     }
 
     #[test]

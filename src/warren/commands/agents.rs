@@ -248,7 +248,7 @@ async fn set_admin_state(
     let changed = with_deadline(api.agents().set_admin_state(request)).await?;
     let message = match state {
         v1::AdminState::Draining => {
-            "is draining. It gets no new sessions, and its database sessions are closed between transactions."
+            "is draining. It gets no new sessions, and its database sessions are closed once they are quiet."
         }
         v1::AdminState::Disabled => "is disabled. No new sessions are routed to it.",
         v1::AdminState::Enabled | v1::AdminState::Unspecified => "is enabled.",

@@ -422,7 +422,7 @@ impl BundleState {
                 wakers.extend(
                     self.slots
                         .get_mut(&session)
-                        .and_then(|slot| slot.retire_at(now(), detail)),
+                        .and_then(|slot| slot.retire_for_peer(detail)),
                 );
             }
             TunnelEvent::Resumed { .. } => metrics::record_resume(),

@@ -92,6 +92,7 @@ pub(super) struct SessionSlot {
 pub(super) struct RetirementRequest {
     pub(super) at: Instant,
     pub(super) detail: String,
+    pub(super) is_urgent: bool,
 }
 
 /// The progress of the session's open.
@@ -117,9 +118,22 @@ impl SessionSlot {
 
     /// Stores a request to retire the session, unless it has one. Returns the task to wake.
     pub(super) fn retire_at(&mut self, at: Instant, detail: String) -> Option<Waker> {
-        self.retirement
-            .get_or_insert_with(|| Box::new(RetirementRequest { at, detail }));
+        self.retirement.get_or_insert_with(|| {
+            Box::new(RetirementRequest {
+                at,
+                detail,
+                is_urgent: false,
+            })
+        });
         self.retirement_watcher.take()
+    }
+
+    /// Like [`Self::retire_at`], for a `retire` frame.
+    pub(super) fn retire_for_peer(&mut self, detail: String) -> Option<Waker> {
+        if let Some(earlier) = &mut self.retirement {
+            earlier.is_urgent = true;
+        }
+        self.retire_at(now(), detail)
     }
 
     pub(super) fn complete_open(&mut self, open_state: OpenState, wakers: &mut Vec<Waker>) {

@@ -393,6 +393,10 @@ async fn retire_frame_applies_to_one_session() {
             .await
             .is_err()
     );
+    let handle = first.retirement_handle();
+    assert!(timeout(SECOND, handle.urgent()).await.is_err());
+    first_at_agent.retirement_handle().request_from_peer("why");
+    timeout(SECOND, handle.urgent()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

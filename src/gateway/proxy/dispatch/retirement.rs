@@ -45,7 +45,10 @@ impl Retirement {
     pub(super) fn spawn(tracker: Box<dyn ActivityTracker>, triggers: RetirementTriggers) -> Self {
         let gate = IdleGate::new(tracker);
         let closing = gate.clone();
-        let task = tokio::spawn(async move { closing.retire(triggers.wait().await).await });
+        let task = tokio::spawn(async move {
+            let reason = triggers.wait().await;
+            closing.retire(reason, triggers.wait_until_urgent()).await;
+        });
         Self {
             gate,
             _task: AbortOnDropHandle::new(task),
@@ -101,6 +104,15 @@ impl RetirementTriggers {
             Some(reason) = OptionFuture::from(downstream) => reason,
             Some(()) = OptionFuture::from(drained) => "agent is draining".to_owned(),
             () = self.wait_for_max_age(jitter) => "session has reached its maximum age".to_owned(),
+        }
+    }
+
+    /// Waits until a drain is about to reset the session. The other triggers have no deadline.
+    pub(super) async fn wait_until_urgent(&self) {
+        let downstream = self.downstream.as_ref().map(RetirementHandle::urgent);
+        tokio::select! {
+            () = self.upstream.urgent() => {}
+            Some(()) = OptionFuture::from(downstream) => {}
         }
     }
 

@@ -199,5 +199,8 @@ async fn request_retirement(
     sent: Arc<OnceLock<String>>,
 ) {
     let reason = triggers.wait().await;
-    origin.request_from_peer(sent.get_or_init(|| reason));
+    let reason = sent.get_or_init(|| reason);
+    origin.request_from_peer(reason);
+    triggers.wait_until_urgent().await;
+    origin.request_from_peer(reason);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::activity::{
-    Activity::{Busy, Idle, RequestExpected},
+    Activity::{Busy, Idle},
     testing::{Step, assert_steps},
 };
 
@@ -11,7 +11,8 @@ const COLUMN: &[u8] = b"\x03def";
 /// A row whose first value is empty starts like an `OK_Packet`.
 const ROW: &[u8] = b"\0\0\0\x02\0\0\0";
 const ERROR: &[u8] = b"\xff\x28\x04#42000";
-const AUTO: u16 = STATUS_AUTOCOMMIT;
+/// `SERVER_STATUS_AUTOCOMMIT`.
+const AUTO: u16 = 1 << 1;
 
 fn ok(status: u16) -> Vec<u8> {
     [&[0, 0xfc, 1, 1, 0][..], &status.to_le_bytes(), &[0, 0]].concat()
@@ -48,7 +49,7 @@ fn logged_in() -> MysqlTracker {
 
 #[test]
 fn session_is_idle_only_between_transactions() {
-    assert_eq!(logged_in().activity(), RequestExpected);
+    assert_eq!(logged_in().activity(), Idle);
     assert_steps(
         logged_in,
         &[
@@ -61,8 +62,8 @@ fn session_is_idle_only_between_transactions() {
 }
 
 #[test]
-fn without_autocommit_only_the_end_of_a_transaction_is_idle() {
-    assert_steps(logged_in, &[query(), server(&[&ok(0)], RequestExpected)]);
+fn without_autocommit_a_transaction_lasts_until_its_end() {
+    assert_steps(logged_in, &[query(), server(&[&ok(0)], Idle)]);
     assert_steps(
         logged_in,
         &[
@@ -83,7 +84,7 @@ fn failed_statement_is_busy_until_the_next_status() {
             query(),
             server(&[ERROR], Busy),
             ping,
-            server(&[&ok(AUTO)], RequestExpected),
+            server(&[&ok(AUTO)], Idle),
         ],
     );
 }
@@ -130,7 +131,7 @@ fn prepared_statement_is_busy_while_it_has_long_data_or_a_cursor() {
             client(&[b"\x16SELECT ?, ?"], Busy),
             server(
                 &[prepared, COLUMN, COLUMN, &eof(AUTO), COLUMN, &eof(AUTO)],
-                RequestExpected,
+                Idle,
             ),
             client(&[b"\x18\x07\0\0\0\0\0data"], Busy),
             client(&[b"\x17\x07\0\0\0\x01\x01\0\0\0"], Busy),
@@ -139,12 +140,9 @@ fn prepared_statement_is_busy_while_it_has_long_data_or_a_cursor() {
             server(&[ROW, &eof(open)], Busy),
         ];
         if is_closed_early {
-            steps.push(client(&[b"\x19\x07\0\0\0"], RequestExpected));
+            steps.push(client(&[b"\x19\x07\0\0\0"], Idle));
         } else {
-            steps.extend([
-                fetch(),
-                server(&[&eof(AUTO | STATUS_LAST_ROW_SENT)], RequestExpected),
-            ]);
+            steps.extend([fetch(), server(&[&eof(AUTO | STATUS_LAST_ROW_SENT)], Idle)]);
         }
         assert_steps(logged_in, &steps);
     }
@@ -195,4 +193,21 @@ fn session_that_cannot_be_parsed_is_never_idle_again() {
         MysqlTracker::new(capability::COMPRESS, &ok(AUTO)).activity(),
         Busy
     );
+}
+
+#[test]
+fn table_locks_and_dumps_are_busy() {
+    for (start, after_unlock) in [
+        (&b"\x03LOCK TABLES t READ"[..], Idle),
+        (b"\x03\0\x01flush tables with read lock", Idle),
+        (b"\x03SELECT /*!40001 SQL_NO_CACHE */ * FROM t", Busy),
+    ] {
+        let steps = [
+            client(&[start], Busy),
+            server(&[&ok(AUTO)], Busy),
+            client(&[b"\x03UNLOCK TABLES"], Busy),
+            server(&[&ok(AUTO)], after_unlock),
+        ];
+        assert_steps(logged_in, &steps);
+    }
 }
