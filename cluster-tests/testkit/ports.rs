@@ -20,8 +20,9 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use crate::eventually;
 
-/// The first ports of the blocks. The upgrade fixtures have ports from 19,000.
-const BLOCKS: Range<u16> = 10_000..18_700;
+/// The first ports of the blocks. Browsers refuse port 10,080, and the upgrade fixtures have ports
+/// from 19,000.
+const BLOCKS: Range<u16> = 10_256..18_700;
 const BLOCK_LEN: u16 = 256;
 /// How many of the ports in [`gateway_ranges`] are for resources.
 const RESOURCE_PORTS: u16 = 200;
