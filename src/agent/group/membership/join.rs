@@ -91,9 +91,23 @@ pub(crate) async fn join(
     let joined = current.wait_for(|current| {
         current.has_caught_up(me, log_id, resync_term) && current.state.members.contains_key(&me)
     });
-    match timeout_at(deadline, joined).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(_)) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
+    let is_ready = async {
+        // Proposals go by Raft's metrics, which can lag behind its state machine.
+        let waiter = member.raft.wait(None);
+        let listed = waiter.metrics(
+            |metrics| {
+                metrics
+                    .membership_config
+                    .nodes()
+                    .any(|(id, _)| *id == me.number())
+            },
+            "joined",
+        );
+        joined.await.is_ok() && listed.await.is_ok()
+    };
+    match timeout_at(deadline, is_ready).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(JoinError::Stopped("the Raft task exited".to_owned())),
         Err(_) => Err(JoinError::Timeout {
             last: "the join was accepted, but the Raft log was not replicated to this agent"
                 .to_owned(),
