@@ -101,6 +101,22 @@ fn transfer_until_connected(
 
 #[test]
 #[ignore = "needs root and network namespaces"]
+fn saturated_thin_line_keeps_its_tunnels_and_gets_no_bulk_connection() {
+    run_isolated(|| {
+        let wan = Wan::new("0.256/300/0/400".parse().unwrap(), Bbr::Available);
+        let (mut site, echo) = start_site(&wan, "{}");
+        transfer(echo, 80 << 10, || {
+            for _ in 0..8 {
+                caller::open_echo(echo).unwrap();
+            }
+        });
+        assert_eq!(bulk_connections(&mut site.gateway), 0);
+        assert!(!site.gateway.log().contains("tunnel closed"));
+    });
+}
+
+#[test]
+#[ignore = "needs root and network namespaces"]
 fn transfers_without_bbr_get_their_own_connections_and_survive_their_loss() {
     run_isolated(|| {
         let wan = Wan::new("50/20/0.5".parse().unwrap(), Bbr::Unavailable);

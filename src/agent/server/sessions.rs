@@ -71,8 +71,6 @@ use status_page_tracker::SessionTracker;
 /// How long a session waits for this agent to apply a config revision that the gateway has already
 /// seen.
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a caller has to read a final response and close its side of the session.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent attempts to connect to targets. Further sessions are rejected as
 /// busy.
@@ -822,9 +820,7 @@ async fn read_preface(
 /// Closes a session gracefully after its final response.
 async fn close_gracefully(session: SessionStream) -> SpliceReport {
     let meter = session.meter();
-    session.finish();
-    // Wait for the caller to close: dropping the session earlier would reset it.
-    let _ = timeout(CLOSE_TIMEOUT, session.discard_input()).await;
+    session.close_gracefully().await;
     SpliceReport {
         to_socket: 0,
         from_socket: meter.sent(),

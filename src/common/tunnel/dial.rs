@@ -48,8 +48,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The upgrade requires HTTP/1.1, and the gateway's port would otherwise negotiate HTTP/2.
 const UPGRADE_ALPN: &[u8] = b"http/1.1";
 const GRPC_ALPN: &[u8] = b"h2";
+/// Longer than a tunnel waits on the slowest path, so that its pings decide.
 #[cfg(target_os = "linux")]
-const USER_TIMEOUT: Duration = Duration::from_secs(10);
+const USER_TIMEOUT: Duration = Duration::from_secs(40);
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(10))
     .with_interval(Duration::from_secs(5));
@@ -230,7 +231,7 @@ async fn open_websocket(
 }
 
 /// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT`
-/// and a 10 s `TCP_USER_TIMEOUT`.
+/// and a 40 s `TCP_USER_TIMEOUT`.
 pub fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;

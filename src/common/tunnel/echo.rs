@@ -4,10 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rand::Rng;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::timeout,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
     connection::{OpenError, SessionStream, TunnelHandle},
@@ -52,16 +49,18 @@ pub async fn serve_echo(stream: SessionStream) {
 ///
 /// # Errors
 ///
-/// Fails if the session cannot be opened or is reset, if the reply differs, or after `time_limit`.
+/// Fails if the session cannot be opened or is reset, if the reply differs, or after `time_limit`
+/// plus the path's slack.
 pub async fn check_echo(
     handle: &TunnelHandle,
     time_limit: Duration,
 ) -> Result<Duration, EchoError> {
     let start = Instant::now();
-    match timeout(time_limit, send_and_compare(handle, time_limit)).await {
-        Ok(result) => result.map(|()| start.elapsed()),
-        Err(_) => Err(EchoError::Timeout(time_limit)),
-    }
+    let exchange = handle.run_until_stalled(time_limit, || 0, send_and_compare(handle, time_limit));
+    exchange
+        .await
+        .ok_or_else(|| EchoError::Timeout(start.elapsed()))??;
+    Ok(start.elapsed())
 }
 
 async fn send_and_compare(handle: &TunnelHandle, time_limit: Duration) -> Result<(), EchoError> {

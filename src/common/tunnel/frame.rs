@@ -26,7 +26,7 @@ pub use codes::{CloseReason, OpenResult, ResetReason, ResumeResult, SessionKind}
 pub use decode::{DecodeError, FrameDecoder};
 pub use encode::{encode, encode_data_header};
 pub use hello::{Hello, VERSION};
-pub use open::OpenRequest;
+pub use open::{OpenRequest, RELAYED_OPEN_TIMEOUT};
 
 /// Length of the frame header, in bytes.
 pub const HEADER_LEN: usize = 16;

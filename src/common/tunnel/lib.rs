@@ -40,6 +40,8 @@ pub use connection::{
     PeerDrain, PendingOpen, RetirementHandle, SessionError, SessionMeter, SessionResetter,
     SessionStream, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
 };
-pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
+pub use frame::{
+    CloseReason, Hello, OpenRequest, OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason, SessionKind,
+};
 pub use machine::{Config, Liveness, MAX_BULK_CONNECTIONS, TunnelRole};
 pub use memory_budget::Budget;

@@ -243,6 +243,13 @@ impl Tunnel {
             .any(|entry| entry.kind == SessionKind::Resource)
     }
 
+    /// Whether the peer has yet to read some of a session's data.
+    pub fn has_undelivered_data(&self) -> bool {
+        self.sessions
+            .values()
+            .any(|entry| entry.session.unacknowledged() > 0)
+    }
+
     /// The number of opens that are not acknowledged yet.
     pub fn pending_opens(&self) -> usize {
         self.pending_opens
@@ -633,7 +640,10 @@ impl Tunnel {
         let entry = self.sessions.get_mut(&id).ok_or(SessionSendError::Gone)?;
         let was_idle = entry.session.send.queued_len() == 0;
         let count = entry.send(bytes, &self.config)?;
-        let lane = if was_idle && count <= MAX_SPARSE_BYTES {
+        // A stream of small writes must not bypass the in-flight limit.
+        let is_streaming = entry.session.unacknowledged() > 2 * MAX_SPARSE_BYTES as u64;
+        let may_overtake = !is_streaming || self.in_flight.room() > 0;
+        let lane = if was_idle && count <= MAX_SPARSE_BYTES && may_overtake {
             Lane::Sparse
         } else {
             Lane::Bulk

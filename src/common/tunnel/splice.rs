@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, Interest},
@@ -45,8 +45,6 @@ const YIELD_AFTER_BYTES: usize = 64 * 1024;
 /// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to
 /// the peer, and writing them to the peer's socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for writing the last bytes of a retired session to its socket.
-const RETIRED_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether a spliced socket is reset on any abnormal close, even if this process is killed. That
@@ -191,7 +189,7 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
                     if !read_all {
                         // The socket accepts no more data, but what it already sent, such as an
                         // error message, can still be read.
-                        let _ = Box::pin(timeout(FLUSH_TIMEOUT, from)).await;
+                        select(from, Box::pin(session.wait_until_stalled(FLUSH_TIMEOUT))).await;
                     }
                     return SpliceOutcome::Socket(error);
                 }
@@ -203,8 +201,8 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
         if !written_all && reset.reason == ResetReason::Retired {
             // All data has been read from the session, but a slow client may not have taken the
             // last of it.
-            if Box::pin(timeout(RETIRED_FLUSH_TIMEOUT, to)).await.is_err() {
-                return SpliceOutcome::Socket(io::ErrorKind::TimedOut.into());
+            if let Err(end @ SpliceOutcome::Socket(_)) = to.await {
+                return end;
             }
         } else if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
             // All data that preceded the reset has arrived, but some may not have been written to
@@ -401,7 +399,8 @@ async fn wait_for_socket_error(socket: &TcpStream) -> io::Error {
     }
 }
 
-/// Waits up to 5 s for the peer to read all sent data. Discards incoming data meanwhile.
+/// Waits until the peer has read all sent data, or reads nothing for 5 s.
+/// Discards incoming data meanwhile.
 pub async fn wait_until_delivered(session: &SessionStream) {
     let discard = session.discard_input();
     let delivered = async {
@@ -409,13 +408,11 @@ pub async fn wait_until_delivered(session: &SessionStream) {
             sleep(FLUSH_POLL_INTERVAL).await;
         }
     };
-    let both = async {
-        tokio::select! {
-            () = delivered => {}
-            () = async { discard.await; std::future::pending().await } => {}
-        }
-    };
-    let _ = timeout(FLUSH_TIMEOUT, both).await;
+    tokio::select! {
+    () = delivered => {}
+    () = async { discard.await; std::future::pending().await } => {}
+    () = Box::pin(session.wait_until_stalled(FLUSH_TIMEOUT)) => {}
+    }
 }
 
 fn outcome_from_send_error(error: io::Error) -> SpliceOutcome {

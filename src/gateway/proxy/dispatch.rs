@@ -95,10 +95,6 @@ pub struct DispatchLimits {
     pub agent_wait_timeout: Duration,
     /// How long an agent may take to connect to the target. Default 5 s.
     pub open_timeout: Duration,
-    /// Time allowed in addition to `open_timeout` for the open request and its response to cross
-    /// the network. If it expires, the outcome of the attempt is unknown. Default 1.5 s, which is
-    /// shorter than the tunnel's own timeout.
-    pub response_grace: Duration,
     /// Maximum number of concurrent sessions. Further callers are reset. One tenant or source
     /// address may use at most four fifths of them.
     pub max_sessions: usize,
@@ -109,7 +105,7 @@ impl Default for DispatchLimits {
         Self {
             agent_wait_timeout: Duration::from_secs(5),
             open_timeout: Duration::from_secs(5),
-            response_grace: Duration::from_millis(1_500),
+
             max_sessions: 100_000,
         }
     }

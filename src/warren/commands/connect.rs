@@ -35,8 +35,8 @@ pub(super) mod tunnel;
 pub(crate) use s3_keys::{S3KeysArgs, run as s3_keys};
 use tunnel::{AllowedResource, AllowedResources, ClientTunnel};
 
-/// How long to wait for sessions to deliver their remaining data before exiting.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long targets have to close their sessions before the command exits.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
@@ -102,12 +102,13 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     let result = serve(&args, format, &tunnel).await;
     // After `--exec` or `--stdio`, data may still be in flight. After a signal, the drain has
     // waited for it.
-    let close_timeout = if args.exec.is_empty() && !args.stdio {
-        STOP_TIMEOUT
-    } else {
-        FLUSH_TIMEOUT
-    };
-    tunnel.close(close_timeout).await;
+    if !args.exec.is_empty() || args.stdio {
+        let interrupted = ShutdownSignals::listen()?.drain.clone();
+        interrupted
+            .run_until_cancelled(tunnel.flush(LINGER_TIMEOUT))
+            .await;
+    }
+    tunnel.close(STOP_TIMEOUT).await;
     result
 }
 

@@ -55,7 +55,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             };
             let member = member.clone();
             pings.spawn(async move {
-                let request = ping_peer(&member, peer, &node, PING_TIMEOUT);
+                let time_limit = PING_TIMEOUT + member.pool.relay_delay([peer]) * 2;
+                let request = ping_peer(&member, peer, &node, time_limit);
                 let response = member.stop.run_until_cancelled(request).await.flatten();
                 let now = Instant::now();
                 match response {

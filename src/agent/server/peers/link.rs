@@ -56,6 +56,8 @@ const HEDGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// exceeds the time between relayed heartbeats.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(2_500);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The ping gets this many round trips in addition, because it crosses two uplinks that may be full.
+const KEEPALIVE_RTTS: u32 = 12;
 /// Interval at which the background task checks for work that no event announces.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A link is in use for this long after a request. Members ping each other more often.
@@ -365,7 +367,7 @@ impl PeerLink {
         builder
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT);
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT + rtt * KEEPALIVE_RTTS);
         let (sender, connection) = builder
             .handshake::<_, Body>(TokioIo::new(stream))
             .await

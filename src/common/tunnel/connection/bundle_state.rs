@@ -5,7 +5,7 @@ use std::{
     hash::BuildHasherDefault,
     sync::{Arc, Weak},
     task::{Context, Poll, Waker},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::{Mutex, MutexGuard};
@@ -151,6 +151,27 @@ impl SharedBundle {
             .filter_map(|(key, _)| state.tunnels.get(&key)?.signals.upgrade())
             .map(|signals| TunnelHandle::new(self.clone(), signals))
             .collect()
+    }
+
+    /// Resolves once `progress` has returned the same value before and after a period of `limit` plus
+    /// the path's [slack](Tunnel::slack).
+    pub(super) async fn wait_until_stalled(&self, limit: Duration, progress: impl Fn() -> u64) {
+        loop {
+            let before = progress();
+            let end = now() + limit;
+            while now() < end + self.slack() {
+                tokio::time::sleep_until((end + self.slack()).into()).await;
+            }
+            if progress() == before {
+                return;
+            }
+        }
+    }
+
+    fn slack(&self) -> Duration {
+        let state = self.state.lock();
+        let each = state.bundle.tunnels().map(|(_, tunnel)| tunnel.slack());
+        each.max().unwrap_or_default()
     }
 
     /// Runs `operation` under the lock, then wakes the tunnel's driver if it has work.

@@ -225,6 +225,14 @@ impl Bundles {
         bundle.is_some_and(|shared| shared.state.lock().bundle.has_parked_resources())
     }
 
+    /// Whether any session waits for a tunnel, or has data that its peer has yet to read.
+    pub fn is_delivering(&self) -> bool {
+        self.all_bundles().iter().any(|shared| {
+            let bundle = &shared.state.lock().bundle;
+            bundle.parked_count() > 0 || bundle.tunnels().any(|(_, one)| one.has_undelivered_data())
+        })
+    }
+
     /// Whether a tunnel has reached a successor of the gateway process that sent `gateway`.
     pub fn has_successor(&self, gateway: &Hello) -> bool {
         let peers = self.inner.peers.lock();

@@ -288,6 +288,21 @@ impl TunnelHandle {
         }
     }
 
+    /// Runs an exchange with the peer. Returns `None` if `progress` does not change for `limit` plus the
+    /// path's [slack](Tunnel::slack).
+    pub async fn run_until_stalled<T>(
+        &self,
+        limit: Duration,
+        progress: impl Fn() -> u64,
+        exchange: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+        biased;
+        result = exchange => Some(result),
+        () = self.shared.wait_until_stalled(limit, progress) => None,
+        }
+    }
+
     /// Waits until the tunnel is closed.
     pub async fn closed(&self) -> TunnelClosed {
         let mut status = self.status();

@@ -494,20 +494,19 @@ impl SessionStream {
     /// lose unread data.
     pub async fn close_gracefully(self) {
         self.finish();
-        let mut previous = u64::MAX;
-        loop {
-            if timeout(CLOSE_PROGRESS_TIMEOUT, self.discard_input())
-                .await
-                .is_ok()
-            {
-                return;
-            }
-            let unread = self.unacknowledged();
-            if unread == 0 || unread >= previous {
-                return;
-            }
-            previous = unread;
+        tokio::select! {
+        () = self.discard_input() => {}
+        () = self.wait_until_stalled(CLOSE_PROGRESS_TIMEOUT) => {}
         }
+    }
+
+    /// Resolves once the peer has read nothing for `limit` plus the path's slack.
+    pub(crate) async fn wait_until_stalled(&self, limit: Duration) {
+        self.shared
+            .wait_until_stalled(limit, || {
+                self.meter.sent().wrapping_sub(self.unacknowledged())
+            })
+            .await;
     }
 
     /// Like [`Self::close_gracefully`], but waits for as long as the peer has data to read. A whole
@@ -605,8 +604,10 @@ pub struct SessionResetter {
 }
 
 impl SessionResetter {
-    /// Resets the session if the peer has not read all of its data, and has stopped responding.
-    pub fn reset_if_stalled(&self, detail: &str) {
+    /// Resets the session if, after `limit` plus the path's slack, the peer has not read all of its data
+    /// and has stopped responding.
+    pub async fn reset_if_stalled(&self, limit: Duration, detail: &str) {
+        self.shared.wait_until_stalled(limit, || 0).await;
         let is_stalled = self.shared.state.lock().bundle.is_stalled(self.session);
         if is_stalled {
             self.reset(ResetReason::TunnelLost, detail);

@@ -418,6 +418,19 @@ async fn retired_session_ends_only_after_a_slow_reader_has_read_everything() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn delivery_is_awaited_until_the_reader_stops() {
+    let pair = tunnel_pair(64 * 1024);
+    let (mut sender, mut reader) = pair.open().await;
+    sender.write_all(&[0; 100]).await.unwrap();
+    let mut delivered = Box::pin(crate::splice::wait_until_delivered(&sender));
+    for _ in 0..60 {
+        reader.read_u8().await.unwrap();
+        timeout(SECOND, &mut delivered).await.unwrap_err();
+    }
+    timeout(20 * SECOND, delivered).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn drain_returns_count_of_reset_sessions() {
     let pair = tunnel_pair(64 * 1024);
     let (mut gateway_stream, _far) = pair.open().await;
@@ -539,7 +552,14 @@ async fn blocked_write_does_not_stop_reading() {
         },
         right,
     );
-    let (gateway_stream, mut agent_stream) = pair.open().await;
+    let (mut gateway_stream, mut agent_stream) = pair.open().await;
+    // Raises the agent's in-flight limit while it still gets pongs.
+    agent_stream.write_all(&test_bytes(200_000)).await.unwrap();
+    gateway_stream
+        .read_exact(&mut vec![0; 200_000])
+        .await
+        .unwrap();
+    sleep(SECOND).await;
     shut.store(true, Relaxed);
     gateway_stream
         .send_bytes(Bytes::from(test_bytes(100_000)))

@@ -88,6 +88,8 @@ open_codes! {
         SecretNotAllowed = 11,
         /// The resource has reached its own session limit, which applies to all agents together.
         MaxSessions = 12,
+        /// The agent did not answer. Unlike after a rejection, early data may have reached the target.
+        AgentTimeout = 13,
     }
 }
 

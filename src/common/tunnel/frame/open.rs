@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use super::SessionKind;
 
+/// The deadline for an open that the peer passes on to an agent. Only the peer knows how slow that
+/// path is, and it normally answers much sooner.
+pub const RELAYED_OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A request to open a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenRequest {

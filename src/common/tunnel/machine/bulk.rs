@@ -58,6 +58,8 @@ pub(super) enum BulkRoute {
 #[derive(Debug, Default)]
 pub(super) struct BulkSenders {
     pub(super) path: SenderPath,
+    /// See [`super::in_flight_limit`].
+    pub(super) is_path_wide: bool,
     pub(super) queue_delay: QueueDelayMeter,
     /// The tunnel pings once per round trip, and reports the queueing delay to its bundle.
     is_probing: bool,
@@ -94,7 +96,7 @@ impl BulkSenders {
     /// Records a session's state after a write or a credit. Returns whether [`Self::count`] has
     /// increased.
     pub(super) fn observe(&mut self, id: u64, entry: &SessionEntry) -> bool {
-        if self.base_rtt.is_none_or(|rtt| rtt < MIN_WAN_RTT) {
+        if !self.is_path_wide || self.base_rtt.is_none_or(|rtt| rtt < MIN_WAN_RTT) {
             return false;
         }
         let before = self.count();
@@ -152,7 +154,9 @@ impl BulkSenders {
     }
 
     pub(super) fn route(&self, id: u64, entry: &SessionEntry) -> BulkRoute {
-        let stays = self.offload == Offload::None || self.offload == Offload::AllExcept(id);
+        let stays = !self.is_path_wide
+            || self.offload == Offload::None
+            || self.offload == Offload::AllExcept(id);
         if stays || !is_bulk_sender(entry) || entry.session.send.sendable_len() == 0 {
             BulkRoute::Tunnel
         } else if entry.phase == SessionPhase::Open {

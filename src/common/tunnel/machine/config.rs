@@ -40,7 +40,7 @@ pub enum Liveness {
     Dead,
 }
 
-/// A tunnel's limits and timeouts.
+/// A tunnel's limits and timeouts. Waits for the peer are extended by [`super::Tunnel::slack`].
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Bytes that a new session may receive before it sends credit. Default 252 KiB.
@@ -76,7 +76,7 @@ pub struct Config {
     /// Silence after which the tunnel is closed. Default 8 s.
     pub dead_timeout: Duration,
     /// Extra time that the gateway waits for the agent to answer an open, after the request's own
-    /// deadline. Default 2 s.
+    /// deadline. Default 1.5 s.
     pub open_grace: Duration,
     /// How long a flow control credit may be delayed when the application has read only a little.
     /// Default 100 ms.
@@ -110,7 +110,7 @@ impl Default for Config {
             ping_interval: Duration::from_secs(2),
             suspect_timeout: Duration::from_secs(4),
             dead_timeout: Duration::from_secs(8),
-            open_grace: Duration::from_secs(2),
+            open_grace: Duration::from_millis(1_500),
             credit_delay: Duration::from_millis(100),
             resume_timeout: Duration::from_secs(30),
             close_timeout: Duration::from_secs(1),

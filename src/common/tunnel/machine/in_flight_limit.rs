@@ -4,19 +4,36 @@
 //! kilobytes, which a slow link needs many seconds to deliver, and requests to open a session would
 //! time out behind them. A pong confirms everything that was sent before its ping, so the limit
 //! needs no help from the kernel or the peer.
+//!
+//! A path counts as thin until it has shown otherwise. A thin line holds only a few packets, and TCP
+//! stalls for seconds when they overflow, so it gets a shorter queue and no bulk connections.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use super::{bulk::MIN_WAN_RTT, liveness::MAX_OUTSTANDING_PINGS};
 
-/// The limit before the path has been measured, and on the slowest paths, in bytes.
-const MIN_LIMIT: u64 = 32 * 1024;
+/// The limit before the path has been measured, in bytes.
+const INITIAL_LIMIT: u64 = 8 * 1024;
+/// A path is wide once its limit has reached this many bytes.
+const WIDE_LIMIT: u64 = 96 * 1024;
+/// The lowest limit on a wide path, in bytes.
+const MIN_WIDE_LIMIT: u64 = 32 * 1024;
+/// The data in one packet, in bytes. It is the lowest limit on a thin path.
+const PACKET_LEN: u64 = 1_300;
+/// A thin path's limit is at most this multiple of what has been in flight, because a shaper passes a
+/// short burst at any rate.
+const MAX_THIN_GROWTH: u64 = 4;
 /// The limit covers this much time plus two round trips: one for the path and one for a
 /// retransmission.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 /// Under sustained load, the minimum RTT comes to include the queue, which would then grow without
 /// bound.
 const MAX_HORIZON: Duration = Duration::from_secs(2);
+/// The same on a thin path, where tunnels take each other's queues for other traffic.
+const MAX_THIN_HORIZON: Duration = Duration::from_secs(3);
 /// A ping follows each such fraction of the limit, so that room frees up before the sender runs
 /// dry.
 const PINGS_PER_LIMIT: u64 = 4;
@@ -30,16 +47,21 @@ pub(super) struct InFlightLimit {
     limit: u64,
     /// The unanswered pings that follow unconfirmed data.
     pings: VecDeque<SentPing>,
-    /// `false` if the path is too short to need a limit, or has not been measured.
-    is_enabled: bool,
+    /// When the oldest unconfirmed byte was sent.
+    unconfirmed_since: Option<Instant>,
+    is_wide: bool,
+    /// A thin path's RTT without this tunnel's own queue.
+    base_rtt: Duration,
 }
 
 #[derive(Debug)]
 struct SentPing {
     nonce: u64,
     sent: u64,
-    /// The unconfirmed bytes ahead of the ping.
+    sent_at: Instant,
+    /// The unconfirmed bytes ahead of the ping, and how long it took to send them.
     in_flight: u64,
+    send_time: Duration,
 }
 
 impl Default for InFlightLimit {
@@ -48,20 +70,28 @@ impl Default for InFlightLimit {
             sent: 0,
             pinged: 0,
             confirmed: 0,
-            limit: MIN_LIMIT,
+            limit: INITIAL_LIMIT,
             pings: VecDeque::new(),
-            is_enabled: false,
+            unconfirmed_since: None,
+            is_wide: false,
+            base_rtt: Duration::MAX,
         }
     }
 }
 
 impl InFlightLimit {
-    /// The number of bytes that may be sent now.
+    /// The number of bytes that the next batch may have.
     pub(super) fn room(&self) -> usize {
-        if !self.is_enabled {
-            return usize::MAX;
+        let mut room = self.limit.saturating_sub(self.sent - self.confirmed);
+        if !self.is_wide && room > 0 {
+            // A batch is one TLS record, of which the peer sees nothing until all has arrived.
+            room = room.min(self.limit / PINGS_PER_LIMIT).max(PACKET_LEN);
         }
-        usize::try_from(self.limit.saturating_sub(self.sent - self.confirmed)).unwrap_or(usize::MAX)
+        usize::try_from(room).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn is_path_wide(&self) -> bool {
+        self.is_wide
     }
 
     /// Whether pongs have confirmed everything that was sent.
@@ -74,22 +104,25 @@ impl InFlightLimit {
         self.sent - self.pinged >= self.limit / PINGS_PER_LIMIT
     }
 
-    pub(super) fn record_sent(&mut self, len: usize) {
-        if self.is_enabled {
-            self.sent += len as u64;
+    pub(super) fn record_sent(&mut self, len: usize, now: Instant) {
+        self.sent += len as u64;
+        if len > 0 {
+            self.unconfirmed_since.get_or_insert(now);
         }
     }
 
-    pub(super) fn record_ping(&mut self, nonce: u64) {
+    pub(super) fn record_ping(&mut self, nonce: u64, now: Instant) {
         self.pinged = self.sent;
-        if self.sent > self.confirmed {
+        if let Some(since) = self.unconfirmed_since {
             if self.pings.len() == MAX_OUTSTANDING_PINGS {
                 self.pings.pop_front();
             }
             self.pings.push_back(SentPing {
                 nonce,
                 sent: self.sent,
+                sent_at: now,
                 in_flight: self.sent - self.confirmed,
+                send_time: now - since,
             });
         }
     }
@@ -97,22 +130,50 @@ impl InFlightLimit {
     /// Confirms the data ahead of ping `nonce`, which took `rtt`, and adapts the limit to its
     /// delivery rate.
     pub(super) fn handle_pong(&mut self, nonce: u64, rtt: Duration, min_rtt: Duration) {
-        self.is_enabled = min_rtt >= MIN_WAN_RTT;
         let mut delivered = 0;
+        let mut interval = rtt.max(MIN_WAN_RTT);
         while let Some(ping) = self.pings.pop_front_if(|ping| ping.nonce <= nonce) {
             self.confirmed = ping.sent;
+            self.unconfirmed_since = (!self.is_empty()).then_some(ping.sent_at);
             delivered = ping.in_flight;
+            // A trickle that one ping confirms must not pass for a burst.
+            if !self.is_wide {
+                interval = interval.max(ping.send_time);
+            }
         }
+        let delivered_in =
+            |time: Duration| (delivered as f64 * time.div_duration_f64(interval)) as u64;
+        let proven = delivered * MAX_THIN_GROWTH;
         let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
-        let measured = (delivered as f64 * horizon.div_duration_f64(rtt.max(MIN_WAN_RTT))) as u64;
-        // Without a queue, the sender may just have had little to send, so the old limit only
-        // fades.
+        self.is_wide |= delivered_in(horizon).min(proven) >= WIDE_LIMIT;
+        if self.is_wide {
+            // Without a queue, the sender may just have had little to send, so the old limit only
+            // fades.
+            let remembered = if rtt <= horizon {
+                self.limit - self.limit / 8
+            } else {
+                0
+            };
+            self.limit = delivered_in(horizon).max(remembered).max(MIN_WIDE_LIMIT);
+            return;
+        }
+
+        // A queue that remains at the lowest limit belongs to other traffic, which must not starve this.
+        if rtt < self.base_rtt || self.limit == PACKET_LEN && delivered <= 2 * PACKET_LEN {
+            self.base_rtt = rtt;
+        }
+        let horizon = (self.base_rtt + MAX_QUEUE_DELAY).min(MAX_THIN_HORIZON);
         let remembered = if rtt <= horizon {
-            self.limit - self.limit / 8
+            self.limit
         } else {
-            0
+            self.limit / 2
         };
-        self.limit = measured.max(remembered).max(MIN_LIMIT);
+        // With a constant added, tunnels and directions converge to equal shares.
+        let increase = (delivered / 8).min(PACKET_LEN);
+        self.limit = (delivered_in(horizon) + increase)
+            .min(proven)
+            .max(remembered)
+            .max(PACKET_LEN);
     }
 }
 
@@ -122,26 +183,42 @@ mod tests {
 
     const RTT: Duration = Duration::from_millis(250);
 
-    /// Sends `len` bytes and a ping, whose pong takes `rtt`. Returns the new room.
-    fn exchange(limit: &mut InFlightLimit, len: usize, rtt: Duration) -> usize {
-        limit.record_sent(len);
-        limit.record_ping(1);
+    impl InFlightLimit {
+        /// The state after a transfer on a fast path.
+        pub(in crate::machine) fn for_fast_path() -> Self {
+            Self {
+                limit: 1 << 30,
+                is_wide: true,
+                ..Self::default()
+            }
+        }
+    }
+
+    /// Sends `len` bytes and a ping, whose pong takes `rtt`. Returns the new limit.
+    fn exchange(limit: &mut InFlightLimit, len: usize, rtt: Duration) -> u64 {
+        let now = Instant::now();
+        limit.record_sent(len, now);
+        limit.record_ping(1, now);
         limit.handle_pong(1, rtt, RTT);
-        limit.room()
+        limit.limit
+    }
+
+    fn wide_path() -> InFlightLimit {
+        let mut limit = InFlightLimit::default();
+        assert_eq!(
+            exchange(&mut limit, 40_000, RTT),
+            160_000,
+            "four round trips fit the horizon"
+        );
+        limit
     }
 
     #[test]
     fn limit_follows_the_delivery_rate() {
-        let mut limit = InFlightLimit::default();
-        assert_eq!(exchange(&mut limit, 0, RTT), 32 * 1024);
-        assert_eq!(
-            exchange(&mut limit, 20_000, RTT),
-            80_000,
-            "four round trips fit the horizon"
-        );
+        let mut limit = wide_path();
         assert_eq!(
             exchange(&mut limit, 100, RTT),
-            70_000,
+            140_000,
             "an idle sender's limit fades"
         );
         assert_eq!(
@@ -154,34 +231,49 @@ mod tests {
 
     #[test]
     fn later_pong_confirms_unanswered_pings() {
-        let mut limit = InFlightLimit::default();
-        exchange(&mut limit, 0, RTT);
-        for nonce in 2..22 {
-            limit.record_sent(8192);
+        let mut limit = wide_path();
+        let now = Instant::now();
+        for nonce in 2..42 {
+            limit.record_sent(40_000, now);
             assert!(limit.needs_ping());
-            limit.record_ping(nonce);
+            limit.record_ping(nonce, now);
             assert!(!limit.needs_ping());
         }
         assert_eq!(limit.room(), 0);
-        limit.handle_pong(21, RTT * 4, RTT);
-        assert_eq!(limit.room(), 20 * 8192);
+        limit.handle_pong(41, RTT * 4, RTT);
+        assert_eq!(limit.room(), 40 * 40_000);
     }
 
     #[test]
     fn inflated_minimum_rtt_does_not_let_the_queue_grow() {
-        let mut limit = InFlightLimit::default();
-        exchange(&mut limit, 0, RTT);
-        limit.record_sent(100_000);
-        limit.record_ping(2);
+        let mut limit = wide_path();
+        let now = Instant::now();
+        limit.record_sent(160_000, now);
+        limit.record_ping(2, now);
         limit.handle_pong(2, MAX_HORIZON, MAX_HORIZON);
-        assert_eq!(limit.room(), 100_000);
+        assert_eq!(limit.room(), 160_000);
     }
 
     #[test]
-    fn short_path_has_no_limit() {
+    fn queue_of_other_traffic_does_not_starve_a_thin_path() {
         let mut limit = InFlightLimit::default();
-        limit.handle_pong(1, MIN_WAN_RTT / 2, MIN_WAN_RTT / 2);
-        limit.record_sent(1 << 30);
-        assert_eq!((limit.room(), limit.needs_ping()), (usize::MAX, false));
+        let mut len = exchange(&mut limit, 0, RTT);
+        for _ in 0..20 {
+            len = exchange(&mut limit, len as usize, RTT * 6);
+        }
+        assert!(len > MIN_WIDE_LIMIT, "{len}");
+    }
+
+    #[test]
+    fn neither_a_burst_nor_a_trickle_makes_a_path_wide() {
+        let rtt = Duration::from_micros(100);
+        let now = Instant::now();
+        for (len, send_time) in [(8_000, Duration::ZERO), (100_000, Duration::from_secs(2))] {
+            let mut limit = InFlightLimit::default();
+            limit.record_sent(len, now);
+            limit.record_ping(1, now + send_time);
+            limit.handle_pong(1, rtt, rtt);
+            assert!(!limit.is_path_wide() && limit.limit <= 32_000, "{limit:?}");
+        }
     }
 }

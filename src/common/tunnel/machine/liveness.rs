@@ -8,6 +8,8 @@
 //! Any frame counts as a sign of life, but only a pong measures the RTT. Pings have their own
 //! timer, so traffic neither delays nor replaces them.
 //!
+//! On a slow path, both periods are extended by [`Keepalive::slack`].
+//!
 //! One ping and its pong show both sides that the tunnel works. While the gateway's pings arrive,
 //! an agent without bulk data in flight therefore sends its own only to measure the RTT.
 
@@ -19,7 +21,7 @@ use std::{
 use super::{Config, Liveness};
 
 /// Maximum number of unanswered pings that are tracked. A pong for an older ping is ignored.
-pub(super) const MAX_OUTSTANDING_PINGS: usize = 8;
+pub(super) const MAX_OUTSTANDING_PINGS: usize = 32;
 
 /// How long a minimum RTT sample stays valid, since network paths change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(60);
@@ -28,6 +30,15 @@ const MIN_RTT_WINDOW: Duration = Duration::from_secs(60);
 const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 /// How many pings a side sends before it defers. The first RTT samples are often too high.
 const INITIAL_PINGS: u64 = 5;
+/// With more queueing delay than this, both sides keep measuring the RTT.
+const MAX_CALM_DELAY: Duration = Duration::from_millis(50);
+/// TCP needs about this many round trips for a segment that is lost three times, as happens at a
+/// full queue (RFC 6298, section 5).
+const RECOVERY_RTTS: u32 = 12;
+/// The network delay that every configured timeout allows for.
+const INCLUDED_DELAY: Duration = Duration::from_secs(1);
+/// Bounds the wait for a peer that delays its pongs on purpose.
+const MAX_SLACK: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Keepalive {
@@ -35,7 +46,7 @@ pub(super) struct Keepalive {
     suspect_timeout: Duration,
     dead_timeout: Duration,
     last_received: Instant,
-    /// When a frame last ended a silence that had made the peer suspect.
+    /// When a frame last ended a [stall](Self::is_stalled).
     recovered_at: Option<Instant>,
     next_ping: Option<Instant>,
     last_ping: Instant,
@@ -77,13 +88,28 @@ impl Keepalive {
 
     /// Records a frame from the peer. Returns whether the peer was suspect.
     pub(super) fn handle_frame_received(&mut self, now: Instant) -> bool {
-        self.last_received = now;
-        let was_suspect =
-            std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect;
-        if was_suspect {
+        if self.is_stalled(now) {
             self.recovered_at = Some(now);
         }
-        was_suspect
+        self.last_received = now;
+        std::mem::replace(&mut self.liveness, Liveness::Alive) == Liveness::Suspect
+    }
+
+    /// Whether the peer has been silent for longer than a fast path would explain.
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.time_since_last_frame(now) >= self.suspect_timeout
+    }
+
+    /// The time to add to every wait for the peer, because the path is slow. It grows while frames
+    /// arrive and a ping is still queued behind data, but not during a silence.
+    pub(super) fn slack(&self) -> Duration {
+        let oldest_ping = self
+            .outstanding
+            .front()
+            .map_or(self.last_received, |(_, at)| *at);
+        let queued = self.last_received.saturating_duration_since(oldest_ping);
+        let delay = self.rtt.unwrap_or_default() * RECOVERY_RTTS + queued;
+        delay.saturating_sub(INCLUDED_DELAY).min(MAX_SLACK)
     }
 
     /// Whether the latest frame may belong to the backlog that built up while the peer was silent.
@@ -95,7 +121,8 @@ impl Keepalive {
     /// Postpones the next ping until the peer's next one is overdue. A ping that is needed for the
     /// RTT shares a packet with the pong.
     pub(super) fn defer_to_peer_ping(&mut self, now: Instant) {
-        if self.next_nonce <= INITIAL_PINGS {
+        let is_congested = self.rtt > self.min_rtt().map(|min| min + MAX_CALM_DELAY);
+        if self.next_nonce <= INITIAL_PINGS || is_congested {
             return;
         }
         self.next_ping = Some(now + self.ping_interval + self.ping_interval / 4);
@@ -111,7 +138,10 @@ impl Keepalive {
         let (_, at) = self.outstanding.remove(index)?;
         self.outstanding.drain(..index);
         let rtt = now.saturating_duration_since(at);
-        self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + rtt) / 8));
+        // An outage does not make a fast path slow, and must not delay the detection of the next one.
+        let spans_stall = self.recovered_at.is_some_and(|recovered| at < recovered);
+        let sample = |old: Duration| if spans_stall { rtt.min(old * 4) } else { rtt };
+        self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + sample(old)) / 8));
         if self.min_rtt.is_none_or(|(min, at)| {
             rtt <= min || now.saturating_duration_since(at) > MIN_RTT_WINDOW
         }) {
@@ -127,7 +157,7 @@ impl Keepalive {
             self.ping_due = true;
             self.next_ping = Some(now + self.ping_interval);
         }
-        let silence = self.time_since_last_frame(now);
+        let silence = self.time_since_last_frame(now).saturating_sub(self.slack());
         let liveness = match silence {
             _ if silence >= self.dead_timeout => Liveness::Dead,
             _ if silence >= self.suspect_timeout => Liveness::Suspect,
@@ -145,7 +175,7 @@ impl Keepalive {
             Liveness::Alive => self.last_received + self.suspect_timeout,
             Liveness::Suspect | Liveness::Dead => self.last_received + self.dead_timeout,
         };
-        self.next_ping.map(|ping| ping.min(silence))
+        self.next_ping.map(|ping| ping.min(silence + self.slack()))
     }
 
     /// Makes a ping due now, unless one is still unanswered.
@@ -156,6 +186,10 @@ impl Keepalive {
     /// Makes a ping due now, even if others are unanswered.
     pub(super) fn force_ping(&mut self) {
         self.ping_due = true;
+    }
+
+    pub(super) fn unanswered_pings(&self) -> usize {
+        self.outstanding.len()
     }
 
     pub(super) fn next_nonce(&self) -> u64 {
@@ -213,6 +247,8 @@ mod tests {
         assert!(keepalive.is_ping_due());
         assert_eq!(keepalive.handle_timeout(at(4)), Some(Liveness::Suspect));
         assert!(keepalive.handle_frame_received(at(5)));
+        keepalive.rtt = Some(Duration::from_millis(1));
+        keepalive.handle_pong(1, at(5));
         assert_eq!(keepalive.liveness(), Liveness::Alive);
         assert_eq!(keepalive.handle_timeout(at(9)), Some(Liveness::Suspect));
         assert_eq!(keepalive.handle_timeout(at(13)), Some(Liveness::Dead));

@@ -43,6 +43,10 @@ impl Tunnel {
         {
             return Err(ProtocolError::BeforeHello(frame.name()));
         }
+        // On a slow path, the peer is not suspect yet.
+        if self.keepalive.is_stalled(now) {
+            self.reset_sessions_that_forbid_delay();
+        }
         if self.keepalive.handle_frame_received(now) {
             self.events.push_back(TunnelEvent::Recovered);
         }
@@ -144,6 +148,7 @@ impl Tunnel {
                     self.in_flight
                         .handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));
                     self.ping_to_confirm_data();
+                    self.bulk_senders.is_path_wide = self.in_flight.is_path_wide();
                     self.bulk_senders.record_rtt(rtt, is_unordered);
                     if let Some(clock_us) = clock_us {
                         self.measure_queue_delay(clock_us, rtt, now);

@@ -1,7 +1,7 @@
 //! The tunnel's timers: handshake, liveness, opens, delayed credits and acknowledgments, and
 //! drains.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use warren_core::message_formatting::display_duration;
 
@@ -18,7 +18,9 @@ impl Tunnel {
             TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None, None, None],
             TunnelPhase::Ready => [
                 self.keepalive.poll_timeout(),
-                self.open_deadlines.first().map(|(at, _)| *at),
+                self.open_deadlines
+                    .first()
+                    .map(|(at, _)| *at + self.slack()),
                 self.credit_deadline,
                 self.drain
                     .as_ref()
@@ -30,6 +32,12 @@ impl Tunnel {
             TunnelPhase::Closing | TunnelPhase::Closed => [None; 6],
         };
         times.into_iter().flatten().min()
+    }
+
+    /// The time to add to every wait for the peer, because the path is slow. Zero on most paths, and
+    /// at most 30 s.
+    pub fn slack(&self) -> Duration {
+        self.keepalive.slack()
     }
 
     /// Handles all timers that have expired. Calling it early or late is harmless.
@@ -59,16 +67,12 @@ impl Tunnel {
         match self.keepalive.handle_timeout(now) {
             Some(Liveness::Suspect) => {
                 self.events.push_back(TunnelEvent::Suspect);
-                // The gateway waits until the tunnel ends, so that nothing is delivered after the
-                // caller's reset.
-                if self.role == TunnelRole::Agent {
-                    self.reset_sessions_that_forbid_delay();
-                }
+                self.reset_sessions_that_forbid_delay();
             }
             Some(Liveness::Dead) => {
                 let detail = format!(
                     "no data received for {}",
-                    display_duration(self.config.dead_timeout)
+                    display_duration(self.config.dead_timeout + self.slack())
                 );
                 self.terminate(CloseReason::ConnectionLost, &detail, false, true);
             }
@@ -76,7 +80,12 @@ impl Tunnel {
         }
     }
 
-    fn reset_sessions_that_forbid_delay(&mut self) {
+    pub(super) fn reset_sessions_that_forbid_delay(&mut self) {
+        // The gateway waits until the tunnel ends, so that nothing is delivered after the caller's
+        // reset.
+        if self.role == TunnelRole::Gateway {
+            return;
+        }
         for id in self.session_ids(SessionEntry::forbids_delay) {
             self.reset_session(
                 id,
@@ -91,7 +100,7 @@ impl Tunnel {
             .open_deadlines
             .first()
             .copied()
-            .filter(|(at, _)| now >= *at)
+            .filter(|(at, _)| now >= *at + self.slack())
         {
             let detail = "no response to the session request".to_owned();
             let reset = Frame::Reset {
@@ -103,7 +112,7 @@ impl Tunnel {
             self.remove_session(session);
             self.events.push_back(TunnelEvent::Opened {
                 session,
-                result: OpenResult::Timeout,
+                result: OpenResult::AgentTimeout,
                 detail,
             });
         }

@@ -175,11 +175,11 @@ impl Tunnel {
         if self.lanes.scratch.len() < max_bytes && self.transmit_control_queue(max_bytes) {
             self.transmit_segments(now, max_bytes, out);
             self.transmit_credits(now, max_bytes);
-            let frames = self.transmit_sparse(max_bytes / 2, out);
+            let frames = self.transmit_sparse(now, max_bytes / 2, out);
             let used: usize = out[first..].iter().map(Bytes::len).sum();
             let room = max_bytes.saturating_sub(used).min(self.in_flight.room());
             let sent = self.transmit_bulk(room, MAX_BATCH_FRAMES - frames, out);
-            self.in_flight.record_sent(sent);
+            self.in_flight.record_sent(sent, now);
             self.ping_to_confirm_data();
         }
         self.lanes.move_encoded_to(out);
@@ -215,7 +215,8 @@ impl Tunnel {
     }
 
     pub(super) fn ping_to_confirm_data(&mut self) {
-        if self.in_flight.needs_ping() {
+        // More pings would go unanswered, and confirm nothing.
+        if self.in_flight.needs_ping() && self.keepalive.unanswered_pings() < MAX_QUEUED_PONGS {
             self.keepalive.force_ping();
         }
     }
@@ -225,7 +226,7 @@ impl Tunnel {
             self.lanes.encode_frame(&hello);
         }
         if let Some(nonce) = self.keepalive.poll_ping(now) {
-            self.in_flight.record_ping(nonce);
+            self.in_flight.record_ping(nonce, now);
             self.lanes.encode_frame(&Frame::Ping { nonce });
         }
         // A draining peer concludes from a pong that it has received every open.
@@ -320,7 +321,7 @@ impl Tunnel {
         }
     }
 
-    fn transmit_sparse(&mut self, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
+    fn transmit_sparse(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
         let mut bytes = 0;
         let mut frames = 0;
         while bytes < max_bytes && frames < MAX_BATCH_FRAMES / 2 {
@@ -331,6 +332,7 @@ impl Tunnel {
             frames += 1;
             self.schedule_send(id, Lane::Bulk);
         }
+        self.in_flight.record_sent(bytes, now);
         frames
     }
 

@@ -56,7 +56,8 @@ use crate::{
 
 /// Timeout for a request to an agent. A large config takes a while on a thin uplink.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
-const AGENT_TIMEOUT_PER_KIB: Duration = Duration::from_millis(10);
+/// A quarter of a 128 kbit/s line is enough.
+const AGENT_TIMEOUT_PER_KIB: Duration = Duration::from_millis(250);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a controller outlives a group that the registry does not have.
 const UNKNOWN_GROUP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::timeout;
 use warren_tunnel::{OpenError, OpenRequest, OpenResult, ResetReason, SessionStream, TunnelHandle};
 
 use super::early_data::{EarlyData, EarlyDataSource};
@@ -31,7 +30,6 @@ pub(super) enum AttemptError {
     },
     Timeout {
         data_sent: bool,
-        after: Duration,
     },
     CallerDisconnected(std::io::Error),
 }
@@ -54,35 +52,9 @@ pub(super) async fn try_open(
     preface: &Bytes,
     early: &mut EarlyData,
     source: EarlyDataSource<'_>,
-    attempt_timeout: Duration,
     session_id: &mut Option<u64>,
 ) -> Result<SessionStream, AttemptError> {
     let mut data_sent = false;
-    let open = open_with_early_data(
-        tunnel,
-        request,
-        preface,
-        early,
-        source,
-        &mut data_sent,
-        session_id,
-    );
-    let result = timeout(attempt_timeout, open).await;
-    result.unwrap_or(Err(AttemptError::Timeout {
-        data_sent,
-        after: attempt_timeout,
-    }))
-}
-
-async fn open_with_early_data(
-    tunnel: AttemptTunnel<'_>,
-    request: OpenRequest,
-    preface: &Bytes,
-    early: &mut EarlyData,
-    source: EarlyDataSource<'_>,
-    data_sent: &mut bool,
-    session_id: &mut Option<u64>,
-) -> Result<SessionStream, AttemptError> {
     let (session, mut response) = tunnel
         .handle
         .open_early(request)
@@ -97,7 +69,7 @@ async fn open_with_early_data(
         let _ = session.send_bytes(preface.clone()).await;
     }
     for bytes in early.chunks() {
-        *data_sent = true;
+        data_sent = true;
         if session.send_bytes(bytes.clone()).await.is_err() {
             // The agent's response explains why.
             break;
@@ -109,7 +81,7 @@ async fn open_with_early_data(
             result = &mut response => break result,
             more = early.read_more(source) => match more {
                 Ok(bytes) => {
-                    *data_sent = true;
+                    data_sent = true;
                     if session.send_bytes(bytes).await.is_err() {
                         break response.await;
                     }
@@ -123,12 +95,16 @@ async fn open_with_early_data(
     };
     result
         .map(|()| session)
-        .map_err(|error| AttemptError::from_open_error(error, *data_sent))
+        .map_err(|error| AttemptError::from_open_error(error, data_sent))
 }
 
 impl AttemptError {
     fn from_open_error(error: OpenError, data_sent: bool) -> Self {
         match error {
+            OpenError::Rejected {
+                result: OpenResult::AgentTimeout,
+                ..
+            } => Self::Timeout { data_sent },
             OpenError::Rejected { result, detail } => Self::Rejected { result, detail },
             OpenError::Reset(reset) => Self::TunnelLost {
                 data_sent,
@@ -214,9 +190,7 @@ impl AttemptError {
                 data_sent: false,
                 detail,
             } => format!("lost the tunnel to {peer}: {detail}"),
-            Self::Timeout { after, .. } => {
-                format!("{peer} did not respond within {}s", after.as_secs())
-            }
+            Self::Timeout { .. } => describe_open_result(OpenResult::AgentTimeout, peer),
             Self::CallerDisconnected(error) => format!("caller disconnected: {error}"),
         }
     }
@@ -226,6 +200,7 @@ fn describe_open_result(result: OpenResult, peer: &str) -> String {
     match result {
         OpenResult::Refused => format!("connection failed on {peer}"),
         OpenResult::Timeout => format!("connection from {peer} to the target timed out"),
+        OpenResult::AgentTimeout => format!("{peer} did not respond in time"),
         OpenResult::DnsFailed => format!("DNS lookup failed on {peer}"),
         OpenResult::Denied => format!("access denied by {peer}"),
         OpenResult::Busy => format!("{peer} is at capacity"),

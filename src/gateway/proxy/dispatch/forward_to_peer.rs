@@ -12,7 +12,7 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_net::keyed_limiter::Permit;
-use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
+use warren_tunnel::{Liveness, OpenRequest, OpenResult, RELAYED_OPEN_TIMEOUT, SessionStream};
 
 use super::{
     DispatchError, Dispatcher, SessionOpenOptions,
@@ -27,9 +27,6 @@ use crate::{
     sessions::{ForwardAttempt, SessionRecorder},
 };
 
-/// How long a peer gateway may take to try its agents.
-const PEER_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// Forwards one caller's session.
 pub(super) struct SessionForwarder<'a> {
     dispatcher: &'a Dispatcher,
@@ -37,6 +34,8 @@ pub(super) struct SessionForwarder<'a> {
     access: &'a Access,
     /// No peer is tried after this time.
     until: Instant,
+    /// How long a peer may take to try its agents.
+    open_timeout: Duration,
     preface: &'a Bytes,
     /// The only agent that the peer may use.
     only_agent: Option<AgentId>,
@@ -75,6 +74,11 @@ impl Dispatcher {
             recorder,
             access,
             until,
+            open_timeout: if options.is_best_effort {
+                options.open_timeout
+            } else {
+                RELAYED_OPEN_TIMEOUT
+            },
             preface: options.preface,
             only_agent: None,
         }
@@ -94,16 +98,13 @@ impl SessionForwarder<'_> {
         let registry = &self.dispatcher.registry;
         for peer in registry.rank_peers(peers.available(), group, self.only_agent) {
             let gateway = peer.gateway;
-            let left = self.until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            if Instant::now() >= self.until {
                 break;
             }
             let start = SystemTime::now();
             let started = Instant::now();
             let mut session_id = None;
-            let opened = self
-                .open_on_peer(&peer, left.min(PEER_OPEN_TIMEOUT), &mut session_id)
-                .await;
+            let opened = self.open_on_peer(&peer, &mut session_id).await;
             let result = opened
                 .as_ref()
                 .map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
@@ -207,7 +208,6 @@ impl SessionForwarder<'_> {
     async fn open_on_peer(
         &self,
         to: &PeerGateway,
-        open_timeout: Duration,
         session_id: &mut Option<u64>,
     ) -> Result<(SessionStream, Permit<Tenant>), AttemptError> {
         let PeerGateway { tunnel, limits, .. } = to;
@@ -234,7 +234,7 @@ impl SessionForwarder<'_> {
                 .resume_timeout
         });
         let request = OpenRequest {
-            deadline: open_timeout,
+            deadline: self.open_timeout,
             trace: self.recorder.trace(),
             caller: self.access.request.from.to_string(),
             caller_name: self.recorder.caller_name(),
@@ -242,7 +242,7 @@ impl SessionForwarder<'_> {
             public_id: self.recorder.public_id(),
             ..OpenRequest::resource(name.to_string())
         };
-        let open_timeout = open_timeout + self.dispatcher.limits.response_grace;
+
         let mut status = tunnel.status();
         let unresponsive = async {
             drop(
@@ -262,7 +262,6 @@ impl SessionForwarder<'_> {
             self.preface,
             &mut no_early_data,
             EarlyDataSource::Silent,
-            open_timeout,
             session_id,
         );
         tokio::select! {

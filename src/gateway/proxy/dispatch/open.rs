@@ -298,7 +298,7 @@ impl SessionOpener<'_> {
             offers_compression: chosen.has_compression,
             ..OpenRequest::resource(chosen.session.resource.as_str())
         };
-        let timeout = options.open_timeout + self.dispatcher.limits.response_grace;
+
         let tunnel = AttemptTunnel {
             handle: &tunnel.handle,
             resume_timeout: chosen.resume_timeout,
@@ -309,7 +309,6 @@ impl SessionOpener<'_> {
             options.preface,
             &mut self.early,
             self.caller,
-            timeout,
             number,
         )
         .await?;

@@ -55,10 +55,11 @@ impl Dispatcher {
     /// Gives a request on a reused session the deadline that opening a session has. Otherwise, it
     /// would wait until the resume timeout if its agent is frozen. Never returns.
     pub(crate) async fn enforce_open_timeout(&self, request: &RequestSession) -> Infallible {
-        let limits = &self.limits;
-        tokio::time::sleep(limits.open_timeout + limits.response_grace).await;
+        let detail = "the agent did not accept the request in time";
         let resetter = &request.reusable.resetter;
-        resetter.reset_if_stalled("the agent did not accept the request in time");
+        resetter
+            .reset_if_stalled(self.limits.open_timeout, detail)
+            .await;
         std::future::pending().await
     }
 

@@ -493,7 +493,7 @@ async fn silent_agent_is_given_up_after_the_open_timeout_and_another_is_tried() 
     };
     assert_ne!(first.chosen, second.chosen);
     let limits = DispatchLimits::default();
-    let timeout = limits.open_timeout + limits.response_grace;
+    let timeout = limits.open_timeout + warren_tunnel::Config::default().open_grace;
     assert_eq!(first.took.as_secs(), timeout.as_secs());
 }
 

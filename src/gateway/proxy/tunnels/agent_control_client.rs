@@ -24,7 +24,7 @@ use warren_core::{
     id::AgentId, limits::quota::QuotaExceeded, message_formatting::truncate, status::ConditionKind,
 };
 use warren_store::{Store, clock::now_s, with_cached_reads};
-use warren_tunnel::{OpenError, OpenRequest};
+use warren_tunnel::{OpenError, OpenRequest, SessionStream};
 
 use crate::{
     metrics::{count_exceeded_quota, count_rejected_request},
@@ -39,7 +39,7 @@ mod snapshot_stream;
 
 use snapshot_reader::SnapshotReader;
 
-/// Timeout for starting the watch and receiving the first snapshot.
+/// How long the agent may send nothing before its first snapshot is complete.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a failed control session or request is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -127,14 +127,18 @@ async fn watch_group(
     store: &Store,
     tunnel: &AgentTunnel,
 ) -> Result<(), ControlError> {
-    let channel = connect(tunnel).await?;
+    let session = tunnel.handle.open(OpenRequest::control()).await?;
+    let meter = session.meter();
+    let channel = connect(session).await?;
     let start = async {
         let mut reader = SnapshotReader::start(channel.clone(), registry, tunnel.group).await?;
         Ok::<_, ControlError>(reader.read_latest().await?.map(|first| (first, reader)))
     };
-    let started = timeout(FIRST_SNAPSHOT_TIMEOUT, start)
-        .await
-        .map_err(|_| ControlError::Timeout)??;
+    let started =
+        tunnel
+            .handle
+            .run_until_stalled(FIRST_SNAPSHOT_TIMEOUT, || meter.received(), start);
+    let started = started.await.ok_or(ControlError::Timeout)??;
     let Some((first, reader)) = started else {
         return Ok(());
     };
@@ -246,8 +250,7 @@ async fn log_update_failure_and_wait(
     sleep(RETRY_INTERVAL).await;
 }
 
-async fn connect(tunnel: &AgentTunnel) -> Result<Channel, ControlError> {
-    let session = tunnel.handle.open(OpenRequest::control()).await?;
+async fn connect(session: SessionStream) -> Result<Channel, ControlError> {
     // The channel uses only this session, and cannot reconnect.
     let session = Mutex::new(Some(session));
     let connector = tower::service_fn(move |_| {

@@ -227,13 +227,10 @@ impl IdentityTracker {
     async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
         let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
         tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
-        let echoes = join_all(
-            tunnels
-                .iter()
-                .map(|tunnel| check_echo(&tunnel.handle, LIVENESS_TIMEOUT)),
-        )
-        .await;
-        let answered = echoes.iter().position(|echo| echo.is_ok())?;
+        // However slow the old path is, the new process must get its response.
+        let echo = |handle| timeout(LIVENESS_TIMEOUT, check_echo(handle, LIVENESS_TIMEOUT));
+        let echoes = join_all(tunnels.iter().map(|tunnel| echo(&tunnel.handle))).await;
+        let answered = echoes.iter().position(|echo| matches!(echo, Ok(Ok(_))))?;
         Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)
     }
 

@@ -30,7 +30,8 @@ use warren_protocols::{
 };
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest,
-    OpenResult, ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
+    OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason, SessionStream, TunnelHandle, TunnelRole,
+    TunnelStatus,
     dial::{DialedStream, dial_with_headers},
     replica::{GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
@@ -49,8 +50,8 @@ const MEMORY_BUDGET: usize = 256 << 20;
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a new session waits for the tunnel to reconnect.
 const RECONNECT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for opening a session. Covers the gateway's wait for an agent and up to three attempts.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a control request.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many tunnels a session tries while gateways drain.
 const MAX_OPEN_ATTEMPTS: u32 = 3;
 /// How much of a client's data may be sent before the gateway has accepted its session.
@@ -81,6 +82,7 @@ pub(crate) struct ClientTunnel {
     /// The tasks that drive each tunnel's I/O.
     drivers: TaskTracker,
     reconnect_task: AbortHandle,
+    bundles: Bundles,
     draining: CancellationToken,
 }
 
@@ -179,6 +181,7 @@ impl ClientTunnel {
         };
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
+        let bundles = dialer.bundles.clone();
         let reconnect_task = tokio::spawn(dialer.reconnect_loop(first, sender)).abort_handle();
         Ok(Self {
             tunnel,
@@ -186,6 +189,7 @@ impl ClientTunnel {
             sessions: TaskTracker::new(),
             drivers,
             reconnect_task,
+            bundles,
             draining,
         })
     }
@@ -212,6 +216,22 @@ impl ClientTunnel {
     /// Spawns a task for one forwarded connection. [`Self::close`] waits for it.
     pub(super) fn spawn_session(&self, session: impl Future<Output = ()> + Send + 'static) {
         self.sessions.spawn(session);
+    }
+
+    /// Waits until all data is delivered, and up to `linger` for the targets to close the sessions.
+    pub(super) async fn flush(&self, linger: Duration) {
+        self.sessions.close();
+        let mut delivered_at = Instant::now();
+        loop {
+            // Checked first, because a task may queue data as it ends.
+            let is_done = self.sessions.is_empty();
+            if self.bundles.is_delivering() {
+                delivered_at = Instant::now();
+            } else if is_done || delivered_at.elapsed() >= linger {
+                return;
+            }
+            sleep(FLUSH_POLL_INTERVAL).await;
+        }
     }
 
     /// Waits up to `drain_timeout` for open sessions to finish, then closes the tunnel.
@@ -300,7 +320,7 @@ async fn open_with_early_data(
     client: Option<&TcpStream>,
 ) -> Result<(SessionStream, usize), OpenError> {
     let request = OpenRequest {
-        deadline: OPEN_TIMEOUT,
+        deadline: RELAYED_OPEN_TIMEOUT,
         ..OpenRequest::resource(name)
     };
     let (session, mut response) = tunnel.open_early(request).await?;
@@ -611,7 +631,7 @@ async fn control_request<T: DeserializeOwned>(
             .await?;
         Ok::<_, anyhow::Error>(serde_json::from_str(&text)?)
     };
-    timeout(OPEN_TIMEOUT, exchange).await?
+    timeout(CONTROL_TIMEOUT, exchange).await?
 }
 
 /// Prints `message` unless it is the `previous` one.

@@ -115,7 +115,7 @@ impl Predecessors {
     }
 
     pub(super) async fn fetch_metrics(&self) -> Vec<(u32, String)> {
-        let fetch = async |predecessor: Arc<Predecessor>| {
+        let fetch = |predecessor: Arc<Predecessor>| async move {
             let text = timeout(REQUEST_TIMEOUT, predecessor.fetch_metrics()).await;
             (
                 predecessor.info.generation,

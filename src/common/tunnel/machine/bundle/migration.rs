@@ -259,7 +259,7 @@ impl Bundle {
         self.events.push_back(if timed_out {
             TunnelEvent::Opened {
                 session,
-                result: OpenResult::Timeout,
+                result: OpenResult::AgentTimeout,
                 detail,
             }
         } else {

@@ -5,10 +5,16 @@ use std::time::Duration;
 use super::pair::{MachinePair, bytes_by_session};
 use crate::{
     frame::{Frame, OpenRequest, OpenResult},
-    machine::{Config, TunnelEvent},
+    machine::{Config, InFlightLimit, TunnelEvent},
 };
 
 const MS: Duration = Duration::from_millis(1);
+
+fn pair_on_fast_path() -> MachinePair {
+    let mut pair = MachinePair::new();
+    pair.gateway.tunnel.in_flight = InFlightLimit::for_fast_path();
+    pair
+}
 
 #[test]
 fn sender_never_exceeds_window() {
@@ -104,7 +110,7 @@ fn writer_is_woken_when_backlog_is_sent() {
 
 #[test]
 fn small_write_is_sent_before_bulk_data() {
-    let mut pair = MachinePair::new();
+    let mut pair = pair_on_fast_path();
     (1..=5).for_each(|id| pair.open(id));
     (1..=4).for_each(|id| assert!(pair.gateway.send(id, vec![0; 128 << 10]) > 0));
     pair.gateway.next_batch(pair.now);
@@ -143,7 +149,7 @@ fn control_frames_are_sent_before_data() {
 
 #[test]
 fn bulk_sessions_share_each_batch_evenly() {
-    let mut pair = MachinePair::new();
+    let mut pair = pair_on_fast_path();
     (1..=4).for_each(|id| pair.open(id));
     (1..=4).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 128 << 10]), 128 << 10));
     let frames = pair.gateway.next_batch(pair.now);
@@ -154,7 +160,7 @@ fn bulk_sessions_share_each_batch_evenly() {
 
 #[test]
 fn batch_payload_respects_size_limit() {
-    let mut pair = MachinePair::new();
+    let mut pair = pair_on_fast_path();
     pair.open(1);
     pair.gateway.send(1, vec![0; 200_000]);
     let length = pair
@@ -169,7 +175,7 @@ fn batch_payload_respects_size_limit() {
 
 #[test]
 fn lone_session_sends_at_most_two_frames_per_batch() {
-    let mut pair = MachinePair::new();
+    let mut pair = pair_on_fast_path();
     pair.open(1);
     pair.gateway.send(1, vec![0; 128 << 10]);
     let frames = pair.gateway.next_batch(pair.now);
@@ -179,7 +185,7 @@ fn lone_session_sends_at_most_two_frames_per_batch() {
 
 #[test]
 fn many_sparse_sessions_do_not_starve_the_bulk() {
-    let mut pair = MachinePair::new();
+    let mut pair = pair_on_fast_path();
     (1..=201).for_each(|id| pair.open(id));
     pair.gateway.send(201, vec![0; 128 << 10]);
     (1..=200).for_each(|id| assert_eq!(pair.gateway.send(id, vec![0; 2000]), 2000));

@@ -156,7 +156,7 @@ fn unanswered_open_times_out() {
         .tunnel
         .open(1, OpenRequest::resource("db"), pair.now)
         .unwrap();
-    pair.advance_time(Duration::from_millis(6900));
+    pair.advance_time(Duration::from_millis(6400));
     assert_eq!(pair.gateway.take_events(), []);
     pair.advance_time(Duration::from_millis(200));
     let events = pair.gateway.take_events();
@@ -164,7 +164,7 @@ fn unanswered_open_times_out() {
         matches!(
             &events[..],
             [TunnelEvent::Opened {
-                result: OpenResult::Timeout,
+                result: OpenResult::AgentTimeout,
                 ..
             }]
         ),

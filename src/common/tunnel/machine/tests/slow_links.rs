@@ -49,7 +49,7 @@ fn transfer(pair: &mut MachinePair, sessions: u64) -> usize {
 
 #[test]
 fn session_opens_while_transfers_fill_the_link() {
-    for bytes_per_second in [20_000, 100_000, 1_000_000] {
+    for bytes_per_second in [4_000, 20_000, 100_000, 1_000_000] {
         let mut pair = connect(bytes_per_second, 16);
         for id in 17..20 {
             for _ in 0..10 {
@@ -85,14 +85,53 @@ fn session_opens_while_transfers_fill_the_link() {
 
 #[test]
 fn limit_leaves_the_link_busy() {
-    for bytes_per_second in [100_000, 5_000_000] {
+    // With its short queue, a thin link idles while pongs wait behind the other direction's data.
+    for (bytes_per_second, share) in [(100_000, 0.8), (5_000_000, 0.9)] {
         let mut pair = connect(bytes_per_second, 16);
         let mut transfer_for = |steps| (0..steps).map(|_| transfer(&mut pair, 16)).sum::<usize>();
         transfer_for(150);
         let rate = transfer_for(500) as f64 / (STEP * 500).as_secs_f64();
         assert!(
-            rate > 0.9 * f64::from(bytes_per_second),
+            rate > share * f64::from(bytes_per_second),
             "{rate} of {bytes_per_second} bytes per second"
         );
     }
+}
+
+#[test]
+fn stream_of_small_writes_builds_no_long_queue() {
+    let mut pair = connect(16_000, 1);
+    for _ in 0..1_500 {
+        pair.gateway.send(1, &DATA[..1_000]);
+        pair.agent.read(1, pair.now);
+        pair.advance_time(STEP);
+        let rtt = pair.gateway.tunnel.rtt().unwrap();
+        assert!(rtt < Duration::from_secs(2), "{rtt:?}");
+    }
+}
+
+#[test]
+fn silence_is_judged_by_the_delay_of_the_path() {
+    for (latency_ms, is_alive) in [(20, false), (500, true)] {
+        let mut pair = MachinePair::new();
+        pair.latency = Duration::from_millis(latency_ms);
+        pair.advance_time(Duration::from_secs(60));
+        pair.agent.muted = true;
+        pair.advance_time(Duration::from_secs(11));
+        assert_eq!(pair.gateway.tunnel.is_ready(), is_alive);
+        pair.advance_time(Duration::from_secs(15));
+        assert!(pair.gateway.tunnel.is_ended());
+    }
+}
+
+#[test]
+fn many_small_messages_do_not_starve_a_transfer() {
+    let mut pair = connect(50_000_000, 401);
+    pair.gateway.send(401, &DATA[..200_000]);
+    for id in (1..=400).cycle().take(4_000) {
+        pair.agent.read(id, pair.now);
+        pair.gateway.send(id, &DATA[..2_000]);
+        pair.advance_time(Duration::from_millis(1));
+    }
+    assert_eq!(pair.agent.read(401, pair.now).len(), 200_000);
 }

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     congestion_control::SenderPath,
     frame::{CloseReason, Frame, Hello, OpenRequest},
-    machine::{BulkCounts, Config, ProtocolError, RecvOutcome, TunnelEvent},
+    machine::{BulkCounts, Config, InFlightLimit, ProtocolError, RecvOutcome, TunnelEvent},
     session::SessionViolation,
 };
 
@@ -30,6 +30,12 @@ fn network(latency: Duration, seed: u64) -> SimNetwork {
     let mut net = SimNetwork::new([config(), config()], seed);
     net.dial(0, [latency; 2], [Duration::ZERO; 2]);
     net.advance_time(100 * MS);
+    for side in SIDES {
+        net.with_tunnel(side, 0, |tunnel| {
+            tunnel.in_flight = InFlightLimit::for_fast_path();
+            tunnel.bulk_senders.is_path_wide = true;
+        });
+    }
     net
 }
 

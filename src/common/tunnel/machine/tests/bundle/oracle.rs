@@ -138,7 +138,7 @@ impl BundleSimulation {
             // The open never arrived, or the agent's application released it without an answer.
             OpenResult::Internal if record.offered == 0 => Some(LossCause::OpenNotReceived),
             OpenResult::Internal => record.views[AGENT].aborted.then_some(LossCause::Aborted),
-            OpenResult::Timeout => {
+            OpenResult::AgentTimeout => {
                 let in_time =
                     self.net.now < record.opened_at + Duration::from_secs(5) + config.open_grace;
                 let disturbed = self.disturbed_at.is_some_and(|at| at >= record.opened_at);
