@@ -12,6 +12,8 @@ const SUSPECT_TIMEOUT: Duration = Duration::from_millis(5_500);
 /// A member that can send but not receive closes its tunnels after 8 s. Until then, the gateway
 /// considers it alive.
 const DEAD_TUNNEL_TIMEOUT: Duration = Duration::from_millis(9_500);
+/// Peers report a silent member as lost no sooner than this.
+const PEER_LOSS_TIMEOUT: Duration = Duration::from_millis(6_500);
 /// How long members may take to reconnect to a restarted gateway.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
 /// How long a session waits to resume after its member is lost, plus a margin.
@@ -21,7 +23,7 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A revoked agent is cut off within this time.
 pub(crate) const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session may be lost if its tunnels were down for this much of the resume timeout. A single
-/// freeze or black hole (at most 12 s) and its reconnect stay below this.
+/// black hole (at most 12 s) and its reconnect stay below this.
 const MIN_FATAL_OUTAGE: Duration = Duration::from_secs(24);
 
 /// Longer than any run.
@@ -186,6 +188,16 @@ impl FaultLedger {
                 }
                 Fault::Duplicate => {
                     entry.affects(member) && within(entry.from, entry.end_time() + RESUME_TIMEOUT)
+                }
+                // The gateway and the peers have both lost the member, as if its host had died.
+                Fault::Freeze | Fault::Isolate | Fault::PeerBlackHole(_) => {
+                    let is_lost =
+                        entry.affects(member) || matches!(entry.fault, Fault::PeerBlackHole(_));
+                    let lost_at = entry.from + PEER_LOSS_TIMEOUT;
+                    is_lost
+                        && lost_at <= entry.end_time()
+                        && within(lost_at, entry.end_time() + RECONNECT_TIME)
+                        && !self.outage_duration(member, at).is_zero()
                 }
                 fault if fault.stops_members() => {
                     entry.affects(member) && within(entry.from, entry.from + RESUME_TIMEOUT)

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use rustls::ServerConfig;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
-use warren_tunnel::SessionStream;
+use warren_tunnel::{ResetReason, SessionError, SessionStream};
 
 use crate::{
     activity::ActivityTracker,
@@ -26,6 +26,8 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for one step of a login. Shorter than [`LOGIN_TIMEOUT`], so that the client gets an
 /// error message.
 pub(crate) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the agent's part of a login. The agent and the tunnel have their own, shorter ones.
+pub(crate) const SITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a rejected client has to read the error and close its connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first byte of a TLS connection: the `handshake` content type (RFC 8446, section 5.1).
@@ -263,6 +265,16 @@ pub enum HandshakeFailure {
 pub(crate) fn timeout_rejection(gateway: &dyn FrontendContext) -> Rejection {
     gateway.count_failure(HandshakeFailure::Timeout);
     Rejection::new(RejectionKind::Forbidden, "timed out waiting for a token")
+}
+
+/// Returns whether a read from [`AgentSession::stream`] has failed because the agent is gone. A login has
+/// no effects, so it can be repeated on a new session.
+pub(crate) fn is_agent_lost(error: &io::Error) -> bool {
+    let reason = SessionError::from_io_error(error).map(|reset| reset.reason);
+    matches!(
+        reason,
+        Some(ResetReason::TunnelLost | ResetReason::PeerRestarted)
+    )
 }
 
 /// Sends an encoded [`Rejection`] and closes the stream.

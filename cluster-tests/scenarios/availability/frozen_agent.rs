@@ -1,9 +1,9 @@
 //! An agent that freezes like a suspended machine: its connections stay open, but it does not
 //! respond.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
-use warren_testkit::{Site, caller, eventually, target};
+use warren_testkit::{Site, caller, eventually, target, wait};
 
 /// An agent becomes suspect after 4 s of silence plus one check interval. Its tunnels are closed
 /// after 8 s.
@@ -35,7 +35,9 @@ fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
     );
 
     // After a short freeze, the agent is suspect but keeps its tunnels, so its sessions continue.
-    freeze_agent_until_detected(&site);
+    // Waiting for its status instead could take until they close.
+    site.agents[0].process.freeze();
+    wait::sleep(Duration::from_millis(4_200));
     site.agents[0].process.thaw();
     open_sessions
         .iter_mut()
@@ -44,8 +46,20 @@ fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
         (site.member_status(&id) == "active").then_some(())
     });
 
-    // A long freeze.
-    freeze_agent_until_detected(&site);
+    // A long freeze. A PostgreSQL `SSLRequest` that reaches the frozen agent is retried on another.
+    site.agents[0].process.freeze();
+    thread::scope(|scope| {
+        for _ in 0..12 {
+            scope.spawn(|| {
+                let mut socket = caller::connect(echo).unwrap();
+                socket
+                    .set_read_timeout(Some(3 * DETECTION_TIMEOUT))
+                    .unwrap();
+                caller::round_trip(&mut socket, b"\0\0\0\x08\x04\xd2\x16\x2f").unwrap();
+            });
+        }
+        freeze_agent_until_detected(&site);
+    });
     let before = site.sessions_per_member("echo").get(&id).copied();
     let attempts_on_agent = || {
         let sessions = site.sessions("echo");
@@ -76,6 +90,10 @@ fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
         before,
         "no session went to it"
     );
+    eventually("its peers confirm the loss", DETECTION_TIMEOUT, || {
+        let mut sessions = site.sessions("echo").into_iter();
+        sessions.find(|one| one.to_string().contains("confirmed by its peers"))
+    });
     open_sessions.retain_mut(|session| caller::round_trip(session, b"elsewhere").is_ok());
     assert!(
         !open_sessions.is_empty(),

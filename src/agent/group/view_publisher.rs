@@ -110,6 +110,7 @@ impl ViewPublisher {
         next.quorum = false;
         next.reachable_peers.clear();
         next.exited_peers.clear();
+        next.lost_peers.clear();
         set_failure(&mut next, failure);
         self.publish(next);
     }
@@ -197,6 +198,7 @@ fn build_view(member: &LocalMember) -> GroupView {
             .into_iter()
             .collect(),
         exited_peers: member.peers.exited_peers(Instant::now()),
+        lost_peers: member.peers.lost_peers(Instant::now()),
         last_log: metrics.last_log_index.unwrap_or(0),
         committed: member.log.commit_index(),
         applied: current.applied.map_or(0, |id| id.index),
@@ -243,6 +245,7 @@ fn views_differ(one: &GroupView, two: &GroupView) -> bool {
         || one.conditions != two.conditions
         || one.reachable_peers != two.reachable_peers
         || one.exited_peers != two.exited_peers
+        || one.lost_peers != two.lost_peers
 }
 
 #[expect(

@@ -569,6 +569,9 @@ pub struct Reachability {
     /// IDs of peers whose process has exited: they were reachable, but now refuse connections and send no requests.
     #[prost(string, repeated, tag = "2")]
     pub exited_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// IDs of peers that have recently gone silent on a direct path, as when their host dies.
+    #[prost(string, repeated, tag = "3")]
+    pub lost_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Status that the agent reports about itself.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -61,7 +61,7 @@ use member_stats::MemberStats;
 use path_breakers::PathBreakers;
 pub use path_breakers::{MAX_CONSECUTIVE_MISSES, OutlierEvidence, ResponseExpectation};
 use random::SplitMix64;
-pub use response::{PathFault, Response, is_ssh_identification};
+pub use response::{PathFault, Response, is_replayable, is_ssh_identification};
 pub use response_times::SlowEvidence;
 pub use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};

@@ -22,6 +22,8 @@ pub const RESUME_SLOT: u16 = u16::MAX;
 /// The HTTP status with which a gateway declines a request because of its [`GatewaySelector`].
 pub const MISDIRECTED: u16 = 421;
 
+/// The reason that comes with [`MISDIRECTED`] if the selected gateway has stopped its heartbeats.
+pub const GATEWAY_DOWN: &str = "gateway_down";
 /// The header with which a client asks for one generation of a gateway, by its number.
 pub const GENERATION_HEADER: &str = "warren-generation";
 

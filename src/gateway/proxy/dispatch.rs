@@ -85,7 +85,7 @@ pub(crate) use reuse::{ReusableSession, SessionRoute};
 use session_limits::{SessionLimiter, SessionPermit};
 
 static NO_PREFACE: Bytes = Bytes::new();
-/// No retry starts later than this after the caller connected.
+/// No retry starts later than this after the caller connected, or after an agent was lost.
 const RETRY_WINDOW: Duration = Duration::from_secs(8);
 
 /// Timeouts and limits for opening sessions.

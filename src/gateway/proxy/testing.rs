@@ -168,6 +168,7 @@ pub fn group_at(member: u64, members: &[u64], resources: &[&str]) -> TestGroup {
         usage: Default::default(),
         reachable_peers: None,
         exited_peers: Default::default(),
+        lost_peers: Default::default(),
     };
     TestGroup {
         snapshot,

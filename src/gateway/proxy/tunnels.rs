@@ -388,7 +388,7 @@ impl AgentTunnels {
         };
         self.registry.remove_tunnel(&tunnel);
         self.tasks
-            .spawn(self.clone().reset_sessions_if_exited(identity.group, agent));
+            .spawn(self.clone().reset_sessions_if_dead(identity.group, agent));
         let TunnelClosed {
             reason,
             detail,
@@ -397,30 +397,30 @@ impl AgentTunnels {
         info!(group = %identity.group, %agent, tunnel = tunnel.id, %reason, detail, by_peer, "tunnel closed");
     }
 
-    /// Resets a disconnected agent's sessions as soon as its peers confirm that its process has
-    /// exited. Until then, the sessions wait to resume.
-    async fn reset_sessions_if_exited(self: Arc<Self>, group: GroupId, agent: AgentId) {
+    /// Resets a disconnected agent's sessions as soon as its peers have lost it too. Until
+    /// then, the sessions wait to resume.
+    async fn reset_sessions_if_dead(self: Arc<Self>, group: GroupId, agent: AgentId) {
         let group = self.registry.get_or_create_group(group);
         let mut changes = group.watch();
-        let has_exited = async {
+        let has_died = async {
             loop {
                 changes.mark_unchanged();
                 match group.agent_liveness(agent) {
                     AgentLiveness::Connected => return false,
-                    AgentLiveness::Exited => return true,
+                    AgentLiveness::Dead => return true,
                     // This cannot fail, because `group` holds the sender.
                     AgentLiveness::Unknown => drop(changes.changed().await),
                 }
             }
         };
         let ended = tokio::select! {
-            ended = timeout(self.resume_timeout, has_exited) => ended.unwrap_or(false),
+            ended = timeout(self.resume_timeout, has_died) => ended.unwrap_or(false),
             () = self.draining.cancelled() => false,
         };
         if ended {
-            let detail = "agent process exited (confirmed by its peers)";
+            let detail = "the agent is down (confirmed by its peers)";
             let sessions = self.bundles.reset_parked_for_peer(agent.number(), detail);
-            info!(%agent, sessions, "agent process exited, resetting its sessions");
+            info!(%agent, sessions, "agent is down, resetting its sessions");
         }
     }
 

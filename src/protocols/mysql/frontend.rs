@@ -2,7 +2,7 @@
 //!
 //! A client receives a cached greeting, and a session is opened only after its token is verified.
 
-use std::{io, time::Duration};
+use std::io;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,14 +20,12 @@ use crate::{
     frontend::{
         AUTHENTICATION_TIMEOUT, AgentSession, AliasResolver, AuthorizedCaller, ClientConnection,
         ClientCredential, Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure,
-        LOGIN_TIMEOUT, ResourceHint, close_gracefully, send_rejection, timeout_rejection,
+        ResourceHint, SITE_TIMEOUT, close_gracefully, is_agent_lost, send_rejection,
+        timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, DynStream, ProxyStream},
 };
-
-/// How long an open session may take to deliver the server's greeting.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct MysqlFrontend;
@@ -116,8 +114,8 @@ impl Frontend for MysqlFrontend {
         let login = forward_login(
             &mut stream,
             &mut exchange,
-            &mut *session,
-            caller.name(),
+            &mut session,
+            &*caller,
             response,
             &mut greeting,
         );
@@ -169,8 +167,8 @@ impl Frontend for MysqlFrontend {
             forward_login(
                 &mut client,
                 &mut exchange,
-                &mut *session,
-                caller.name(),
+                &mut session,
+                caller,
                 response,
                 &mut greeting,
             )
@@ -213,27 +211,46 @@ fn register_alias(
 
 /// Sends the handshake response to the backend and the server's result to the client. Returns
 /// whether the client is logged in. Replaces `greeting` if the backend reconnects to try another
-/// password.
+/// password, and `session` too if its agent is lost.
 async fn forward_login(
     client: &mut impl ByteStream,
     exchange: &mut ClientExchange,
-    session: &mut dyn AgentSession,
-    caller: &str,
+    session: &mut Box<dyn AgentSession>,
+    caller: &dyn AuthorizedCaller,
     response: HandshakeResponse,
     greeting: &mut Greeting,
 ) -> io::Result<bool> {
     let client_flags = response.flags;
-    let backend = session.stream();
+
     let request = [
-        packet::encode(0, caller.as_bytes()),
+        packet::encode(0, caller.name().as_bytes()),
         packet::encode(0, &response.without_credentials().to_payload()),
     ];
-    // If this fails, so does the read that follows.
-    let _ = backend.send_bytes(request.concat().into()).await;
-    let error = loop {
-        let payload = match packet::read(backend, MAX_PAYLOAD_LEN).await {
+    let mut unsent = Some(request.concat());
+    let mut may_retry = true;
+    let rejection = loop {
+        if let Some(request) = unsent.take() {
+            // If this fails, so does the read that follows.
+            let _ = session.stream().send_bytes(request.into()).await;
+        }
+        let payload = match packet::read(session.stream(), MAX_PAYLOAD_LEN).await {
             Ok((_, payload)) => payload,
-            Err(error) => break error,
+            Err(error) if is_agent_lost(&error) && std::mem::take(&mut may_retry) => {
+                session.fail_login(&error);
+                let next = match open_session(caller).await {
+                    Ok(next) => next,
+                    Err(rejection) => break rejection,
+                };
+                *session = next.session;
+                // The new agent may have reached another of the resource's servers.
+                if client_flags & next.greeting.flags != client_flags & greeting.flags {
+                    break settings_changed_rejection();
+                }
+                *greeting = next.greeting;
+                unsent = Some(request.concat());
+                continue;
+            }
+            Err(error) => break session.fail_login(&error),
         };
         let Some(newer) = Greeting::parse(&payload) else {
             exchange.send_packet(client, &payload).await?;
@@ -245,7 +262,6 @@ async fn forward_login(
         };
         *greeting = newer;
     };
-    let rejection = session.fail_login(&error);
     exchange
         .send_packet(client, &encode_rejection(&rejection))
         .await?;
@@ -257,7 +273,7 @@ async fn run_login_with_timeout(
     login: impl Future<Output = io::Result<bool>>,
     gateway: &dyn FrontendContext,
 ) -> bool {
-    let failure = match timeout(LOGIN_TIMEOUT, login).await {
+    let failure = match timeout(SITE_TIMEOUT, login).await {
         Ok(Ok(is_logged_in)) => return is_logged_in,
         Ok(Err(error)) if warren_net::listen::is_disconnect(&error) => return false,
         Ok(Err(_)) => HandshakeFailure::Protocol,
@@ -268,16 +284,22 @@ async fn run_login_with_timeout(
 }
 
 async fn open_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession, Rejection> {
-    let mut session = caller
-        .open_session(Bytes::from_static(CONNECT_PREFACE))
-        .await?;
-    let received = timeout(
-        GREETING_TIMEOUT,
-        packet::read(session.stream(), MAX_PAYLOAD_LEN),
-    )
-    .await;
-    let received = received.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let (_, payload) = received.map_err(|error| session.fail_login(&error))?;
+    let mut may_retry = true;
+    let (mut session, payload) = loop {
+        let mut session = caller
+            .open_session(Bytes::from_static(CONNECT_PREFACE))
+            .await?;
+        let read = packet::read(session.stream(), MAX_PAYLOAD_LEN);
+        let error = match timeout(SITE_TIMEOUT, read).await {
+            Ok(Ok((_, payload))) => break (session, payload),
+            Ok(Err(error)) => error,
+            Err(elapsed) => elapsed.into(),
+        };
+        let rejection = session.fail_login(&error);
+        if !(is_agent_lost(&error) && std::mem::take(&mut may_retry)) {
+            return Err(rejection);
+        }
+    };
     let Some(greeting) = Greeting::parse(&payload) else {
         let rejection = parse_greeting_error(&payload);
         let rejection =

@@ -25,7 +25,7 @@ use crate::{
     frontend::{
         AUTHENTICATION_TIMEOUT, AgentSession, AuthorizedCaller, ClientConnection, ClientCredential,
         Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT,
-        ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully, send_rejection,
+        ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully, is_agent_lost, send_rejection,
         timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
@@ -320,21 +320,27 @@ async fn open_session(
     caller: &dyn AuthorizedCaller,
     startup: &Startup,
 ) -> Result<(Box<dyn AgentSession>, Bytes), Rejection> {
-    let mut session = caller.open_session(startup.to_packet()).await?;
-    let mut response = BytesMut::new();
-    let read_until_ready = async {
-        while response.len() < MAX_RESPONSE_LEN && !has_startup_ended(&response) {
-            let Some(chunk) = session.stream().recv_bytes().await? else {
-                break;
-            };
-            response.extend_from_slice(&chunk);
+    let mut may_retry = true;
+    loop {
+        let mut session = caller.open_session(startup.to_packet()).await?;
+        let mut response = BytesMut::new();
+        let read_until_ready = async {
+            while response.len() < MAX_RESPONSE_LEN && !has_startup_ended(&response) {
+                let Some(chunk) = session.stream().recv_bytes().await? else {
+                    break;
+                };
+                response.extend_from_slice(&chunk);
+            }
+            Ok::<_, std::io::Error>(())
+        };
+        let Ok(Err(error)) = timeout(READY_TIMEOUT, read_until_ready).await else {
+            return Ok((session, response.freeze()));
+        };
+        let rejection = session.fail_login(&error);
+        if !(is_agent_lost(&error) && std::mem::take(&mut may_retry)) {
+            return Err(rejection);
         }
-        Ok::<_, std::io::Error>(())
-    };
-    if let Ok(Err(error)) = timeout(READY_TIMEOUT, read_until_ready).await {
-        return Err(session.fail_login(&error));
     }
-    Ok((session, response.freeze()))
 }
 
 async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {

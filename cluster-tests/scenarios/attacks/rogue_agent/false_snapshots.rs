@@ -103,6 +103,7 @@ impl SnapshotGenerator {
             reachability: Some(v1::Reachability {
                 reachable_peers: vec![own_id.to_owned()],
                 exited_peers: self.random_subset(&agents),
+                lost_peers: self.random_subset(&agents),
             }),
             ..Default::default()
         }

@@ -63,7 +63,10 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                     Some(response) => {
                         member.peers.record_ping_response(
                             peer,
-                            PeerReport::from_response(&response),
+                            PeerReport::from_response(
+                                &response,
+                                member.pool.dialer().is_relayed(peer),
+                            ),
                             now,
                         );
                     }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     time::Duration,
 };
 
@@ -21,6 +22,9 @@ const REACHABLE_WINDOW: Duration = Duration::from_secs(2);
 /// A running peer with a direct path pings this member at least this often, so a longer silence
 /// suggests that it has exited.
 const EXIT_SILENCE: Duration = Duration::from_secs(1);
+/// A peer counts as lost while it has been silent for this long. A shorter pause can break its
+/// tunnels too, and an older silence says nothing about tunnels that break now.
+const LOST_SILENCE: Range<Duration> = Duration::from_secs(7)..Duration::from_secs(60);
 
 /// The longest time between two pings to a peer whose report does not change.
 const MAX_PING_PAUSE: Duration = Duration::from_secs(6);
@@ -57,10 +61,12 @@ pub(crate) struct PeerReport {
     pub(crate) level: FeatureLevel,
     /// Index of the last log entry that the peer has applied.
     pub(crate) applied: u64,
+    /// The response came through a gateway.
+    pub(crate) is_relayed: bool,
 }
 
 impl PeerReport {
-    pub(crate) fn from_response(response: &v1::PingResponse) -> Self {
+    pub(crate) fn from_response(response: &v1::PingResponse, is_relayed: bool) -> Self {
         Self {
             reachable_peers: response
                 .reachable_peers
@@ -72,6 +78,7 @@ impl PeerReport {
             shutting_down: response.shutting_down,
             level: FeatureLevel::capped_to_newest(response.feature_level),
             applied: response.applied,
+            is_relayed,
         }
     }
 }
@@ -167,13 +174,27 @@ impl PeerTable {
         exited.map(|(peer, _)| *peer).collect()
     }
 
+    /// Returns the peers that have just gone silent on a direct path. A relayed peer may only have lost
+    /// its uplink.
+    pub(crate) fn lost_peers(&self, now: Instant) -> BTreeSet<AgentId> {
+        let table = self.0.lock();
+        let lost = table.iter().filter(|(_, record)| {
+            let is_silent = |at| LOST_SILENCE.contains(&now.duration_since(at));
+            !record.report.is_relayed && record.last_contact.is_some_and(is_silent)
+        });
+        lost.map(|(peer, _)| *peer).collect()
+    }
+
     /// Returns the peers that this member has had recent contact with.
     pub(crate) fn reachable_peers(&self, now: Instant) -> Vec<AgentId> {
         let table = self.0.lock();
         let recent = table.iter().filter(|(_, record)| {
-            record
-                .last_contact
-                .is_some_and(|at| now.duration_since(at) <= REACHABLE_WINDOW)
+            // A relayed ping may take longer than the window.
+            let is_awaited = record.report.is_relayed && record.ping_in_flight;
+            is_awaited && record.detector.is_responsive()
+                || record
+                    .last_contact
+                    .is_some_and(|at| now.duration_since(at) <= REACHABLE_WINDOW)
         });
         recent.map(|(peer, _)| *peer).collect()
     }
@@ -291,6 +312,22 @@ mod tests {
             agents(&[]),
             "the peer is alive"
         );
+    }
+
+    #[test]
+    fn only_a_peer_with_a_direct_path_can_be_lost() {
+        let table = PeerTable::default();
+        let start = Instant::now();
+        table.claim_peers_to_ping(&agents(&[2, 3, 4]), |_| false, start);
+        for (peer, is_relayed) in [(2, false), (3, true)] {
+            let report = PeerReport {
+                is_relayed,
+                ..PeerReport::default()
+            };
+            table.record_ping_response(AgentId::from_random(peer), report, start);
+        }
+        let lost = [6, 8, 61].map(|s| table.lost_peers(start + Duration::from_secs(s)));
+        assert_eq!(lost, [agents(&[]), agents(&[2]), agents(&[])]);
     }
 
     #[test]

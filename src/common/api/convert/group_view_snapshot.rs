@@ -78,6 +78,8 @@ pub struct Snapshot {
     pub reachable_peers: Option<BTreeSet<AgentId>>,
     /// The peers whose processes have exited, according to the agent.
     pub exited_peers: BTreeSet<AgentId>,
+    /// The peers that have recently gone silent on a direct path, as when their host dies.
+    pub lost_peers: BTreeSet<AgentId>,
 }
 
 impl Snapshot {
@@ -148,6 +150,7 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         reachability: Some(v1::Reachability {
             reachable_peers: to_strings(&view.reachable_peers),
             exited_peers: to_strings(&view.exited_peers),
+            lost_peers: to_strings(&view.lost_peers),
         }),
     }
 }
@@ -242,6 +245,10 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         .reachability
         .as_ref()
         .map(|reachability| ids(&reachability.exited_peers));
+    let lost = snapshot
+        .reachability
+        .as_ref()
+        .map(|reachability| ids(&reachability.lost_peers));
     let signed_voters = &snapshot.signed_voters;
     let mut error = snapshot.error.clone();
     truncate_message(&mut error);
@@ -273,6 +280,7 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         self_report,
         reachable_peers: reachable.transpose()?,
         exited_peers: exited.transpose()?.unwrap_or_default(),
+        lost_peers: lost.transpose()?.unwrap_or_default(),
     })
 }
 
@@ -449,6 +457,7 @@ mod tests {
             roles: BTreeMap::from([(me, MembershipRole::Voter)]),
             reachable_peers: BTreeSet::from([AgentId::from_random(8)]),
             exited_peers: BTreeSet::from([AgentId::from_random(9)]),
+            lost_peers: BTreeSet::new(),
             last_log: 9,
             committed: 9,
             raft: RaftReport {

@@ -115,9 +115,42 @@ pub fn is_ssh_identification(bytes: &[u8]) -> bool {
         && bytes.iter().position(|byte| *byte == b'\n') == Some(bytes.len() - 1)
 }
 
+/// Returns whether all that a client has sent may go to a second server, because it is at most the
+/// opening of a handshake: an SSH identification, a TLS `ClientHello` without early data (RFC 8446,
+/// section 5.1), or a PostgreSQL `SSLRequest`, `GSSENCRequest` or `StartupMessage`.
+pub fn is_replayable(bytes: &[u8]) -> bool {
+    let length = |high, low| usize::from(u16::from_be_bytes([high, low]));
+    match *bytes {
+        [] | [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => true,
+        [0x16, 3, _, high, low, 1, ..] => bytes.len() == 5 + length(high, low),
+        [0, 0, high, low, 0, 3, 0, _, .., 0, 0] => {
+            bytes.len() == length(high, low) && bytes.windows(5).any(|key| key == b"user\0")
+        }
+        _ => is_ssh_identification(bytes),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_opening_of_a_handshake_is_replayable() {
+        let openings: [&[u8]; 5] = [
+            b"",
+            b"SSH-2.0-client\r\n",
+            b"\x16\x03\x01\0\x04\x01\0\0\0",
+            b"\0\0\0\x08\x04\xd2\x16\x2f",
+            b"\0\0\0\x10\0\x03\0\0user\0a\0\0",
+        ];
+        for opening in openings {
+            assert!(is_replayable(opening), "{opening:?}");
+            assert!(
+                !is_replayable(&[opening, b"more\0\0"].concat()),
+                "{opening:?}"
+            );
+        }
+    }
 
     #[test]
     fn full_database_is_a_refusal_but_a_wrong_login_is_not() {

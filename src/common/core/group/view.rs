@@ -56,6 +56,8 @@ pub struct GroupView {
     pub reachable_peers: BTreeSet<AgentId>,
     /// The peers whose processes this member has detected as exited.
     pub exited_peers: BTreeSet<AgentId>,
+    /// The peers that have recently gone silent on a direct path, as when their host dies.
+    pub lost_peers: BTreeSet<AgentId>,
     /// Index of the last entry in this member's log.
     pub last_log: u64,
     /// Index of the last entry that this member knows to be committed.
@@ -85,6 +87,7 @@ impl GroupView {
             roles: BTreeMap::new(),
             reachable_peers: BTreeSet::new(),
             exited_peers: BTreeSet::new(),
+            lost_peers: BTreeSet::new(),
             last_log: 0,
             committed: 0,
             applied: 0,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep},
 };
 use warren_core::net::tcp_stats::TunnelTcpStats;
 use warren_net::handover::Generation;
@@ -30,6 +30,9 @@ use crate::{
     memory_budget::Budget,
     websocket::WebSocketSide,
 };
+
+/// How often a drain checks on the sessions that wait for a tunnel.
+const PARKED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// All tunnels of this process, grouped into one bundle per peer process. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -159,7 +162,7 @@ impl Bundles {
     }
 
     /// Stops new sessions on all tunnels, including those that join later, and sends `detail` to
-    /// the peers. Open sessions, including those that wait to resume, get `time_limit` to finish.
+    /// the peers. Open sessions, including those that can still resume, get `time_limit` to finish.
     /// Returns how many had to be reset.
     pub async fn drain(&self, time_limit: Duration, detail: &'static str) -> usize {
         let deadline = Instant::now() + time_limit;
@@ -169,14 +172,22 @@ impl Bundles {
             tunnel.start_drain(time_limit, detail);
         }
         let mut reset_count = 0;
-        while !tunnels.is_empty() {
+        loop {
             for tunnel in &tunnels {
                 reset_count += tunnel.drained().await;
             }
+            // Checked first, so that a session that resumes right now is found on its tunnel.
+            let may_resume = Instant::now() < deadline && self.may_resume_while_draining();
             tunnels = self.tunnels();
             tunnels.retain(|tunnel| !tunnel.status().borrow().is_drained_or_closed());
+            match (tunnels.is_empty(), may_resume) {
+                (true, true) => sleep(PARKED_POLL_INTERVAL).await,
+                (true, false) => break,
+                (false, _) => {}
+            }
         }
-        reset_count + self.drain_parked(deadline).await
+        let bundles = self.all_bundles();
+        reset_count + bundles.iter().map(|one| one.reset_parked()).sum::<usize>()
     }
 
     /// Starts closing all tunnels because this process is shutting down, and returns them.
@@ -193,20 +204,15 @@ impl Bundles {
         bundles.iter().flat_map(SharedBundle::handles).collect()
     }
 
-    /// Waits until `deadline` if any sessions have lost their tunnel, then resets those that remain
-    /// and returns their number.
-    async fn drain_parked(&self, deadline: Instant) -> usize {
+    /// Whether a session waits for a tunnel that can still come. A draining gateway gets one only through
+    /// its successor.
+    fn may_resume_while_draining(&self) -> bool {
         let has_parked = |bundle: &Arc<SharedBundle>| bundle.state.lock().bundle.parked_count() > 0;
-        if self.all_bundles().iter().any(has_parked) {
-            sleep_until(deadline).await;
-        }
-        self.all_bundles()
-            .iter()
-            .map(|bundle| bundle.reset_parked())
-            .sum()
+        let can_connect = self.inner.side == WebSocketSide::Client || self.has_handed_over();
+        can_connect && self.all_bundles().iter().any(has_parked)
     }
 
-    /// Resets the sessions that are waiting for a new tunnel to a peer whose process has exited,
+    /// Resets the sessions that are waiting for a new tunnel to a peer that is known to be down,
     /// and returns their number. `detail` becomes the reset message. Sessions that are still on a
     /// tunnel are not affected.
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {

@@ -351,6 +351,19 @@ async fn drain_waits_until_peer_of_late_tunnel_knows_of_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn drain_waits_for_a_parked_session_only_while_it_exists() {
+    let bundles = Bundles::new(TunnelRole::Agent, Config::default(), Budget::default());
+    let pair = join_gateway(&bundles, 1).await;
+    let session = pair.open().await;
+    pair.drivers[0].abort();
+    pair.agent.closed().await;
+    let mut drain = Box::pin(bundles.drain(600 * SECOND, "upgrade"));
+    timeout(SECOND, &mut drain).await.unwrap_err();
+    drop(session);
+    assert_eq!(timeout(SECOND, drain).await, Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn distant_drain_retires_nothing_until_its_deadline_is_moved_up() {
     let pair = tunnel_pair(64 * 1024);
     let (gateway_stream, agent_stream) = pair.open().await;

@@ -123,6 +123,10 @@ impl AttemptError {
 
     pub(super) fn failure(&self) -> SessionFailure {
         match self {
+            Self::RejectedAtPeer {
+                result: OpenResult::AgentTimeout,
+                ..
+            } => SessionFailure::AgentTimeout,
             Self::Rejected { result, .. } | Self::RejectedAtPeer { result, .. } => {
                 SessionFailure::AgentRejected(*result)
             }
@@ -145,6 +149,11 @@ impl AttemptError {
             }
             Self::CallerDisconnected(_) => false,
         }
+    }
+
+    /// Returns whether the attempt got no answer from its agent.
+    pub(super) fn is_unanswered(&self) -> bool {
+        self.failure().open_result() == OpenResult::AgentTimeout
     }
 
     pub(super) fn is_agent_fault(&self) -> bool {

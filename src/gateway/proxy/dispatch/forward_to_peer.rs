@@ -32,8 +32,8 @@ pub(super) struct SessionForwarder<'a> {
     dispatcher: &'a Dispatcher,
     recorder: &'a SessionRecorder,
     access: &'a Access,
-    /// No peer is tried after this time.
-    until: Instant,
+    /// No attempt starts after this time. It is on the clock of the timeouts, which tests can pause.
+    pub(super) until: tokio::time::Instant,
     /// How long a peer may take to try its agents.
     open_timeout: Duration,
     preface: &'a Bytes,
@@ -66,7 +66,7 @@ impl Dispatcher {
         &'a self,
         recorder: &'a SessionRecorder,
         access: &'a Access,
-        until: Instant,
+        until: tokio::time::Instant,
         options: SessionOpenOptions<'a>,
     ) -> SessionForwarder<'a> {
         SessionForwarder {
@@ -98,7 +98,7 @@ impl SessionForwarder<'_> {
         let registry = &self.dispatcher.registry;
         for peer in registry.rank_peers(peers.available(), group, self.only_agent) {
             let gateway = peer.gateway;
-            if Instant::now() >= self.until {
+            if tokio::time::Instant::now() >= self.until {
                 break;
             }
             let start = SystemTime::now();
@@ -197,7 +197,8 @@ impl SessionForwarder<'_> {
             AttemptError::Rejected {
                 result: R::Internal,
                 ..
-            } => self.only_agent.is_some(),
+            }
+            | AttemptError::Timeout { .. } => self.only_agent.is_some(),
             AttemptError::Rejected { result, .. } => {
                 !matches!(result, R::Busy | R::Draining | R::Unknown | R::Other(_))
             }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use tracing::debug;
 use warren_core::{
-    balance::{OpenOutcome, PathFault, PathOutcome, Response},
+    balance::{OpenOutcome, PathFault, PathOutcome, Response, is_replayable},
     id::{AgentId, GatewayId, Tenant},
     trace::TraceId,
 };
@@ -96,12 +96,7 @@ impl Dispatcher {
             recorder,
             access,
             options,
-            forwarder: self.forwarder(
-                recorder,
-                access,
-                (arrived + options.retry_window).into_std(),
-                options,
-            ),
+            forwarder: self.forwarder(recorder, access, arrived + options.retry_window, options),
             arrived,
             early: EarlyData::default(),
             next: routed,
@@ -341,7 +336,7 @@ impl SessionOpener<'_> {
     }
 
     fn may_retry(&self) -> bool {
-        self.tried.len() <= MAX_RETRIES && self.arrived.elapsed() < self.options.retry_window
+        self.tried.len() <= MAX_RETRIES && tokio::time::Instant::now() < self.forwarder.until
     }
 
     fn withdraw_retry(&self) -> bool {
@@ -388,9 +383,16 @@ impl SessionOpener<'_> {
             self.missed.push(agent);
         }
         self.tried.push(agent);
-        if !(failed.may_retry(self.options.is_idempotent)
+        // The window and the budget protect a struggling target, which a lost agent does not indicate.
+        let is_free = failed.is_unanswered();
+        if is_free {
+            self.forwarder.until = tokio::time::Instant::now() + self.options.retry_window;
+        }
+        let is_idempotent =
+            self.options.is_idempotent || is_replayable(&self.early.chunks().concat());
+        if !(failed.may_retry(is_idempotent)
             && self.may_retry()
-            && self.withdraw_retry())
+            && (is_free || self.withdraw_retry()))
         {
             return Err(error);
         }

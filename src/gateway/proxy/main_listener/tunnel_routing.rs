@@ -12,14 +12,14 @@ use rustls::pki_types::CertificateDer;
 use warren_core::id::GatewayId;
 use warren_identity::{GatewayIdentity, IdentityError};
 use warren_net::sampled;
-use warren_tunnel::replica::{TunnelRoute, requested_generation};
+use warren_tunnel::replica::{GATEWAY_DOWN, TunnelRoute, requested_generation};
 
 use super::{MainListener, MainPortClient};
 use crate::{
     callers::{CallerRequestKind, Callers},
     client::{error_response::text_response, info::ClientInfo},
     metrics::count_forwarded_tunnel,
-    peering::forwarded_tunnel::forwarded_client,
+    peering::forwarded_tunnel::{ForwardTunnelError, forwarded_client},
 };
 
 /// Who asks for a tunnel, even if another gateway process has forwarded the request.
@@ -72,7 +72,7 @@ impl MainListener {
             let response = self
                 .forward(request, &client, self.peer_listener.own, generation)
                 .await;
-            return response.unwrap_or_else(|| {
+            return response.unwrap_or_else(|_| {
                 decline("the gateway process that had the sessions has exited")
             });
         }
@@ -114,9 +114,16 @@ impl MainListener {
                 "the connection reached the gateway that it was meant to avoid",
             ));
         };
-        let response = self.forward(request, client, to, None).await;
-        response
-            .or_else(|| (!or_accept).then(|| decline(&format!("gateway {to} is not reachable"))))
+        match self.forward(request, client, to, None).await {
+            Ok(response) => Some(response),
+            Err(_) if or_accept => None,
+            Err(ForwardTunnelError::NotRunning) => Some(text_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                GATEWAY_DOWN,
+                &format!("gateway {to} is not running"),
+            )),
+            Err(_) => Some(decline(&format!("gateway {to} is not reachable"))),
+        }
     }
 
     async fn is_authenticated(&self, headers: &HeaderMap, client: &TunnelClient) -> bool {
@@ -133,15 +140,14 @@ impl MainListener {
         }
     }
 
-    /// Forwards the request to the gateway `to`, or to this one's `predecessor`. Returns `None` if
-    /// that fails.
+    /// Forwards the request to the gateway `to`, or to this one's `predecessor`.
     async fn forward(
         &self,
         request: &mut Request<Incoming>,
         client: &TunnelClient,
         to: GatewayId,
         predecessor: Option<u32>,
-    ) -> Option<Response<Body>> {
+    ) -> Result<Response<Body>, ForwardTunnelError> {
         let address = client.info.address;
         match self
             .peer_listener
@@ -161,12 +167,12 @@ impl MainListener {
                 sampled!(info, gateway = %to, predecessor, remote_addr = %address, "tunnel forwarded to peer gateway");
                 // It outlives the listener after a hot restart.
                 tokio::spawn(copying);
-                Some(response)
+                Ok(response)
             }
             Err(error) => {
                 count_forwarded_tunnel("failed");
                 sampled!(info, gateway = %to, predecessor, error = &error as &dyn Error, "failed to forward a tunnel to peer gateway");
-                None
+                Err(error)
             }
         }
     }

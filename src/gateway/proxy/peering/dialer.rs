@@ -180,7 +180,16 @@ impl PeerConnector {
             for (kind, detail) in self.lost.update(&Vec::from_iter(lost), Instant::now()) {
                 conditions.set(kind, detail.as_deref());
             }
-            all.retain(|gateway| gateway.is_alive());
+            let silent: Vec<_> = all.extract_if(.., |gateway| !gateway.is_alive()).collect();
+            // A gateway that has lost both its tunnel and the store is not worth waiting for.
+            for gateway in silent
+                .iter()
+                .filter(|one| all.iter().all(|alive| alive.id != one.id))
+            {
+                self.dialer
+                    .bundles
+                    .reset_parked_for_peer(gateway.id.number(), "the peer gateway is down");
+            }
         }
         *self.dialer.peers.inner.public_urls.write() =
             Some(all.iter().map(|gateway| gateway.url.clone()).collect());

@@ -495,20 +495,10 @@ impl GroupEntry {
     pub(super) fn observe(&self) -> GroupObservation {
         let label = self.label();
         let state = self.state.lock();
-        let members = state.members.iter().map(|(id, member)| {
-            let observed = AgentObservation {
-                tunnels: member
-                    .tunnels
-                    .iter()
-                    .map(|tunnel| tunnel.observe())
-                    .collect(),
-                sessions: state.usage.own_sessions(*id),
-                snapshot: member.snapshot().cloned(),
-                arrival: member.arrival,
-                stopped: member.stopped,
-            };
-            (*id, observed)
-        });
+        let members = state
+            .members
+            .iter()
+            .map(|(id, member)| (*id, state.observe_agent(*id, member)));
         GroupObservation {
             group: self.id,
             label,
@@ -570,6 +560,20 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
+    fn observe_agent(&self, id: AgentId, member: &AgentEntry) -> AgentObservation {
+        AgentObservation {
+            tunnels: member
+                .tunnels
+                .iter()
+                .map(|tunnel| tunnel.observe())
+                .collect(),
+            sessions: self.usage.own_sessions(id),
+            snapshot: member.snapshot().cloned(),
+            arrival: member.arrival,
+            stopped: member.stopped,
+        }
+    }
+
     /// Returns the agents that have a tunnel.
     pub(super) fn connected_agents(&self) -> impl Iterator<Item = (&AgentId, &AgentEntry)> {
         self.members
@@ -718,34 +722,36 @@ impl AgentEntry {
 pub(crate) enum AgentLiveness {
     /// The agent has a tunnel.
     Connected,
-    /// Most of the other connected voters report that the agent's process has exited.
-    Exited,
+    /// Most of the other connected voters have lost the agent's process or host.
+    Dead,
     Unknown,
 }
 
-/// Determines whether an agent that has lost its tunnels is still running.
-///
-/// The agent's sessions wait for it to reconnect, which is pointless if its process has exited. The
-/// gateway cannot detect an exit, but the agent's peers can, because its port refuses their
-/// connections. The gateway requires a majority of them to agree, and ignores them while the agent
-/// has a tunnel.
 impl GroupEntry {
+    /// Determines whether an agent that has lost its tunnels is still running.
+    ///
+    /// The gateway cannot tell a dead agent from a broken uplink, but the agent's peers can.
     pub(crate) fn agent_liveness(&self, agent: AgentId) -> AgentLiveness {
         let state = self.state.lock();
         if state.is_connected(agent) {
             return AgentLiveness::Connected;
         }
-        let voters = &state.inputs.voters.voters;
-        let snapshots = state
+        let remote = state
+            .recent_remote_agents(Instant::now())
+            .map(|(id, peer)| (*id, peer.dead_peers.contains(&agent)));
+        let local = state
             .connected_agents()
-            .filter(|(id, _)| voters.contains(id))
-            .filter_map(|(_, member)| member.snapshot());
-        let reports: Vec<bool> = snapshots
-            .map(|own| own.exited_peers.contains(&agent))
-            .collect();
-        let majority_agrees = reports.iter().filter(|exited| **exited).count() * 2 > reports.len();
-        if majority_agrees {
-            AgentLiveness::Exited
+            .filter(|(_, peer)| peer.snapshot().is_some())
+            .map(|(id, peer)| {
+                (
+                    *id,
+                    state.observe_agent(*id, peer).dead_peers().contains(&agent),
+                )
+            });
+        let mut verdicts: BTreeMap<AgentId, bool> = remote.chain(local).collect();
+        verdicts.retain(|id, _| *id != agent && state.inputs.voters.voters.contains(id));
+        if verdicts.values().filter(|is_dead| **is_dead).count() * 2 > verdicts.len() {
+            AgentLiveness::Dead
         } else {
             AgentLiveness::Unknown
         }

@@ -77,6 +77,9 @@ pub struct RemoteAgent {
     /// The gateway URLs that the agent has dialed for its tunnels.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateway_urls: Vec<String>,
+    /// The members whose process or host the agent has lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dead_peers: Vec<AgentId>,
 }
 
 /// An agent's report that one of a resource's targets is failing.
@@ -137,6 +140,11 @@ pub fn describe_local_agents(
             probed_revision: report.self_report.probed_revision,
             version: report.running_version().map(shorten),
             gateway: None,
+            dead_peers: agent
+                .dead_peers()
+                .into_iter()
+                .filter(|peer| health.members.contains_key(peer))
+                .collect(),
             conditions: conditions
                 .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
                 .collect(),

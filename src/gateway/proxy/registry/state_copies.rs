@@ -1,7 +1,7 @@
 //! Point-in-time copies of the registry's state, for the admin API, metrics and health evaluation.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -11,6 +11,9 @@ use warren_core::id::{AgentId, GroupId};
 use warren_tunnel::Liveness;
 
 use super::RoutingTable;
+
+/// How long an agent must have been connected before its lost peers count.
+const MIN_WITNESS_UPTIME: Duration = Duration::from_secs(6);
 
 /// A group as this gateway sees it.
 #[derive(Debug, Clone)]
@@ -66,6 +69,19 @@ impl TunnelObservation {
 }
 
 impl AgentObservation {
+    /// Returns the peers whose process or host this agent has lost.
+    pub(super) fn dead_peers(&self) -> BTreeSet<AgentId> {
+        let Some(report) = &self.snapshot else {
+            return BTreeSet::new();
+        };
+        // An agent that was cut off itself has lost all of its peers, and needs time to find them again.
+        let was_online = self.tunnels.iter().any(|tunnel| {
+            tunnel.liveness == Liveness::Alive && tunnel.since.elapsed() >= MIN_WITNESS_UPTIME
+        });
+        let lost = report.lost_peers.iter().filter(|_| was_online);
+        lost.chain(&report.exited_peers).copied().collect()
+    }
+
     /// Returns the number of tunnels that accept new sessions.
     pub fn serving_tunnels(&self) -> u32 {
         count_u32(

@@ -57,9 +57,8 @@ impl SessionFailure {
             Self::CallerDenied | Self::Rejected(_) => OpenResult::Denied,
             Self::Stopping => OpenResult::Draining,
             Self::NoAgent | Self::SessionLimit => OpenResult::Busy,
-            Self::TunnelLost | Self::AgentTimeout | Self::CallerDisconnected => {
-                OpenResult::Internal
-            }
+            Self::TunnelLost | Self::AgentTimeout => OpenResult::AgentTimeout,
+            Self::CallerDisconnected => OpenResult::Internal,
         }
     }
 

@@ -19,6 +19,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
+    balance::is_replayable,
     config::{LoginProtocol, Protocol},
     limits::backoff::Backoff,
     message_formatting::display_duration,
@@ -33,7 +34,7 @@ use warren_tunnel::{
     OpenResult, RELAYED_OPEN_TIMEOUT, ResetReason, SessionStream, TunnelHandle, TunnelRole,
     TunnelStatus,
     dial::{DialedStream, dial_with_headers},
-    replica::{GatewaySelector, resume_sessions},
+    replica::{GATEWAY_DOWN, GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
     websocket::WebSocketSide,
 };
@@ -52,7 +53,7 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RECONNECT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a control request.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How many tunnels a session tries while gateways drain.
+/// How many tunnels a session tries while gateways drain or fail.
 const MAX_OPEN_ATTEMPTS: u32 = 3;
 /// How much of a client's data may be sent before the gateway has accepted its session.
 const MAX_EARLY_BYTES: usize = 16 << 10;
@@ -268,7 +269,7 @@ impl ClientTunnel {
     }
 
     /// Opens a session to a resource, or to a target by its private `HOST:PORT`. If the gateway has
-    /// just begun to drain, tries again on the next tunnel.
+    /// just begun to drain or is lost, tries again on the next tunnel.
     ///
     /// To save a round trip, the first bytes from `client` do not wait for the gateway's response.
     /// They stay in the socket, for another attempt or an error message. Also returns their number,
@@ -281,9 +282,15 @@ impl ClientTunnel {
         let mut attempt = 1;
         loop {
             let tunnel = self.wait_until_up().await.map_err(OpenFailure::NoTunnel)?;
-            let opened = open_with_early_data(&tunnel, name, client).await;
-            let result = opened.as_ref().err().and_then(OpenError::result);
-            if result != Some(OpenResult::Draining) || attempt == MAX_OPEN_ATTEMPTS {
+            let mut early = Vec::new();
+            let opened = open_with_early_data(&tunnel, name, client, &mut early).await;
+            let opened = opened.map(|session| (session, early.len()));
+            let may_retry = match &opened {
+                Ok(_) => false,
+                Err(OpenError::Rejected { result, .. }) => *result == OpenResult::Draining,
+                Err(OpenError::TunnelLost(_) | OpenError::Reset(_)) => is_replayable(&early),
+            };
+            if !may_retry || attempt == MAX_OPEN_ATTEMPTS {
                 return opened.map_err(OpenFailure::Session);
             }
             attempt += 1;
@@ -318,7 +325,8 @@ async fn open_with_early_data(
     tunnel: &TunnelHandle,
     name: &str,
     client: Option<&TcpStream>,
-) -> Result<(SessionStream, usize), OpenError> {
+    early: &mut Vec<u8>,
+) -> Result<SessionStream, OpenError> {
     let request = OpenRequest {
         deadline: RELAYED_OPEN_TIMEOUT,
         ..OpenRequest::resource(name)
@@ -331,14 +339,14 @@ async fn open_with_early_data(
         Some(data[..length].to_vec())
     };
     let data = tokio::select! {
-        opened = &mut response => return opened.map(|()| (session, 0)),
+        opened = &mut response => return opened.map(|()| session),
         data = peek => data.unwrap_or_default(),
     };
-    let length = data.len();
+    early.clone_from(&data);
     // If this fails, so does the response or the next use of the session.
     drop(session.send_bytes(data.into()).await);
     response.await?;
-    Ok((session, length))
+    Ok(session)
 }
 
 /// Tells the gateway process at the other end of `tunnel` when this one drains.
@@ -459,6 +467,11 @@ impl ClientTunnelDialer {
         match Box::pin(self.dial(GatewaySelector::sender_of(gateway))).await {
             Ok(tunnel) => self.keep_until_idle(&tunnel).await,
             Err(failure) if is_proxy_rejection(&failure) => sleep(REJECTED_RETRY_DELAY).await,
+            Err(failure) if matches!(dial_error(&failure), Some(DialError::Rejected { reason, .. }) if reason == GATEWAY_DOWN) =>
+            {
+                self.bundles
+                    .reset_parked_for_peer(gateway.gateway_id, "the session's gateway is down");
+            }
             // Each session reports its own failure if it never resumes.
             Err(_) => {}
         }
@@ -601,11 +614,12 @@ impl ClientTunnelDialer {
     }
 }
 
+fn dial_error(failure: &CliError) -> Option<&DialError> {
+    failure.source()?.downcast_ref()
+}
+
 fn is_proxy_rejection(failure: &CliError) -> bool {
-    let cause = failure
-        .source()
-        .and_then(|cause| cause.downcast_ref::<DialError>());
-    cause.is_some_and(DialError::is_proxy_rejection)
+    dial_error(failure).is_some_and(DialError::is_proxy_rejection)
 }
 
 /// Sends the control request `name` with `body`, and parses the JSON response.
