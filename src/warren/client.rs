@@ -113,6 +113,7 @@ impl AdminClient {
 }
 
 impl Interceptor for BearerAuth {
+    #[allow(clippy::disallowed_methods, reason = "one-shot command")]
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(header) = self
             .config

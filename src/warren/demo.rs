@@ -8,6 +8,8 @@
 //! Nothing here has a deadline, because a busy machine can miss any deadline. Each step waits,
 //! showing progress, until it succeeds, gets a definite error, or a child process exits.
 
+#![allow(clippy::disallowed_methods, reason = "one-shot command")]
+
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};

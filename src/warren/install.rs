@@ -16,6 +16,8 @@
 //! | `gateway` | The same commands for a gateway |
 //! | `hide_argv_secrets` | Removes secrets from the process's command line |
 
+#![allow(clippy::disallowed_methods, reason = "one-shot command")]
+
 use std::{path::Path, time::Duration};
 
 use anyhow::Context;

@@ -11,6 +11,8 @@
 //!
 //! Commands return their errors, and only `main` prints them.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use std::{any::TypeId, env, ffi::OsString, process::ExitCode};
 
 use clap::{

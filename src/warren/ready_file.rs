@@ -12,12 +12,14 @@ use anyhow::Context;
 use serde::Serialize;
 use tokio::time::sleep;
 use warren_identity::owner_only_file::is_disk_unwritable;
+use warren_net::offload;
 
 use crate::files::if_exists;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes the ready file if it exists, such as a stale one from a previous run.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     if_exists(fs::remove_file(path))
         .with_context(|| format!("failed to remove stale ready file `{}`", path.display()))?;
@@ -25,6 +27,7 @@ pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Atomically writes `contents` as one line of JSON.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn write(path: &Path, contents: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string(contents).context("failed to serialize the ready file")?;
     let temp = temp_path(path);
@@ -42,9 +45,12 @@ pub(crate) async fn write_when_possible(
     path: &Path,
     contents: &impl Serialize,
 ) -> anyhow::Result<()> {
+    let contents = serde_json::to_value(contents)?;
     let mut has_warned = false;
     loop {
-        match write(path, contents) {
+        let path = path.to_owned();
+        let contents = contents.clone();
+        match offload!(write(&path, &contents)).await {
             Err(error) if is_unwritable(&error) => {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(

@@ -19,6 +19,7 @@ pub(crate) use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};
 pub(crate) use gateway::overrides as gateway_overrides;
 pub(crate) use gateway::run as gateway;
 
+#[allow(clippy::disallowed_methods, reason = "runs before serving")]
 fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
     match path.map_or(Ok(()), ready_file::remove) {
         Err(error) if ready_file::is_unwritable(&error) => {

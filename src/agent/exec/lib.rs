@@ -9,6 +9,8 @@
 //! named parameters, which never pass through a shell. [`Executor::handle`] serves one request, and
 //! the gateway has already authenticated its caller.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use std::collections::BTreeMap;
 
 use hyper::{Request, body::Incoming};
@@ -101,6 +103,7 @@ pub fn check_runnable(commands: &CommandSet) -> Result<(), NotRunnableError> {
     Ok(())
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn is_executable(path: &str) -> bool {
     let Ok(metadata) = std::fs::metadata(path) else {
         return false;

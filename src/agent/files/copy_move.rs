@@ -287,6 +287,7 @@ fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> i
 }
 
 /// Copies a file onto an existing one, which keeps its attributes as it does with `cp`.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn copy_over_file(folder: &FolderFs, from: &Path, to: &Path) -> Result<(), CopyMoveError> {
     let dir = &folder.dir;
     let source = file_or_dir_metadata(dir, from)?;
@@ -334,6 +335,7 @@ fn copy_atomically(
 }
 
 /// Copies the files and directories that callers can list. Files keep their modification times.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn copy_tree(
     dir: &Dir,
     from: &Path,

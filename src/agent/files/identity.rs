@@ -6,6 +6,8 @@
 //! open directory handle that then serves the request. An unmount between the check and the use
 //! therefore cannot redirect a request.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     fs,
     io::{self, Read, Write},

@@ -9,6 +9,8 @@
 //! complete, so readers never see a partial file and a failed upload leaves the previous version in
 //! place.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use std::{
     collections::{BTreeMap, HashMap},
     ffi::OsString,

@@ -1,5 +1,7 @@
 //! Detects folders that would expose the agent's own files.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     fs,
     path::{self, Component, Path, PathBuf},

@@ -117,6 +117,7 @@ pub(crate) fn parent_or_dot(path: &Path) -> &Path {
 }
 
 /// Syncs the parent directory of `path`, so that a rename survives a power failure.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
     // Windows cannot open a directory as a file.
     if cfg!(windows) {

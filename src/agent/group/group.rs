@@ -388,6 +388,7 @@ impl Group {
     /// # Errors
     ///
     /// Fails if the file exists and cannot be deleted.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub fn delete_log(data_dir: &Path) -> io::Result<()> {
         for name in [config_file::CONFIG_FILE, store::DATABASE_FILE] {
             if let Err(error) = fs::remove_file(data_dir.join(name))

@@ -14,6 +14,8 @@
 //! Invariant: only `warren_core::group::state` decides what a proposal changes. This crate orders,
 //! stores and replicates proposals.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod error;
 mod group;
 mod local_member_state;

@@ -119,6 +119,7 @@ impl LogLocation {
     }
 
     /// Reads the database without writing to the disk.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(crate) fn read_only(
         &self,
         group: GroupId,
@@ -157,6 +158,7 @@ impl LogLocation {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn open_replacing_corrupt_file(
     dir: &Path,
     group: GroupId,

@@ -9,6 +9,8 @@
 //! that returns a secret's bytes**, and it first checks the intended use against the policy that
 //! the site wrote for the secret. This crate must export no other way to read a value.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod cached_lookup;
 mod config;
 mod local_sources;

@@ -13,7 +13,7 @@ use thiserror::Error;
 use tokio::{process::Command, time::timeout};
 use warren_core::settings::text_file::decode_secret;
 use warren_identity::{SiteKey, SiteKeyError, permissions};
-use warren_net::text_file;
+use warren_net::{offload, text_file};
 use zeroize::Zeroizing;
 
 use crate::config::SecretSource;
@@ -72,6 +72,7 @@ pub enum SiteKeyFileError {
 /// # Errors
 ///
 /// Fails if the file is unreadable, world-readable or not a valid key.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
     let text = text_file::read(path).map(Zeroizing::new);
     let text = text.map_err(|error| SiteKeyFileError::Read(path.to_owned(), error))?;
@@ -104,7 +105,8 @@ impl SecretSource {
     async fn read_without_timeout(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
         let contents = match self {
             Self::File(path) => {
-                let contents = tokio::fs::read(path).await.and_then(decode_secret);
+                let file = path.clone();
+                let contents = offload!(std::fs::read(file)).await.and_then(decode_secret);
                 contents.map_err(|error| SourceError::Io(path.clone(), error.into()))?
             }
             Self::Env(name) => std::env::var_os(name)

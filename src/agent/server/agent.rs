@@ -15,6 +15,7 @@ use warren_core::{
     trace::Tracer,
 };
 use warren_net::{
+    block_in_place,
     conditions::ProcessConditions,
     drain::serve_until_replaceable,
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
@@ -430,7 +431,7 @@ fn reload_config(
     config: &AgentConfig,
     reloadable_config: &watch::Sender<Arc<ReloadableConfig>>,
 ) -> AuditEntry {
-    match config.reload() {
+    match block_in_place!(config.reload()) {
         Ok(reload) => {
             let changed = reloadable_config.send_if_modified(|current| {
                 let is_changed = **current != reload.reloadable;

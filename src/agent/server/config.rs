@@ -4,6 +4,8 @@
 //! change at run time, which [`AgentConfig::reload`] reads again. Each key is declared once, in one
 //! of these two or in a section that they name. See [`warren_core::settings::config_schema`].
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

@@ -1,5 +1,7 @@
 //! Reads the data directory on behalf of root, although the service's user controls its contents.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     fs::{self, File, OpenOptions, ReadDir},
     io::{self, Read, Seek, SeekFrom},

@@ -14,6 +14,8 @@
 //! disturbs a running agent. The health of peers and resources comes from the running agent's
 //! metrics.
 
+#![allow(clippy::disallowed_methods, reason = "one-shot command")]
+
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;

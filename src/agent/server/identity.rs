@@ -42,6 +42,7 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use tokio::time::timeout;
 use warren_core::{
     group::instance::AgentInstance,
     id::{AgentId, GroupId},
@@ -54,6 +55,7 @@ use warren_identity::{
     owner_only_file::{self, KeyFileError},
     permissions, tls,
 };
+use warren_net::{block_in_place, offload};
 
 use crate::time::unix_ms;
 
@@ -65,6 +67,8 @@ pub const LEAVE_REQUEST_FILE: &str = "leave-requested";
 /// How long a leave request stays valid. A later stop, such as a reboot, is unrelated to the
 /// request.
 const LEAVE_REQUEST_TTL: Duration = Duration::from_secs(300);
+/// How long a renewal or a hot restart waits for the certificate to be stored.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The agent's identity could not be loaded or stored.
 #[derive(Debug, Error)]
@@ -108,7 +112,7 @@ pub(crate) struct AgentIds {
 }
 
 /// A certificate and CA bundle issued by a gateway, in PEM format.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IssuedCertificate {
     pub(crate) certificate: String,
     pub(crate) bundle: String,
@@ -118,6 +122,7 @@ pub(crate) struct IssuedCertificate {
 #[derive(Debug, Clone)]
 pub(crate) struct DataDir(PathBuf);
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 impl DataDir {
     /// Creates the directory if necessary, and restricts it to its owner.
     pub(crate) fn open(path: &Path) -> Result<Self, StoredIdentityError> {
@@ -183,6 +188,7 @@ impl DataDir {
             ca: ca.map(str::to_owned),
             data_dir: self.clone(),
             unsaved: Mutex::default(),
+            saving: Mutex::default(),
             ids,
             key,
         };
@@ -422,6 +428,7 @@ pub(crate) fn warn_if_not_saved<T>(result: Result<T, StoredIdentityError>) {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
     fs::remove_file(path).or_else(|error| {
         if error.kind() == io::ErrorKind::NotFound {
@@ -446,8 +453,10 @@ pub(crate) struct AgentIdentity {
     key: PrivateKey,
     ca: Option<String>,
     data_dir: DataDir,
-    /// The certificate in use, if it could not be written to the data directory.
+    /// The certificate in use, until it is written to the data directory.
     unsaved: Mutex<Option<IssuedCertificate>>,
+    /// Orders the writes. Only blocking threads take it.
+    saving: Mutex<()>,
 }
 
 impl AgentIdentity {
@@ -460,27 +469,27 @@ impl AgentIdentity {
         Ok(self.certificate.validity()?)
     }
 
-    /// Stores a renewed certificate and uses it for new handshakes. A certificate for another agent
-    /// or key is rejected, and nothing changes. One that cannot be stored is still used, so that a
-    /// full disk does not let the agent expire.
+    /// Uses a renewed certificate for new handshakes, without storing it yet. A certificate for
+    /// another agent or key is rejected, and nothing changes.
     pub(crate) fn replace_certificate(
         &self,
         issued: &IssuedCertificate,
     ) -> Result<(), StoredIdentityError> {
         self.use_certificate(issued)?;
         *self.unsaved.lock() = Some(issued.clone());
-        warn_if_not_saved(self.save_certificate());
         Ok(())
     }
 
     /// Uses the stored certificate, which this process's successor may have renewed.
-    pub(crate) fn reload_certificate(&self) -> Result<(), StoredIdentityError> {
-        self.use_certificate(&self.data_dir.load_certificate()?)
+    pub(crate) async fn reload_certificate(&self) -> Result<(), StoredIdentityError> {
+        let data_dir = self.data_dir.clone();
+        self.use_certificate(&offload!(data_dir.load_certificate()).await?)
     }
 
     fn use_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         let peers = tls::roots_from_pem(&issued.bundle)?;
-        let gateways = tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle))?;
+        let gateways =
+            block_in_place!(tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle)))?;
         let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
         self.check_agent_id(&renewed, SystemTime::now())?;
         self.peer_cas.swap(peers)?;
@@ -490,19 +499,29 @@ impl AgentIdentity {
             .swap(&issued.certificate, self.key.to_rustls())?)
     }
 
-    /// Stores the certificate in use, unless it is already stored.
-    pub(crate) fn save_certificate(&self) -> Result<(), StoredIdentityError> {
-        let mut unsaved = self.unsaved.lock();
-        if let Some(issued) = &*unsaved {
-            self.data_dir.store_certificate(issued)?;
+    /// Stores the certificate if the disk allows it. Otherwise, the disk monitor does so later.
+    pub(crate) async fn try_save_certificate(self: Arc<Self>) {
+        match timeout(SAVE_TIMEOUT, offload!(self.save_certificate())).await {
+            Ok(saved) => warn_if_not_saved(saved),
+            Err(_) => tracing::warn!("timed out storing the certificate, continuing"),
         }
-        *unsaved = None;
+    }
+
+    /// Stores the certificate in use, unless it is already stored.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
+    pub(crate) fn save_certificate(&self) -> Result<(), StoredIdentityError> {
+        let _saving = self.saving.lock();
+        let unsaved = self.unsaved.lock().clone();
+        if let Some(issued) = unsaved {
+            self.data_dir.store_certificate(&issued)?;
+            self.unsaved.lock().take_if(|latest| *latest == issued);
+        }
         Ok(())
     }
 
     /// Makes the agent's next start discard this identity and enroll again.
     pub(crate) fn abandon(&self) -> Result<(), StoredIdentityError> {
-        self.data_dir.mark_left_group(self.ids.agent)
+        block_in_place!(self.data_dir.mark_left_group(self.ids.agent))
     }
 
     pub(crate) fn revocations_path(&self) -> PathBuf {
@@ -581,6 +600,7 @@ mod tests {
         let before = identity.certificate.leaf();
         let renewed = issue(&authority, &agent_ids(7), &identity.create_csr().unwrap());
         identity.replace_certificate(&renewed).unwrap();
+        identity.save_certificate().unwrap();
         assert_ne!(identity.certificate.leaf(), before);
         let reloaded = data_dir.load_identity(Some(&ca)).unwrap().unwrap();
         assert_eq!(reloaded.certificate.leaf(), identity.certificate.leaf());
@@ -722,5 +742,23 @@ mod tests {
             data_dir.load_identity(None),
             Err(StoredIdentityError::Missing { .. })
         ));
+    }
+
+    #[tokio::test]
+    #[allow(clippy::await_holding_lock, reason = "simulates a stalled write")]
+    async fn renewal_takes_effect_while_the_disk_is_stalled() {
+        let site = crate::testing::TestSite::new();
+        let identity = site.create_identity(1, 1);
+        let before = identity.certificate.leaf();
+        let csr = identity.create_csr().unwrap();
+        let renewed = site.issue_certificate(&csr, identity.ids.group, identity.ids.agent);
+        let stalled = identity.saving.lock();
+        identity.replace_certificate(&renewed).unwrap();
+        identity.clone().try_save_certificate().await;
+        assert_ne!(identity.certificate.leaf(), before);
+        assert_ne!(identity.data_dir.load_certificate().unwrap(), renewed);
+        drop(stalled);
+        identity.save_certificate().unwrap();
+        assert_eq!(identity.data_dir.load_certificate().unwrap(), renewed);
     }
 }

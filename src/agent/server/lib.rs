@@ -22,6 +22,8 @@
 //!
 //! Futures that the binary awaits are boxed, so that their code is generated in this crate.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod agent;
 mod audit_log;
 pub mod config;

@@ -68,6 +68,7 @@ impl DiskSpace {
 }
 
 /// Returns the used and the usable bytes of the file system that contains `path`.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn disk_usage(path: &Path) -> Option<(u64, u64)> {
     DiskSpace::of(path).map(|space| {
         (
@@ -117,6 +118,7 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     None
 }
 
+#[allow(clippy::disallowed_methods, reason = "reads only /proc")]
 fn count_open_fds() -> io::Result<u64> {
     const FD_DIR: &str = "/proc/self/fd";
     // Since Linux 6.2, the directory's size is the count.
@@ -127,6 +129,7 @@ fn count_open_fds() -> io::Result<u64> {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "reads only /proc")]
 fn read_proc(name: &str) -> Option<String> {
     cfg!(unix).then(|| fs::read_to_string(Path::new("/proc").join(name)).ok())?
 }

@@ -44,7 +44,7 @@ use warren_core::{
     },
     status::ConditionKind,
 };
-use warren_net::conditions::ProcessConditions;
+use warren_net::{block_in_place, conditions::ProcessConditions, offload};
 
 use crate::{
     audit_log::{AuditEntry, AuditLog},
@@ -290,7 +290,7 @@ impl UpdateTask {
         if is_downgrade || version.cmp_precedence(&release::own_version()).is_le() {
             return Err(UpdateError::NotNewer);
         }
-        if self.config_file.reload().is_err() {
+        if block_in_place!(self.config_file.reload()).is_err() {
             return Err(UpdateError::InvalidConfig);
         }
         if first.size > MAX_BINARY_BYTES {
@@ -299,8 +299,8 @@ impl UpdateTask {
         signature::check_claims(&config.release_keys, version, &first.signature)?;
         let dir = self.state.dir.clone();
         let needed = first.size + RESERVED_BYTES;
-        let space = spawn_blocking(move || DiskSpace::of(dir.data_dir())).await;
-        if space.is_ok_and(|space| space.is_some_and(|space| space.available_bytes < needed)) {
+        let space = offload!(DiskSpace::of(dir.data_dir())).await;
+        if space.is_some_and(|space| space.available_bytes < needed) {
             return Err(UpdateError::DiskFull(needed));
         }
 
@@ -460,7 +460,7 @@ impl UpdateTask {
     async fn remove_unused_releases(&self) {
         let dir = self.state.dir.clone();
         let current = self.state.record.current.clone();
-        drop(spawn_blocking(move || dir.remove_all_but(current.as_ref())).await);
+        offload!(dir.remove_all_but(current.as_ref())).await;
     }
 }
 

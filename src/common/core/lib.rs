@@ -3,6 +3,8 @@
 //! Functions take the current time and random numbers as arguments, and return what should be done.
 //! Other crates perform the I/O, so everything here can be tested deterministically.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod balance;
 pub mod bandwidth;
 pub mod config;

@@ -24,6 +24,8 @@
 //! the operator key. Revocation, use counts and token generations are checked by the gateway's
 //! store.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 pub mod bearer_secret;
 pub mod ca;
 pub mod cookie;

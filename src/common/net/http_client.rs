@@ -283,9 +283,8 @@ impl ServerTrust<'_> {
                     .map_err(|_| HttpError::NoRoots);
             }
             Self::CaFile(Some(path)) => {
-                let pem = tokio::fs::read(path)
-                    .await
-                    .and_then(warren_core::settings::text_file::decode);
+                let file = path.to_path_buf();
+                let pem = crate::offload!(crate::text_file::read(file)).await;
                 CertVerification::Roots(pem.map_err(|error| HttpError::CaFile {
                     path: path.to_owned(),
                     cause: error.to_string(),

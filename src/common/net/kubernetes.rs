@@ -8,7 +8,7 @@ use hyper::{
     http::request,
 };
 use thiserror::Error;
-use tokio::{fs, time::timeout};
+use tokio::time::timeout;
 use warren_core::net::destination::Target;
 
 use crate::http_client::{self, HttpError, ProxySelection, ServerTrust};
@@ -90,7 +90,8 @@ impl KubernetesApi {
         let [token_path, ca_path] =
             ["token", "ca.crt"].map(|name| self.service_account_dir.join(name));
         let exchange = async {
-            let token = fs::read_to_string(&token_path).await;
+            let file = token_path.clone();
+            let token = crate::offload!(std::fs::read_to_string(file)).await;
             let token = token.map_err(|source| KubernetesError::ServiceAccount {
                 path: token_path.clone(),
                 source,

@@ -2,6 +2,9 @@
 //!
 //! Architecture invariant: this crate depends on neither the tunnel nor the application protocols.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+pub mod blocking;
 pub mod conditions;
 pub mod dial;
 pub mod drain;

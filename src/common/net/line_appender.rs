@@ -295,6 +295,7 @@ impl LineFile {
     }
 
     /// Takes the file to write to. The caller puts it back.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn rotate_or_reopen(&mut self) -> io::Result<File> {
         if let LogRotation::BySize { max_bytes, keep } = self.options.rotation
             && fs::metadata(&self.path).is_ok_and(|file| file.len() >= max_bytes)
@@ -327,6 +328,7 @@ pub fn rotated_path(path: &Path, age: u32) -> PathBuf {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn last_byte(path: &Path) -> io::Result<u8> {
     // Opening a named pipe would block.
     if !path.is_file() {
@@ -340,6 +342,7 @@ fn last_byte(path: &Path) -> io::Result<u8> {
 }
 
 #[cfg(unix)]
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn is_same_file(file: &File, path: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     let Ok(there) = fs::metadata(path) else {
@@ -350,12 +353,14 @@ fn is_same_file(file: &File, path: &Path) -> io::Result<bool> {
 }
 
 #[cfg(not(unix))]
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn is_same_file(_file: &File, path: &Path) -> io::Result<bool> {
     fs::exists(path)
 }
 
 /// Opens a file for appending. A new file is group-readable regardless of the umask, which log
 /// collectors need. An existing file keeps its permissions.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn open_for_append(path: &Path) -> io::Result<File> {
     let created = OpenOptions::new().create_new(true).append(true).open(path);
     let Ok(file) = created else {

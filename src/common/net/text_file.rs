@@ -10,6 +10,7 @@ use std::{
 use warren_core::settings::text_file::decode;
 
 /// Reads a file as text.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     decode(fs::read(path)?)
 }

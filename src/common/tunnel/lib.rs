@@ -15,6 +15,8 @@
 //! Architecture invariant: the sans-I/O modules do not use tokio, and only [`frame`],
 //! [`websocket`] and [`compression`] parse bytes.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod accept_websocket;
 pub mod compression;
 pub mod congestion_control;

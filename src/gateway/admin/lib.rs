@@ -12,6 +12,8 @@
 //! [`console`] serves the web UI, [`auth::oidc`] and [`auth::token_sign_in`] sign its users in,
 //! [`enroll`] issues agent certificates, and [`reconcilers`] holds the background work.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 

@@ -19,7 +19,7 @@ use lettre::{
 };
 use thiserror::Error;
 use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
-use warren_net::tls::TlsFailure;
+use warren_net::{offload, tls::TlsFailure};
 use warren_store::EventRecord;
 
 use crate::{
@@ -148,7 +148,7 @@ async fn connect(
     let hello = ClientId::Domain(domain_of(&config.from).to_owned());
     let parameters = || tls_parameters(host, ca);
     let implicit_tls = if *tls == SmtpTlsMode::Implicit {
-        Some(parameters()?)
+        Some(parameters().await?)
     } else {
         None
     };
@@ -162,11 +162,14 @@ async fn connect(
     )
     .await?;
     if *tls == SmtpTlsMode::StartTls {
-        connection.starttls(parameters()?, &hello).await?;
+        connection.starttls(parameters().await?, &hello).await?;
     }
     if let (Some(user), Some(file)) = (user, &config.password_file) {
         // Read for every notification, so that a rotated password takes effect without a restart.
-        let password = read_file(file)?.trim_end_matches(['\r', '\n']).to_owned();
+        let password = read_file(file)
+            .await?
+            .trim_end_matches(['\r', '\n'])
+            .to_owned();
         let credentials = Credentials::new(user.clone(), password);
         connection
             .auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
@@ -175,15 +178,16 @@ async fn connect(
     Ok(connection)
 }
 
-fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailError> {
+async fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, MailError> {
     let mut parameters = TlsParameters::builder(host.to_owned());
     if let Some(file) = ca {
-        let root = Certificate::from_pem(read_file(file)?.as_bytes())?;
+        let root = Certificate::from_pem(read_file(file).await?.as_bytes())?;
         parameters = parameters
             .certificate_store(CertificateStore::None)
             .add_root_certificate(root);
     }
-    Ok(parameters.build()?)
+    // This may read the system trust store.
+    Ok(offload!(parameters.build()).await?)
 }
 
 /// Formats the email. Every attempt has the same `Message-ID`, so that mail clients can drop

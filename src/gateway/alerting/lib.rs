@@ -9,6 +9,8 @@
 //! An event is saved in one transaction with the state that it leads to, so it is recorded once. It
 //! is sent again, with the same ID, only if a delivery fails or the gateway crashes during it.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use std::error::Error;
 
 use warren_store::StoreError;

@@ -71,9 +71,10 @@ impl Receivers {
                 .pop();
             let attempted = store.deliveries().last_attempted(&key).await?;
             let (kind, destination) = match transport {
-                ReceiverTransport::Webhook(config) => {
-                    (v1::ReceiverType::Webhook, webhook::display_origin(config))
-                }
+                ReceiverTransport::Webhook(config) => (
+                    v1::ReceiverType::Webhook,
+                    webhook::display_origin(config).await,
+                ),
                 ReceiverTransport::Email(config) => {
                     let to: Vec<_> = config.to.iter().map(|to| to.as_str()).collect();
                     (v1::ReceiverType::Email, to.join(", "))

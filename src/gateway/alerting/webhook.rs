@@ -14,7 +14,7 @@ use warren_gateway_config::config::notify::{
 };
 use warren_net::{
     http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust},
-    text_file,
+    offload, text_file,
 };
 use warren_store::{EventRecord, clock::now_s};
 
@@ -47,7 +47,7 @@ pub(crate) async fn send(
     ca: Option<&Path>,
     event: &EventRecord,
 ) -> Result<Accepted, DeliveryError> {
-    let url = load_url(&webhook.url)?;
+    let url = load_url(&webhook.url).await?;
     let (content_type, body) = match webhook.format {
         WebhookFormat::CloudEvents => (CLOUD_EVENT_CONTENT_TYPE, render_body(event)),
         WebhookFormat::Slack => ("application/json", TextMessage::new(event).to_slack_json()),
@@ -55,11 +55,12 @@ pub(crate) async fn send(
     let mut signers = Vec::new();
     if let Some(file) = &webhook.secret_file {
         // Read for every notification, so that a rotated secret takes effect without a restart.
-        let signer =
-            WebhookSigner::new(&read_file(file)?).map_err(|source| ReceiverError::Secret {
+        let signer = WebhookSigner::new(&read_file(file).await?).map_err(|source| {
+            ReceiverError::Secret {
                 path: file.display().to_string(),
                 source,
-            })?;
+            }
+        })?;
         signers.push(signer);
     }
     let request = signed_post(&url, &event.id.to_string(), now_s(), &body, &signers)
@@ -122,22 +123,32 @@ pub(crate) fn check_status(
 }
 
 /// Returns the webhook's origin for display, or the error if its URL cannot be loaded.
-pub(crate) fn display_origin(webhook: &WebhookConfig) -> String {
-    load_url(&webhook.url).map_or_else(|error| error.to_string(), |url| url.origin())
+pub(crate) async fn display_origin(webhook: &WebhookConfig) -> String {
+    load_url(&webhook.url)
+        .await
+        .map_or_else(|error| error.to_string(), |url| url.origin())
 }
 
-fn load_url(source: &WebhookUrlSource) -> Result<WebhookUrl, ReceiverError> {
+async fn load_url(source: &WebhookUrlSource) -> Result<WebhookUrl, ReceiverError> {
     match source {
         WebhookUrlSource::Inline(url) => Ok(url.clone()),
-        WebhookUrlSource::File(file) => read_file(file)?.parse().map_err(|_| ReceiverError::Url {
-            path: file.display().to_string(),
-        }),
+        WebhookUrlSource::File(file) => {
+            read_file(file)
+                .await?
+                .parse()
+                .map_err(|_| ReceiverError::Url {
+                    path: file.display().to_string(),
+                })
+        }
     }
 }
 
-pub(crate) fn read_file(file: &Path) -> Result<String, ReceiverError> {
-    text_file::read(file).map_err(|source| ReceiverError::Read {
-        path: file.display().to_string(),
-        source,
-    })
+pub(crate) async fn read_file(file: &Path) -> Result<String, ReceiverError> {
+    let path = file.to_owned();
+    offload!(text_file::read(path))
+        .await
+        .map_err(|source| ReceiverError::Read {
+            path: file.display().to_string(),
+            source,
+        })
 }

@@ -508,6 +508,7 @@ impl GatewayConfig {
     /// # Errors
     ///
     /// Fails if the file cannot be read or any setting is invalid.
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub fn load(
         file: Option<&Path>,
         overrides: &GatewayOverrides,

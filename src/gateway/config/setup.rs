@@ -258,6 +258,7 @@ async fn load_or_create_token_key(
 
 /// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID,
 /// so the gateway keeps it if the file is lost.
+#[allow(clippy::disallowed_methods, reason = "runs before serving")]
 async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<GatewayId, SetupError> {
     let corrupt = |_| SetupError::CorruptSetting {
         key: GATEWAY_ID_KEY,
@@ -285,6 +286,7 @@ async fn load_or_create_gateway_id(store: &Store, path: &Path) -> Result<Gateway
         .map_err(corrupt)
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn load_operator_key(
     source: &OperatorKeySource,
     must_exist: bool,
@@ -299,6 +301,7 @@ fn load_operator_key(
     .map_err(SetupError::OperatorKey)
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn create_data_dir(path: &Path) -> Result<(), SetupError> {
     permissions::create_private_dir(path).map_err(io_error("create directory", path))?;
     let metadata = fs::metadata(path).map_err(io_error("read the permissions of", path))?;
@@ -313,6 +316,7 @@ fn create_data_dir(path: &Path) -> Result<(), SetupError> {
 }
 
 /// Atomically writes a world-readable file, unless it already contains `text`.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn write_public_file(path: &Path, text: &str) -> Result<(), SetupError> {
     if fs::read_to_string(path).is_ok_and(|found| found == text) {
         return Ok(());

@@ -9,6 +9,8 @@
 //! controller for each group. The `runtime` module carries out their tasks in the product, and
 //! `tests/simulation` in a simulation.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod controller;
 mod delivery;
 mod edit;

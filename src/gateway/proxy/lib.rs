@@ -13,6 +13,8 @@
 //! Invariants: this crate decides nothing about a group's config or members, and only
 //! `warren_core::balance` decides which agent gets a session.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod access;
 pub mod callers;
 pub mod client;

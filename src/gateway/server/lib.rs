@@ -8,6 +8,8 @@
 //!
 //! Public futures are boxed so that their code is generated in this crate instead of in the binary.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod server;
 
 pub use warren_admin::{console, list_external_sources, read_external_values};

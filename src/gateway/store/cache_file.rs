@@ -102,6 +102,7 @@ impl CopyLog {
     }
 
     /// Opens the file of an earlier process. Returns it with the time at which it was current.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(crate) fn open(config: &StoreCacheConfig) -> io::Result<(Self, u64)> {
         let file = File::open(&config.path)?;
         let size = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
@@ -133,6 +134,7 @@ impl CopyLog {
 
     /// Moves what is in memory to the file. If that fails, the file is removed, because it may lack
     /// a revocation.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(crate) fn save(
         &self,
         config: &StoreCacheConfig,
@@ -196,6 +198,7 @@ impl LogContent {
         Ok(String::from_utf8_lossy(&bytes).into_owned() + &self.unsaved)
     }
 
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn append(&mut self, config: &StoreCacheConfig) -> io::Result<()> {
         let (file, size) = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
         // The successor in a hot restart that failed may have replaced the file.

@@ -50,6 +50,7 @@ pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
+use warren_net::block_in_place;
 use work_counter::WorkCounter;
 pub(crate) use write_lock::{Owner, WriteLock};
 
@@ -178,7 +179,10 @@ impl Database {
 
     /// Returns a handle that reads a SQLite file without writing to its directory.
     pub(crate) fn for_unwritable_sqlite(path: &Path) -> Self {
-        let pool = DatabasePool::Sqlite(sqlite::read_only_pool(path), Wal::for_database(path));
+        let pool = DatabasePool::Sqlite(
+            block_in_place!(sqlite::read_only_pool(path)),
+            Wal::for_database(path),
+        );
         Self::with_pool(pool)
     }
 
@@ -195,7 +199,7 @@ impl Database {
     /// Checks that the database accepts connections. Creates a SQLite file if there is none.
     pub(crate) async fn connect(&self, location: &StoreLocation) -> Result<()> {
         let connected = match location {
-            StoreLocation::Sqlite(path) => sqlite::create_file(path),
+            StoreLocation::Sqlite(path) => block_in_place!(sqlite::create_file(path)),
             StoreLocation::Postgres(url) => postgres::check_connection(url).await,
         };
         connected.map_err(|error| open_error(location, error))?;

@@ -7,6 +7,8 @@
 //! using a token or bootstrapping a group, is therefore decided by a single statement, or under
 //! the lock of its tenant.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 use std::sync::{
     Arc, OnceLock,
     atomic::{AtomicBool, Ordering::Relaxed},
@@ -88,6 +90,7 @@ impl Store {
     ///
     /// Fails like [`Self::open`], and also if the store is not initialized or has another schema
     /// version.
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub async fn open_existing(location: &StoreLocation) -> Result<Self> {
         let path = location.to_string();
         if let StoreLocation::Sqlite(file) = location

@@ -224,6 +224,7 @@ impl Store {
 impl StoreMonitor {
     /// Probes the database and saves a first copy, so that both are done before the gateway is
     /// ready.
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub fn start(
         store: Store,
         location: StoreLocation,

@@ -71,6 +71,7 @@ impl RevocationJournal {
     /// # Errors
     ///
     /// Fails if the file exists but cannot be read. Invalid lines are only logged.
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub async fn open_file(&self, path: &Path) -> io::Result<()> {
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -289,6 +290,7 @@ impl JournalState {
 impl JournalFile {
     /// Appends the unsaved records. Rewrites the file instead if that fails, or if most lines have
     /// expired.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn write(&mut self, state: &Mutex<JournalState>) -> Result<(), KeyFileError> {
         let unsaved = std::mem::take(&mut state.lock().unsaved);
         let needed = state.lock().records.len();
@@ -307,6 +309,7 @@ impl JournalFile {
         Ok(())
     }
 
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn append(&self, records: &[Revocation]) -> io::Result<()> {
         let mut file = OpenOptions::new().append(true).open(&self.path)?;
         file.write_all(format_lines(records).as_bytes())?;

@@ -14,6 +14,7 @@ pub(crate) struct ManArgs {
 }
 
 /// Writes a man page for `root` and for each of its subcommands.
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 pub(crate) fn run(args: &ManArgs, root: Command) -> anyhow::Result<()> {
     let dir = &args.dir;
     fs::create_dir_all(dir)

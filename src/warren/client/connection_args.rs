@@ -213,6 +213,7 @@ impl ConnectionConfig {
 }
 
 /// Returns whether `source` is `@FILE` for a file that can be read more than once, unlike a pipe.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn is_regular_token_file(source: &str) -> bool {
     source
         .strip_prefix('@')
@@ -226,6 +227,7 @@ fn reread_token_file(source: &str) -> Option<String> {
 }
 
 /// Returns the token in `text`, or reads it from the file if `text` is `@FILE`.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn resolve_token(text: &str) -> Result<String, CliError> {
     let Some(path) = text.strip_prefix('@') else {
         if Path::new(text).is_file() {

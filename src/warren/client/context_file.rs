@@ -1,6 +1,8 @@
 //! Saved gateway connections (contexts), stored in `~/.config/warren/config.yaml`.
 //! `XDG_CONFIG_HOME`, or `APPDATA` on Windows, overrides the directory.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     collections::BTreeMap,
     env, fs,

@@ -166,6 +166,7 @@ impl GatewayDialer {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn load_roots(config: &ConnectionConfig) -> Result<rustls::RootCertStore, CliError> {
     let Some(path) = &config.ca else {
         return tls::native_roots()

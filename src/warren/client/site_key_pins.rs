@@ -6,6 +6,8 @@
 //! user also manages. The group's ID is used only to detect a changed key under another spelling.
 //! The gateway's address is not considered.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use anyhow::Context as _;

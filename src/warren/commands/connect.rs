@@ -34,6 +34,7 @@ pub(super) mod tunnel;
 
 pub(crate) use s3_keys::{S3KeysArgs, run as s3_keys};
 use tunnel::{AllowedResource, AllowedResources, ClientTunnel};
+use warren_net::block_in_place;
 
 /// How long targets have to close their sessions before the command exits.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,7 +96,7 @@ struct LocalEndpoint {
 
 pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Result<()> {
     if let Some(file) = &args.ready_file {
-        ready_file::remove(file)?;
+        block_in_place!(ready_file::remove(file))?;
     }
     let tunnel =
         ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
@@ -165,7 +166,7 @@ async fn serve(
         proxy,
     };
     if let Some(file) = &args.ready_file {
-        ready_file::write(file, &ready)?;
+        block_in_place!(ready_file::write(file, &ready))?;
     }
     if format.is_table() {
         endpoints.iter().for_each(|endpoint| {

@@ -139,6 +139,7 @@ async fn set(api: &AdminClient, args: SetSecretArgs, format: OutputFormat) -> an
 }
 
 /// Reads the secret from a file, a prompt or stdin, and strips trailing newlines.
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut secret = Zeroizing::new(Vec::new());
     match from.filter(|path| *path != Path::new("-")) {

@@ -1,5 +1,7 @@
 //! The subcommands of `warren agent` that work on the agent's host, without a gateway.
 
+#![allow(clippy::disallowed_methods, reason = "one-shot command")]
+
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};

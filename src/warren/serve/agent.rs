@@ -11,7 +11,7 @@ use warren_agent::{
     UplinkStatus,
 };
 use warren_core::status::ConditionKind;
-use warren_net::{conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes};
+use warren_net::{conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes, offload};
 
 use super::{
     AgentArgs, SiteArgs,
@@ -238,7 +238,10 @@ async fn maintain_ready_file(
             // The tunnel came back in time.
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
-            Err(_) => log_error(ready_file::remove(path)),
+            Err(_) => {
+                let path = path.to_owned();
+                log_error(offload!(ready_file::remove(&path)).await);
+            }
         }
         if state.wait_for(is_serving).await.is_err() {
             return;

@@ -3,6 +3,8 @@
 //! Kubernetes starts a replacement while the deleted pod is still draining. Exiting then would add
 //! the restart backoff to the outage, so the replacement waits.
 
+#![allow(clippy::disallowed_methods, reason = "runs before serving")]
+
 use std::{
     fs::{File, OpenOptions, TryLockError},
     io,

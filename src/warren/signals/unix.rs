@@ -83,6 +83,7 @@ fn register_unless_ignored(kind: SignalKind) -> anyhow::Result<Option<Signal>> {
 }
 
 /// Returns whether this process ignores a signal. Asking `sigaction` would need unsafe code.
+#[allow(clippy::disallowed_methods, reason = "reads only /proc and /sys")]
 fn is_ignored(number: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -1,5 +1,7 @@
 //! A rotating log file for Windows, where a service has no stderr.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},

@@ -149,6 +149,7 @@ pub(crate) fn record_dropped_log_lines(count: usize) {
 /// Updates the process and disk gauges for a scrape, and returns the CPU time counter as Prometheus
 /// text. That counter is rendered separately because it is fractional, and the recorder supports
 /// only integer counters.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
     let usage = ProcessUsage::now();
     let space = DiskSpace::of(data_dir);

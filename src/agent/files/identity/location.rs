@@ -4,6 +4,8 @@
 //! survives a reboot, and it is the same inside a container. On other systems, an unmounted share's
 //! path normally does not exist, so the resolved path is used instead.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     fs, io,
     path::{Path, PathBuf},

@@ -114,6 +114,7 @@ fn try_lock_table(dir: &Dir) -> Result<Option<std::fs::File>, LockError> {
     Ok((!matches!(lock.try_lock(), Err(TryLockError::WouldBlock))).then_some(lock))
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn write_table(dir: &Arc<Dir>, table: &LockTable) -> Result<(), LockError> {
     let text = serde_json::to_vec(table).map_err(io::Error::from)?;
     if text.len() > MAX_TABLE_SIZE {

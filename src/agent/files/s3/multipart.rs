@@ -155,6 +155,7 @@ pub(super) async fn upload_part(
     Ok(response)
 }
 
+#[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     let source = objects::parse_copy_source(request)?;
     let range = request.header("x-amz-copy-source-range").map(|range| {
@@ -264,6 +265,7 @@ async fn lock_upload(dir: &Arc<Dir>, path: &Path) -> Result<std::fs::File, S3Err
     Ok(lock)
 }
 
+#[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 async fn assemble_parts(
     fs: &FolderFs,
     key: &str,

@@ -381,6 +381,7 @@ pub(super) fn open_copy_source(
     Ok(dir.open(path)?.into_std())
 }
 
+#[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result {
     request.allow_only_parameters(&[])?;
     let source = parse_copy_source(request)?;

@@ -37,6 +37,7 @@ pub(crate) struct SavedConfig {
 
 /// Returns the saved config, or the empty one if there is none, it is unreadable, or another agent
 /// saved it.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn read(dir: &Path, me: AgentId) -> SavedConfig {
     let read = fs::read_to_string(dir.join(CONFIG_FILE)).and_then(|text| {
         let json = text
@@ -54,6 +55,7 @@ pub(crate) fn read(dir: &Path, me: AgentId) -> SavedConfig {
 }
 
 /// Writes the file after each change of `configs`, until `stop` is canceled.
+#[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 pub(crate) async fn write_on_change(
     dir: PathBuf,
     me: AgentId,

@@ -1,5 +1,7 @@
 //! The redb database, with one table for log entries and one for metadata.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{
     collections::BTreeMap,
     fmt,

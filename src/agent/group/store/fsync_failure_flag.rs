@@ -48,6 +48,7 @@ impl<B: StorageBackend> StorageBackend for SyncTrackingBackend<B> {
         self.file.set_len(len)
     }
 
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn sync_data(&self) -> io::Result<()> {
         self.file
             .sync_data()

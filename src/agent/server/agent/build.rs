@@ -1,5 +1,7 @@
 //! Builds an [`Agent`] from its configuration: enrolls if necessary, then connects the components.
 
+#![allow(clippy::disallowed_methods, reason = "runs before serving")]
+
 use std::{
     io,
     net::SocketAddr,

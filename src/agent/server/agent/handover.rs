@@ -25,7 +25,7 @@ use warren_net::{
 };
 
 use crate::{
-    identity::{AgentIdentity, warn_if_not_saved},
+    identity::AgentIdentity,
     membership::membership_task::current_view,
     peers::PeerListener,
     sessions::SessionHandler,
@@ -97,7 +97,7 @@ impl AgentHandover {
             lacks_peer_port: conditions.contains(ConditionKind::PeerPortUnavailable),
             ..ReleasedState::after_session(self.sessions.last_session_number())
         };
-        warn_if_not_saved(self.identity.save_certificate());
+        self.identity.clone().try_save_certificate().await;
         let pause_files = self.pause_files.clone().lock_owned().await;
         let log = self.group.release_log().await;
         *self.released.lock() = Some(ReleasedFiles {

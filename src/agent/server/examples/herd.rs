@@ -5,6 +5,7 @@
 //! Prints a JSON line whenever one of these counts changes: running agents, agents with a verified
 //! tunnel, and tunnels. Exits when stdin is closed.
 
+#![allow(clippy::disallowed_methods, reason = "one-shot command")]
 #![expect(
     clippy::print_stdout,
     reason = "the example reports its counts on stdout"

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use warren_api::v1;
 use warren_core::{limits::backoff::Backoff, message_formatting, status::ConditionKind};
 use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE};
-use warren_net::conditions::ProcessConditions;
+use warren_net::{block_in_place, conditions::ProcessConditions};
 
 use crate::{
     config::RegistrationToken,
@@ -279,7 +279,7 @@ impl RenewalTask {
             certificate: response.certificate,
             bundle: response.bundle,
         };
-        self.install_certificate(&issued)?;
+        self.install_certificate(&issued).await?;
         let expires = i64::try_from(response.not_after_s)
             .ok()
             .and_then(|at| Timestamp::from_second(at).ok());
@@ -294,16 +294,18 @@ impl RenewalTask {
     /// assigns another ID, the certificate is rejected because it does not match the stored
     /// identity.
     async fn reenroll(&self, token: &RegistrationToken) -> Result<(), RenewalError> {
-        let request = enroll::build_enroll_request(token, self.identity.create_csr()?, &self.name)?;
+        let csr = self.identity.create_csr()?;
+        let request = block_in_place!(enroll::build_enroll_request(token, csr, &self.name))?;
         let response = enroll::send_enroll_request(&self.late_client, &request).await?;
         let (ids, issued) = enroll::parse_enroll_response(response)?;
-        self.install_certificate(&issued)?;
+        self.install_certificate(&issued).await?;
         tracing::warn!(agent = %ids.agent, "agent re-enrolled with the same ID after its certificate expired");
         Ok(())
     }
 
-    fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
+    async fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
         self.identity.replace_certificate(issued)?;
+        self.identity.clone().try_save_certificate().await;
         // A full channel already holds a notification.
         let _ = self.renewed.try_send(());
         Ok(())

@@ -1,6 +1,8 @@
 //! Enrollment: on its first start, the agent exchanges a registration token and a certificate
 //! signing request for an identity.
 
+#![allow(clippy::disallowed_methods, reason = "runs before serving")]
+
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};

@@ -22,6 +22,7 @@ const OWNED_NAMES: [&str; 8] = [
 /// # Errors
 ///
 /// Fails if the directory exists but cannot be listed.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub fn contains_only_agent_files(dir: &Path) -> io::Result<bool> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries.collect::<Result<Vec<_>, _>>()?,

@@ -142,6 +142,7 @@ fn is_reachable_from_other_hosts(ip: IpAddr) -> bool {
 
 /// Returns this host's addresses on its default routes, followed on Linux by those on its other
 /// routes.
+#[allow(clippy::disallowed_methods, reason = "reads only /proc and /sys")]
 fn other_local_ips() -> Vec<IpAddr> {
     let read_column = |path: &str, column: usize| -> Vec<u128> {
         let table = fs::read_to_string(path).unwrap_or_default();
@@ -175,6 +176,7 @@ fn other_local_ips() -> Vec<IpAddr> {
 /// A DNS outage must not change the agent's address. If no gateway resolves, this falls back to the
 /// previously advertised address if the host still has it, and then to the address on the default
 /// route.
+#[allow(clippy::disallowed_methods, reason = "runs before serving")]
 async fn detect_ip_with_fallback(detector: &AddressDetector, data_dir: &DataDir) -> Option<IpAddr> {
     if let Ok(Some(detected)) = timeout(DETECT_TIMEOUT, detector.detect_ip()).await {
         warn_if_not_saved(data_dir.store_peer_address(detected));

@@ -14,7 +14,6 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, watch},
-    task::spawn_blocking,
     time::sleep,
 };
 use warren_core::{
@@ -29,7 +28,7 @@ use warren_core::{
 };
 use warren_group::Group;
 use warren_identity::owner_only_file;
-use warren_net::conditions::ProcessConditions;
+use warren_net::{conditions::ProcessConditions, offload};
 
 use crate::{
     audit_log::{AuditEntry, AuditLog},
@@ -80,6 +79,7 @@ pub(crate) struct PauseTask {
 impl PauseRequest {
     /// Leaves the request for the agent, in place of any earlier one. A stopped agent follows it
     /// before it serves.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub fn submit(self, data_dir: &Path) -> io::Result<()> {
         // This does not follow a link, which the agent's user could have left for root.
         match fs::File::create_new(self.path(data_dir)) {
@@ -95,6 +95,7 @@ impl PauseRequest {
     }
 
     /// Returns the request that the agent has not completed yet.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub fn pending(data_dir: &Path) -> Option<Self> {
         [Self::Pause, Self::Resume]
             .into_iter()
@@ -112,6 +113,7 @@ impl PauseRequest {
 impl PauseState {
     /// Reads the state from an agent's data directory. An agent that was never paused has the
     /// default state.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub fn load(data_dir: &Path) -> io::Result<Self> {
         match fs::read(data_dir.join(STATE_FILE)) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
@@ -120,6 +122,7 @@ impl PauseState {
         }
     }
 
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn store(&self, data_dir: &Path) -> io::Result<()> {
         owner_only_file::write_private(&data_dir.join(STATE_FILE), &serde_json::to_vec(self)?)
             .map_err(io::Error::other)
@@ -136,10 +139,7 @@ impl PauseTask {
             loop {
                 let files = self.files_lock.clone().lock_owned().await;
                 let dir = self.data_dir.clone();
-                let request = spawn_blocking(move || PauseRequest::pending(&dir))
-                    .await
-                    .ok()
-                    .flatten();
+                let request = offload!(PauseRequest::pending(&dir)).await;
                 self.update(request);
                 notice_tx.send_if_modified(|notice| {
                     std::mem::replace(notice, self.state.ledger.notice().clone()) != *notice
@@ -224,7 +224,7 @@ impl PauseTask {
         }
         let state = self.state.clone();
         let dir = self.data_dir.clone();
-        let storing = spawn_blocking(move || {
+        let storing = offload!({
             let stored = state.store(&dir);
             // If storing failed, keep a pause request, so that a restart pauses again. Never keep a
             // resume request, which would end a later pause.
@@ -232,7 +232,7 @@ impl PauseTask {
             done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir)))
                 .and(stored)
         });
-        match storing.await.map_err(io::Error::from).flatten() {
+        match storing.await {
             Ok(()) => {
                 self.stored = self.state.clone();
                 self.applied = None;

@@ -20,6 +20,7 @@ static FILE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Adds the `received` proofs to the file, and returns the stored ones that are not among them.
 /// Blocks on file I/O. A write error is only logged, because the gateway sends the proofs again.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub(crate) fn exchange(path: &Path, received: &[Bytes]) -> Vec<Bytes> {
     let _guard = FILE_LOCK.lock();
     let text = fs::read_to_string(path).unwrap_or_default();

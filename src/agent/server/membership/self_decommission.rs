@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_api::v1;
 use warren_core::{group::state::ProposalRejection, id::AgentId, message_formatting};
 use warren_group::{Group, ProposeError};
+use warren_net::{block_in_place, offload};
 
 use crate::{
     config::KubernetesConfig,
@@ -35,6 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const NOTIFY_GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a gateway has to say whether this process is a copy. Its own check can take 3 seconds.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stalled disk must not keep the agent from draining.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes this agent from its group and has its ID revoked.
 #[derive(Debug)]
@@ -68,7 +71,9 @@ pub(crate) async fn reason_to_leave(
     data_dir: &DataDir,
     kubernetes: Option<&KubernetesConfig>,
 ) -> Option<LeaveReason> {
-    match data_dir.take_leave_request(SystemTime::now()) {
+    let data_dir = data_dir.clone();
+    let requested = offload!(data_dir.take_leave_request(SystemTime::now()));
+    match timeout(DISK_TIMEOUT, requested).await.unwrap_or(Ok(false)) {
         Ok(true) => return Some(LeaveReason::Uninstall),
         Ok(false) => {}
         Err(error) => {
@@ -143,7 +148,7 @@ impl Decommission {
     }
 
     fn mark_left_group(&self) {
-        if let Err(error) = self.data_dir.mark_left_group(self.agent_id) {
+        if let Err(error) = block_in_place!(self.data_dir.mark_left_group(self.agent_id)) {
             let error = error_chain(&error);
             tracing::error!(agent = %self.agent_id, error, "left the group but failed to record the departure; clear the data directory before restarting");
         }

@@ -17,6 +17,7 @@ use warren_core::id::Name;
 use warren_exec::{CommandSet, Executor, NotRunnableError};
 use warren_files::{FolderAccess, FolderConfig, FolderRegistry};
 use warren_group::Group;
+use warren_net::offload;
 
 use crate::{
     config::ReloadableConfig,
@@ -76,7 +77,7 @@ impl LocalServices {
         timeout: Duration,
     ) -> Result<(), LocalServiceError> {
         match service {
-            LocalService::Commands(name) => self.find_runnable_command_set(name).map(drop),
+            LocalService::Commands(name) => self.find_runnable_command_set(name).await.map(drop),
             LocalService::Folder { name, resource } => {
                 let config = &self.find_folder_config(name).await?;
                 Ok(self
@@ -97,7 +98,7 @@ impl LocalServices {
             LocalService::Commands(name) => {
                 let executor = self.executor.clone();
                 let name = name.clone();
-                let set = Arc::new(self.find_runnable_command_set(&name)?);
+                let set = Arc::new(self.find_runnable_command_set(&name).await?);
                 Ok(serve_in_memory(move |request| {
                     let executor = executor.clone();
                     let name = name.clone();
@@ -121,12 +122,14 @@ impl LocalServices {
         }
     }
 
-    fn find_runnable_command_set(&self, name: &Name) -> Result<CommandSet, LocalServiceError> {
+    async fn find_runnable_command_set(
+        &self,
+        name: &Name,
+    ) -> Result<CommandSet, LocalServiceError> {
         let commands = self.config.borrow().commands.get(name).cloned();
         let commands =
             commands.ok_or_else(|| LocalServiceError::UnknownCommandSet(name.clone()))?;
-        warren_exec::check_runnable(&commands)?;
-        Ok(commands)
+        Ok(offload!(warren_exec::check_runnable(&commands).map(|()| commands)).await?)
     }
 
     fn folder_request<'a>(

@@ -1,18 +1,16 @@
 //! Reports a data directory that cannot be written, and catches up on the skipped writes afterward.
 
 use std::{
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use warren_core::{
     group::instance::AgentInstance, message_formatting::error_chain, status::ConditionKind,
 };
-use warren_net::conditions::ProcessConditions;
+use warren_net::{conditions::ProcessConditions, offload};
 
 use super::DiskSpace;
 use crate::{
@@ -41,9 +39,15 @@ impl DiskMonitor {
         let mut written_at = None;
         loop {
             let monitor = self.clone();
-            // The task fails only while the runtime shuts down.
-            let probed = spawn_blocking(move || monitor.probe(written_at)).await;
-            written_at = probed.unwrap_or_default();
+            let mut probing = pin!(offload!(monitor.probe(written_at)));
+            written_at = match timeout(PROBE_INTERVAL, &mut probing).await {
+                Ok(probed) => probed,
+                Err(_) => {
+                    self.conditions
+                        .raise(ConditionKind::DiskUnwritable, "the disk does not respond");
+                    probing.await
+                }
+            };
             // This writes the marker for a gap, if the disk allows it again.
             let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush())
                 .await
@@ -59,6 +63,7 @@ impl DiskMonitor {
     }
 
     /// Takes and returns the time of the last test write, or `None` if the last probe failed.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn probe(&self, written_at: Option<Instant>) -> Option<Instant> {
         let space = DiskSpace::of(self.data_dir.root());
         let is_low = space.is_some_and(|space| space.available_bytes < LOW_SPACE_BYTES);

@@ -55,6 +55,7 @@ fn parse_meminfo(meminfo: &str) -> Option<(u64, u64)> {
 }
 
 /// Returns the cgroup's usage and limit in bytes, or `None` if it has no limit.
+#[allow(clippy::disallowed_methods, reason = "reads only /proc and /sys")]
 fn read_cgroup(root: &Path) -> Option<(u64, u64)> {
     let text = |name: &str| fs::read_to_string(root.join(name)).ok();
     let number = |name: &str| text(name)?.trim().parse::<u64>().ok();

@@ -90,6 +90,7 @@ pub fn find_current_release(
 
 /// Counts a start of the current release, other than a hot restart. Returns `false` if its latest
 /// starts have all failed. The installed binary should then run, so that an update can reach the agent.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub fn admit_release_start(data_dir: &Path) -> bool {
     let path = ReleaseDir::new(data_dir).0.join(STARTS_FILE);
     let failed = fs::read(&path).unwrap_or_default().len();
@@ -115,6 +116,7 @@ impl ReleaseDir {
     }
 
     /// Returns an empty record if no update has been saved yet.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(super) fn load(&self) -> io::Result<UpdateRecord> {
         let path = self.0.join(STATE_FILE);
         let record = match fs::read(&path) {
@@ -124,6 +126,7 @@ impl ReleaseDir {
         record.map_err(|error| io::Error::other(format!("`{}`: {error}", path.display())))
     }
 
+    #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
     pub(super) async fn save(&self, record: UpdateRecord) -> io::Result<()> {
         let path = self.0.join(STATE_FILE);
         let json = serde_json::to_vec(&record)?;
@@ -143,6 +146,7 @@ impl ReleaseDir {
     }
 
     /// Verifies a binary that has arrived, and makes it executable and durable. Returns its path.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(super) fn accept(
         &self,
         version: &Version,
@@ -158,6 +162,7 @@ impl ReleaseDir {
         Ok(binary)
     }
 
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn verify(&self, version: &Version, keys: &[ReleaseKey]) -> Result<PathBuf, SignatureError> {
         let binary = std::path::absolute(self.0.join(version.to_string()).join(BINARY_FILE))?;
         let signature = fs::read_to_string(binary.with_file_name(SIGNATURE_FILE))?;
@@ -168,6 +173,7 @@ impl ReleaseDir {
 
     /// Removes the other releases, including incomplete ones. A process that still runs one is not
     /// affected.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(super) fn remove_all_but(&self, kept: Option<&Version>) {
         let kept = kept.map(ToString::to_string).unwrap_or_default();
         for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {

@@ -33,6 +33,7 @@ use warren_core::{
     status::{ConditionSet, host_usage::HostUsage},
 };
 use warren_group::{Group, ProposeError, TrustUpdate};
+use warren_net::offload;
 use warren_tunnel::{Bundles, OpenResult};
 
 use crate::{
@@ -363,11 +364,9 @@ impl Control for ControlService {
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
         let path = self.context.identity.revocations_path();
         let received = request.into_inner().revocation_proofs;
-        let exchanged =
-            tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received))
-                .await;
+        let exchanged = offload!(revocation_proofs::exchange(&path, &received)).await;
         Ok(Response::new(v1::UpdateTrustResponse {
-            revocation_proofs: exchanged.unwrap_or_default(),
+            revocation_proofs: exchanged,
         }))
     }
 

@@ -169,6 +169,7 @@ fn with_site_transport(url: GatewayUrl, configured: &[GatewayAddress<GatewayUrl>
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn read_file(path: &Path) -> Option<Addresses> {
     let read = fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?));
     if let Err(error) = &read
@@ -179,6 +180,7 @@ fn read_file(path: &Path) -> Option<Addresses> {
     read.ok()
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn write_file(path: &Path, addresses: &Addresses) -> io::Result<()> {
     owner_only_file::write_private(path, &serde_json::to_vec_pretty(addresses)?)
         .map_err(io::Error::other)

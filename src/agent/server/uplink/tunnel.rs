@@ -206,7 +206,7 @@ impl TunnelTask {
         // A gateway takes an outdated certificate for a sign of a restored or copied data
         // directory.
         if bundles.has_handed_over()
-            && let Err(error) = identity.reload_certificate()
+            && let Err(error) = identity.reload_certificate().await
         {
             tracing::warn!(
                 error = error_chain(&error),

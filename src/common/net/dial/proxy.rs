@@ -4,14 +4,17 @@
 //! DNS. The handshake never reads past the proxy's response, since the bytes that follow belong to
 //! the server.
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    fs::File,
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use rustls_pki_types::{ServerName, TrustAnchor};
-use tokio::{
-    fs::File,
-    io::{self, AsyncReadExt},
-    time::timeout,
-};
+use tokio::time::timeout;
 use warren_core::net::destination::{DestinationPattern, Target, bracket_ipv6};
 
 use super::{ConnectFuture, Connector, DialError, Direct};
@@ -233,7 +236,9 @@ impl Proxy {
             Some(PasswordSource::Inline(password)) => password.clone(),
             Some(PasswordSource::File(path)) => {
                 let unusable = |source| AttemptError::password_file(path, source);
-                let read = timeout(PASSWORD_FILE_TIMEOUT, read_password(path)).await;
+                let file = path.clone();
+                let read =
+                    timeout(PASSWORD_FILE_TIMEOUT, crate::offload!(read_password(&file))).await;
                 let password = read
                     .map_err(|_| unusable(io::ErrorKind::TimedOut.into()))?
                     .map_err(unusable)?;
@@ -268,13 +273,12 @@ impl fmt::Debug for Proxy {
     }
 }
 
-async fn read_password(path: &PathBuf) -> io::Result<String> {
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+fn read_password(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)
-        .await?
+    File::open(path)?
         .take(MAX_PASSWORD_FILE_SIZE + 1)
-        .read_to_end(&mut bytes)
-        .await?;
+        .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_PASSWORD_FILE_SIZE {
         return Err(io::Error::other(format!(
             "the file is larger than {MAX_PASSWORD_FILE_SIZE} bytes"

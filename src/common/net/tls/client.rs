@@ -110,9 +110,7 @@ pub fn client_config(
 pub(crate) async fn client_config_with_current_roots(
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
-    let roots = tokio::task::spawn_blocking(current_system_roots)
-        .await
-        .map_err(|_| TargetTlsError::Roots)?;
+    let roots = crate::offload!(current_system_roots()).await;
     config_with_system_roots(roots, alpn)
 }
 
@@ -125,9 +123,7 @@ pub(crate) async fn client_config_with_current_roots(
 pub async fn middlebox_client_config(
     cas: &[TrustAnchor<'static>],
 ) -> Result<ClientConfig, TargetTlsError> {
-    let system = tokio::task::spawn_blocking(system_roots)
-        .await
-        .map_err(|_| TargetTlsError::Roots)?;
+    let system = crate::offload!(system_roots()).await;
     let roots = RootCertStore {
         roots: cas.iter().chain(&system.roots).cloned().collect(),
     };

@@ -1,7 +1,7 @@
 //! Loads and caches the system trust store.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -14,8 +14,14 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the system trust store. The first nonempty result is cached for the life of the process.
 pub(super) fn system_roots() -> Arc<RootCertStore> {
-    static CACHE: RootCache = RootCache::new(Duration::MAX);
-    CACHE.get(Instant::now(), load)
+    static CACHE: OnceLock<Arc<RootCertStore>> = OnceLock::new();
+    CACHE.get().cloned().unwrap_or_else(|| {
+        let roots = crate::block_in_place!(current_system_roots());
+        if !roots.is_empty() {
+            CACHE.get_or_init(|| roots.clone());
+        }
+        roots
+    })
 }
 
 /// Returns the system trust store as it was at most a second ago. Blocks while reading it.
@@ -24,6 +30,7 @@ pub(super) fn current_system_roots() -> Arc<RootCertStore> {
     CACHE.get(Instant::now(), load)
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn load() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

@@ -112,6 +112,7 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
 
 /// Reads the document and the values that it refers to. Parses it only if it differs from
 /// `previous`.
+#[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<ApplyRequest> {
     let read = move || {
         let document = text_file::read(&path)?;

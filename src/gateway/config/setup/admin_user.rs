@@ -1,5 +1,7 @@
 //! Creates the initial admin user and resets its token.
 
+#![allow(clippy::disallowed_methods, reason = "runs before serving")]
+
 use std::{
     fs,
     path::{Path, PathBuf},

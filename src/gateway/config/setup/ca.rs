@@ -25,18 +25,21 @@ use std::{
 
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use tracing::{debug, warn};
 use warren_core::id::GatewayId;
 use warren_identity::{
     CaError, CertificateAuthority, IssuedCertificate, OperatorKey, PrivateKey, SealedCa,
     TrustStore, tls,
 };
+use warren_net::offload;
 use warren_store::Store;
 
 use super::{SetupError, write_public_file};
 
 /// Key of the store setting that holds the CA.
 pub(super) const CA_SETTING: &str = "authority";
+const BUNDLE_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many rotations an offline agent may miss.
 const MAX_CROSS_CERTIFICATES: usize = 3;
 
@@ -167,6 +170,7 @@ pub struct CaSnapshot {
 
 impl Ca {
     /// Loads the CA from the store, or creates it, and writes its certificates to `path`.
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub(super) async fn open(
         store: &Store,
         operator_key: OperatorKey,
@@ -219,9 +223,12 @@ impl Ca {
                 .swap(tls::roots_from_pem(&current.bundle_pem())?)?;
             self.0.current.store(Arc::new(current));
         }
-        // The file is only for users, so a full disk must not hold up a rotation. The next call
+        // The file is only for users, so the disk must not hold up a rotation. The next call
         // retries.
-        if let Err(error) = write_public_file(&self.0.bundle_path, &self.current().bundle_pem()) {
+        let path = self.0.bundle_path.clone();
+        let bundle = self.current().bundle_pem();
+        let writing = offload!(write_public_file(&path, &bundle));
+        if let Ok(Err(error)) = timeout(BUNDLE_WRITE_TIMEOUT, writing).await {
             debug!(
                 error = &error as &dyn Error,
                 "failed to write the CA certificate file"

@@ -119,6 +119,7 @@ impl CallerCertificate {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn read_file(path: &Path) -> Result<String, CallerCertificateError> {
     text_file::read(path).map_err(|source| CallerCertificateError::Read {
         path: path.to_owned(),

@@ -21,6 +21,7 @@ pub struct Releases<'a>(pub &'a Path);
 
 impl Releases<'_> {
     /// Returns the binaries that have a signature file. Only agents can verify it.
+    #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
     pub async fn list_signed(self) -> BTreeSet<BinaryName> {
         let dir = self.0.to_owned();
         let list = move || {
@@ -65,6 +66,7 @@ impl Releases<'_> {
 /// # Errors
 ///
 /// Fails if the file cannot be read.
+#[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
 pub async fn checksum(path: PathBuf) -> io::Result<String> {
     type FileState = (u64, SystemTime);
     static KNOWN: Mutex<BTreeMap<PathBuf, (FileState, String)>> = Mutex::const_new(BTreeMap::new());

@@ -23,6 +23,7 @@ const MAX_CANDIDATES: usize = 8;
 
 /// Loads the records at `path`, oldest first, and returns them with an appender for new ones. The
 /// appender is `None` if the file cannot be opened, and the gateway then runs without it.
+#[allow(clippy::disallowed_methods, reason = "runs before serving")]
 pub(super) fn load_and_open(
     path: &Path,
     now: SystemTime,

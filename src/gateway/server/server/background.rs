@@ -13,6 +13,7 @@ use tracing::{debug, info, warn};
 use warren_alerting::EventTask;
 use warren_core::{group::timing::Timing, status::ConditionKind};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
+use warren_net::offload;
 use warren_proxy::{metrics, registry::ChangedGroups, sessions::traffic::SAMPLE_INTERVAL_S};
 use warren_store::{StoreHealth, Table, clock::now_ms};
 
@@ -167,7 +168,8 @@ pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertifica
     let mut failed = false;
     loop {
         ticker.tick().await;
-        let reloaded = certificate.reload();
+        let certificate = certificate.clone();
+        let reloaded = offload!(certificate.reload()).await;
         match &reloaded {
             Ok(true) => info!("caller-facing certificate reloaded"),
             Err(error) if !failed => {

@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 use warren_core::status::ConditionKind;
 use warren_identity::owner_only_file::check_dir_writable;
+use warren_net::offload;
 use warren_proxy::registry::Registry;
 use warren_store::{Store, StoreHealth};
 
@@ -32,9 +33,9 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
     conditions.set(ConditionKind::StoreReadOnly, read_only.as_deref());
     conditions.set(ConditionKind::StoreUnreachable, unreachable.as_deref());
     let data_dir = data_dir.to_owned();
-    // The task fails only while the runtime shuts down.
-    if let Ok(probed) = spawn_blocking(move || check_dir_writable(&data_dir)).await {
-        let error = probed.err().map(|error| error.to_string());
-        conditions.set(ConditionKind::GatewayDiskUnwritable, error.as_deref());
-    }
+    let error = match timeout(DISK_PROBE_INTERVAL, offload!(check_dir_writable(&data_dir))).await {
+        Ok(probed) => probed.err().map(|error| error.to_string()),
+        Err(_) => Some("the disk does not respond".to_owned()),
+    };
+    conditions.set(ConditionKind::GatewayDiskUnwritable, error.as_deref());
 }

@@ -75,6 +75,7 @@ impl Wal {
 }
 
 /// Syncs the log, and its directory if the file is new. Returns the file's inode.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn sync_log_file(log: &Path, known_inode: Option<u64>) -> io::Result<Option<u64>> {
     let file = match File::options().write(true).open(log) {
         Ok(file) => file,
@@ -97,6 +98,7 @@ fn file_inode(file: &File) -> io::Result<Option<u64>> {
 
 /// Syncs the directory entry, so that the log can be found after a power failure.
 #[cfg(unix)]
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn sync_directory(log: &Path) -> io::Result<()> {
     log.parent()
         .map_or(Ok(()), |dir| File::open(dir)?.sync_all())

@@ -95,7 +95,7 @@ async fn listen(
     let timed_out = |_| sqlx::Error::PoolTimedOut;
     // A shared pool would hold on to a dropped listener's connection until the server responds,
     // possibly forever.
-    let pool = postgres::single_connection_pool(url)?;
+    let pool = postgres::single_connection_pool(url).await?;
     let connect = async {
         let mut listener = PgListener::connect_with(&pool).await?;
         listener.listen(CHANNEL).await?;

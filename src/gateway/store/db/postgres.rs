@@ -10,6 +10,7 @@ use sqlx::{
 };
 use tokio::time::{sleep, timeout};
 use tracing::warn;
+use warren_net::offload;
 
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
 use crate::location::{PostgresUrl, ResolvedPassword};
@@ -45,7 +46,7 @@ pub(super) struct Connector {
 
 /// Connects once without the pool, which would report any error as a timeout.
 pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
-    let options = connect_options(url)?;
+    let options = reread_options(url).await?;
     let connected = timeout(CONNECT_TIMEOUT, PgConnection::connect_with(&options)).await;
     let timed_out = |_| {
         let message = format!("connection timed out after {}s", CONNECT_TIMEOUT.as_secs());
@@ -55,6 +56,7 @@ pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
 }
 
 impl ConnectionPool {
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub(super) fn new(url: &PostgresUrl) -> sqlx::Result<Self> {
         let options = connect_options(url)?;
         let is_unverified = matches!(
@@ -115,7 +117,8 @@ impl Connector {
                 Err(error) if is_transient(&error) => sleep(CONNECT_RETRY_DELAY).await,
                 Err(sqlx::Error::Database(_)) if may_reread => {
                     may_reread = false;
-                    *self.options.lock() = connect_options(&self.url)?;
+                    let options = reread_options(&self.url).await?;
+                    *self.options.lock() = options;
                 }
                 connected => return connected,
             }
@@ -174,14 +177,20 @@ pub(super) fn ends_session(error: &dyn sqlx::error::DatabaseError) -> bool {
 }
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.
-pub(crate) fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
+pub(crate) async fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
+    let options = reread_options(url).await?;
     let pool = pool_options::<Postgres>()
         .max_connections(1)
         .acquire_timeout(ACQUIRE_TIMEOUT);
     Ok(pool
         .idle_timeout(None)
         .max_lifetime(None)
-        .connect_lazy_with(connect_options(url)?))
+        .connect_lazy_with(options))
+}
+
+async fn reread_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
+    let url = url.clone();
+    offload!(connect_options(&url)).await
 }
 
 fn connect_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {

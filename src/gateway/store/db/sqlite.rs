@@ -1,5 +1,7 @@
 //! Opens a SQLite file, which is the default store for a single gateway.
 
+#![allow(clippy::disallowed_methods, reason = "blocking API")]
+
 use std::{fs, path::Path, time::Duration};
 
 use sqlx::{

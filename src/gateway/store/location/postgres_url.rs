@@ -70,6 +70,7 @@ impl PostgresUrl {
     }
 
     /// Returns the password, reading it from its file if necessary.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(crate) fn resolve_password(&self) -> std::io::Result<ResolvedPassword> {
         Ok(match &self.password {
             None => ResolvedPassword::None,

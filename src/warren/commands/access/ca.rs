@@ -26,6 +26,7 @@ pub(crate) struct CaArgs {
     fingerprint: bool,
 }
 
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
     let missing = || {

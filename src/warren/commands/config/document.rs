@@ -19,6 +19,7 @@ use crate::exit::{CliError, OrUsage};
 const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reads a file, or stdin if `path` is `-`.
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 pub(crate) fn read(path: &Path) -> Result<String, CliError> {
     let source: Box<dyn Read> = if path == Path::new("-") {
         Box::new(stdin())

@@ -24,7 +24,7 @@ use warren_core::{
     limits::backoff::Backoff,
     message_formatting::display_duration,
 };
-use warren_net::dial::DialError;
+use warren_net::{block_in_place, dial::DialError, offload};
 use warren_protocols::{
     caller_tunnel::RENEW_TOKEN_SESSION,
     rejection::{Rejection, RejectionKind},
@@ -305,10 +305,9 @@ impl ClientTunnel {
             }
             ClientTunnelState::Down => false,
             // A token that has just been replaced is about to be tried.
-            ClientTunnelState::Rejected { token, .. } => self
-                .config
-                .reread_token()
-                .is_none_or(|current| current == *token),
+            ClientTunnelState::Rejected { token, .. } => {
+                block_in_place!(self.config.reread_token()).is_none_or(|current| current == *token)
+            }
         });
         let settled = timeout(RECONNECT_WAIT_TIMEOUT, settled).await;
         match settled.ok().and_then(Result::ok).as_deref() {
@@ -496,7 +495,7 @@ impl ClientTunnelDialer {
         let mut reported = String::new();
         loop {
             sleep(delay).await;
-            self.reload_ca();
+            block_in_place!(self.reload_ca());
             let selector =
                 match previous.filter(|previous| self.bundles.has_parked_resources(previous)) {
                     Some(previous) => GatewaySelector::Prefer(previous.gateway_id),
@@ -518,7 +517,7 @@ impl ClientTunnelDialer {
                 state.send_replace(ClientTunnelState::Down);
                 continue;
             }
-            let remedy = match self.config.is_token_replaceable() {
+            let remedy = match block_in_place!(self.config.is_token_replaceable()) {
                 true => "waiting for a new token in the token file or saved context",
                 false => "restart the command with a new token",
             };
@@ -577,7 +576,9 @@ impl ClientTunnelDialer {
     async fn wait_for_token_other_than(&self, known: &str) -> String {
         loop {
             sleep(TOKEN_POLL_INTERVAL).await;
-            if let Some(token) = self.config.reread_token().filter(|token| token != known) {
+            let config = self.config.clone();
+            let token = offload!(config.reread_token()).await;
+            if let Some(token) = token.filter(|token| token != known) {
                 return token;
             }
         }
@@ -585,6 +586,7 @@ impl ClientTunnelDialer {
 
     /// Rereads the CA certificate, which changes when the gateway's CA is rotated. Keeps the
     /// previous one if it came from a pipe or its file is being rewritten.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn reload_ca(&mut self) {
         if self.config.ca.as_ref().is_none_or(|path| path.is_file())
             && let Ok(gateway) = GatewayDialer::new(&self.config)

@@ -119,6 +119,7 @@ fn validate_policy(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
     Ok(policy)
 }
 
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 fn read_server_ca(path: &Path) -> Result<String, CliError> {
     let unusable = format!("failed to read CA certificates from `{}`", path.display());
     let pem = text_file::read(path).or_usage(&unusable)?;

@@ -1,5 +1,7 @@
 //! `warren gateway --export` and `--import`: copy the entire store to or from a file.
 
+#![allow(clippy::disallowed_methods, reason = "one-shot command")]
+
 use std::{
     io::{self, Write},
     path::Path,

@@ -132,6 +132,7 @@ fn find_holder(data_dir: &Path, role: &str) -> anyhow::Result<Option<Pid>> {
     })
 }
 
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 fn find_data_dir(args: &UpgradeArgs) -> Result<Option<PathBuf>, CliError> {
     let (None, Some(path)) = (&args.data_dir, &args.config) else {
         return Ok(args.data_dir.clone());

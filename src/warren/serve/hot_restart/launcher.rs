@@ -44,6 +44,7 @@ pub(in crate::serve) fn run_current_release(args: &AgentArgs) -> anyhow::Result<
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "runs before serving")]
 fn exec_current_release(args: &AgentArgs, is_hot_restart: bool) -> anyhow::Result<()> {
     // The file may have keys that only the release knows, so this does not validate it.
     let text = args.config.as_deref().map(warren_net::text_file::read);

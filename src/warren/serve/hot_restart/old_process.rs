@@ -24,6 +24,7 @@ use tracing::{error, info};
 use warren_core::{message_formatting::error_chain, release::rollout::UpdateState};
 use warren_gateway::store::clock::now_ms;
 use warren_net::{
+    block_in_place,
     handover::Generation,
     listener::{self, Sharing},
 };
@@ -116,6 +117,7 @@ struct Successor {
 
 /// Returns the path by which this process was started, which may be a symbolic link that an upgrade
 /// changes.
+#[allow(clippy::disallowed_methods, reason = "runs before serving")]
 pub(super) fn find_program() -> anyhow::Result<PathBuf> {
     // Without procfs, this fails, and a hot restart reports that.
     let binary = env::current_exe().unwrap_or_default();
@@ -144,7 +146,7 @@ impl Owner {
         } else {
             "gateway"
         };
-        let mark = OwnerMark::acquire(&self.data_dir, role);
+        let mark = block_in_place!(OwnerMark::acquire(&self.data_dir, role));
         self.status.role.send_replace(Role::Owner);
         let supervising = self.status.predecessors.supervise(&self.server);
         if let Some(takeover) = takeover {

@@ -49,6 +49,7 @@ pub(super) struct Upgrade {
 
 impl OwnerMark {
     /// Only logs a failure, because SIGUSR2 works without the mark.
+    #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(super) fn acquire(data_dir: &Path, role: &str) -> Option<Self> {
         let path = mark_path(data_dir, role);
         let created = permissions::with_private_mode(OpenOptions::new().create(true).append(true))
@@ -79,6 +80,7 @@ impl OwnerMark {
 }
 
 impl UpgradeResult {
+    #[allow(clippy::disallowed_methods, reason = "runs off the runtime")]
     pub(super) async fn store(self, data_dir: &Path) {
         let path = data_dir.join(RESULT_FILE);
         let write =
@@ -110,6 +112,7 @@ fn mark_path(data_dir: &Path, role: &str) -> PathBuf {
 
 /// Opens a file that the service's user controls, perhaps as root. A link could make root signal
 /// any process.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn open_untrusted(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)

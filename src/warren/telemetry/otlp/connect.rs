@@ -50,6 +50,7 @@ struct CollectorTlsConnector {
 }
 
 impl CollectorTlsConnector {
+    #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     fn new(settings: &CollectorSettings) -> anyhow::Result<Self> {
         let verification = match &settings.ca {
             Some(path) => {

@@ -4,6 +4,8 @@
 //! queue in front of a few cores, and each handshake costs the measured CPU time. The results are
 //! in `cluster-tests/reconnect-simulation.md`.
 
+#![allow(clippy::disallowed_methods, reason = "updates a document")]
+
 mod fleet;
 mod listener;
 

@@ -1,7 +1,7 @@
 //! Tests against scripted proxies. `cluster-tests` covers real ones.
 
 use tokio::{
-    io::AsyncWriteExt,
+    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     task::JoinHandle,
 };

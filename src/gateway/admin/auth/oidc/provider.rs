@@ -18,6 +18,7 @@ use warren_identity::{
     IdTokenError, Jwks,
     oidc_token_validation::{Claims, ExpectedClaims},
 };
+use warren_net::offload;
 
 use super::{
     attempt::SignInAttempt,
@@ -289,7 +290,8 @@ impl OidcClient {
         let Some(path) = &self.config.client_secret_file else {
             return Ok(None);
         };
-        let content = tokio::fs::read(path)
+        let path = path.clone();
+        let content = offload!(std::fs::read(path))
             .await
             .and_then(text_file::decode)
             .map_err(|_| SignInError::SecretFile)?;

@@ -33,6 +33,7 @@ pub fn list_external_sources(document: &str) -> Vec<String> {
 
 /// Reads each of `sources`. Relative paths start at `directory`, and surrounding whitespace is
 /// removed.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
 pub fn read_external_values(sources: &[String], directory: &Path) -> Vec<ExternalValue> {
     let read = |source: &str| match source.split_once(':') {
         Some(("file", path)) => {
