@@ -3,6 +3,7 @@
 
 use std::{fs, net::SocketAddr, time::Duration};
 
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use warren_testkit::{
     GROUP, LaunchEnv, Postgres, Process, Site, caller, eventually, faults::disk::SmallDisk, http,
     servers::alert_receivers::WebhookReceiver, target,
@@ -291,4 +292,33 @@ fn gateway_restarts_while_postgres_is_read_only() {
     postgres.sql("ALTER DATABASE warren RESET default_transaction_read_only");
     wait_until_writable(&site, "later");
     wait_for_condition(&mut site.gateway, "store_read_only", false);
+}
+
+#[test]
+fn process_out_of_descriptors_refuses_sessions_and_stays_observable() {
+    let (mut site, echo, _) = start_site(&[]);
+    // The agent's limit is lower, so that it runs out before the gateway does again.
+    for (is_gateway, limit) in [(true, 256), (false, 96)] {
+        let ((mut first, _), _) =
+            eventually("a session opens", TIMEOUT, || caller::open_echo(echo).ok());
+        let process = if is_gateway {
+            &mut site.gateway
+        } else {
+            &mut site.agents[0].process
+        };
+        let pid = Pid::from_raw(process.pid().cast_signed());
+        let limits = Rlimit {
+            current: Some(limit),
+            maximum: Some(limit),
+        };
+        prlimit(pid, Resource::Nofile, limits).unwrap();
+        let held: Vec<_> = (0..limit)
+            .map_while(|_| caller::open_echo(echo).ok())
+            .collect();
+        wait_for_condition(process, "out_of_descriptors", true);
+        caller::round_trip(&mut first, b"still open").unwrap();
+        create_caller(&site, &format!("caller-{limit}"));
+        drop(held);
+        wait_for_condition(&mut site.gateway, "out_of_descriptors", false);
+    }
 }

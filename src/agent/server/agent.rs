@@ -17,6 +17,7 @@ use warren_core::{
 use warren_net::{
     block_in_place,
     conditions::ProcessConditions,
+    descriptors,
     drain::serve_until_replaceable,
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
 };
@@ -268,6 +269,10 @@ impl Agent {
             ),
             run_until(&owning, background.usage_monitor.run()),
             run_until(&owning, background.disk_monitor.run()),
+            run_until(
+                &owning,
+                descriptors::report_exhaustion(conditions.clone(), ConditionKind::OutOfDescriptors),
+            ),
             run_until(&owning, background.condition_task.run()),
             as_owner(&owning, run_until(&owning, background.renewal.run())),
             background

@@ -25,6 +25,7 @@ use warren_core::{
     trace::{TraceId, Tracer},
 };
 use warren_net::{
+    descriptors,
     keyed_limiter::{KeyedLimiter, Permit},
     log_sampling::failed_session_sampler,
     sampled,
@@ -414,6 +415,7 @@ impl SessionHandler {
         let mut permit = self
             .try_acquire_session_permit()
             .ok_or_else(|| busy("the agent has reached its session limit"))?;
+        descriptors::check_available().map_err(|error| busy(&format!("the agent is {error}")))?;
         let _dial_permit = self
             .0
             .dial_permits

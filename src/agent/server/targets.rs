@@ -25,7 +25,9 @@ use warren_core::{
     id::Name,
     net::destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
 };
-use warren_net::{conditions::ProcessConditions, dial::connect_first_with, keepalive::keepalive};
+use warren_net::{
+    conditions::ProcessConditions, descriptors, dial::connect_first_with, keepalive::keepalive,
+};
 
 use crate::{config::ReloadableConfig, metrics};
 
@@ -106,6 +108,8 @@ pub(crate) struct TargetDialer {
     pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
     pub(crate) outcomes: Option<mpsc::Sender<DialOutcome>>,
+    /// Health checks may use reserved file descriptors, but sessions may not.
+    pub(crate) may_use_reserve: bool,
 }
 
 impl TargetDialer {
@@ -121,6 +125,7 @@ impl TargetDialer {
             connections: OpenConnections::default(),
             resolved: ResolvedTargets::default(),
             outcomes: None,
+            may_use_reserve: true,
         }
     }
 
@@ -316,7 +321,12 @@ impl TargetDialer {
         let config = self.egress.config();
         let connecting = connect_first_with(allowed?, |address| {
             let socket = source_address::socket_for(address, &config.source_addresses);
-            let connecting = socket.map(|socket| connect(socket, address));
+            let connecting = socket.and_then(|socket| {
+                if !self.may_use_reserve {
+                    descriptors::check_socket(&socket).map_err(io::Error::other)?;
+                }
+                Ok(connect(socket, address))
+            });
             async move { connecting?.await }
         });
         let connected = timeout_at(deadline.min(Instant::now() + time_limit), connecting).await;

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use warren_core::limits::preauth_admission::{Admission, EntryId};
 
+use crate::descriptors::open_file_limit;
+
 /// The number of evicted but still open connections at which [`Pool::wait_for_evicted_to_close`]
 /// starts to wait.
 const MAX_CLOSING: isize = 64;
@@ -121,19 +123,6 @@ impl Drop for Ticket {
             self.pool.0.closing.send_modify(|closing| *closing -= 1);
         }
     }
-}
-
-#[cfg(target_os = "linux")]
-fn open_file_limit() -> Option<usize> {
-    rustix::process::getrlimit(rustix::process::Resource::Nofile)
-        .current?
-        .try_into()
-        .ok()
-}
-
-#[cfg(not(target_os = "linux"))]
-fn open_file_limit() -> Option<usize> {
-    None
 }
 
 #[cfg(test)]

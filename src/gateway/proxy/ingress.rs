@@ -32,7 +32,10 @@ use warren_core::{
     limits::backoff::Backoff,
 };
 use warren_gateway_config::config::{IngressConfig, PortRange};
-use warren_net::listener::{self, Listener};
+use warren_net::{
+    descriptors,
+    listener::{self, Listener},
+};
 use warren_store::{Store, StoreError};
 
 use crate::{
@@ -283,6 +286,10 @@ impl Ingress {
     /// Starts to serve a connection to a resource's port, after looking for a PROXY header if any
     /// proxy is trusted.
     fn accept_caller(self: &Arc<Self>, mut socket: TcpStream, from: SocketAddr, port: Port) {
+        if descriptors::check_socket(&socket).is_err() {
+            let _ = socket.set_zero_linger();
+            return crate::metrics::count_rejected_request("out_of_descriptors");
+        }
         let Some(callers) = self
             .logins
             .get()

@@ -49,8 +49,8 @@ use tracing::{debug, trace};
 use warren_core::{config::LoginProtocol, id::Tenant};
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{
-    keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener, preauth_pool::Ticket,
-    sampled, tls::TlsStream,
+    descriptors, keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener,
+    preauth_pool::Ticket, sampled, tls::TlsStream,
 };
 use warren_protocols::http::BrowserRefusal;
 use warren_tunnel::{
@@ -138,6 +138,8 @@ struct MainPortClient {
     has_sent_request: AtomicBool,
     /// The connection is inside a WebSocket, so no load balancer has seen its requests.
     is_in_websocket: bool,
+    /// The socket has a reserved file descriptor, which a caller may not keep.
+    is_in_reserve: bool,
     /// The WebSocket that this connection is about to become, and the address of its client.
     accepted_websocket: Mutex<Option<(PendingUpgrade, SocketAddr)>>,
 }
@@ -155,6 +157,7 @@ impl MainPortClient {
             certificate: certificates.and_then(<[_]>::first).cloned(),
             has_sent_request: AtomicBool::new(false),
             is_in_websocket: false,
+            is_in_reserve: false,
             accepted_websocket: Mutex::new(None),
         }
     }
@@ -231,9 +234,11 @@ impl MainListener {
         from: SocketAddr,
         mut ticket: Ticket,
     ) {
+        let is_in_reserve = descriptors::check_socket(&socket).is_err();
         let handshake = Box::pin(self.detect_and_handshake(socket, from));
         let stream = match self.limit_handshake(handshake, from, &mut ticket).await {
             Some(AcceptedConnection::Tls(stream)) => *stream,
+            Some(_) if is_in_reserve => return count_rejected_request("out_of_descriptors"),
             Some(AcceptedConnection::Login(socket, protocol)) => {
                 return self
                     .callers
@@ -244,13 +249,16 @@ impl MainListener {
             }
             None => return,
         };
-        let client = Arc::new(MainPortClient::new(stream.peer_certificates(), from));
+        let client = Arc::new(MainPortClient {
+            is_in_reserve,
+            ..MainPortClient::new(stream.peer_certificates(), from)
+        });
         self.clone()
             .serve_http(stream, client.clone(), ticket)
             .await;
         let accepted = client.accepted_websocket.lock().take();
         if let Some((upgrade, from)) = accepted {
-            Box::pin(self.serve_websocket(upgrade, from)).await;
+            Box::pin(self.serve_websocket(upgrade, from, is_in_reserve)).await;
         }
     }
 
@@ -422,6 +430,19 @@ impl MainListener {
             address,
             ..client.info.clone()
         };
+        let is_caller = request.method() == Method::CONNECT
+            || (path == accept_websocket::PATH
+                && Callers::has_authorization_header(request.headers()));
+        if is_caller && client.is_in_reserve {
+            record_rejection("out_of_descriptors", client);
+            let text = "the gateway is out of file descriptors\n";
+            return (
+                StatusCode::SERVICE_UNAVAILABLE,
+                [("connection", "close")],
+                text,
+            )
+                .into_response();
+        }
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
@@ -627,7 +648,12 @@ impl MainListener {
     }
 
     /// Serves the connection inside an accepted WebSocket.
-    async fn serve_websocket(self: Arc<Self>, pending: PendingUpgrade, from: SocketAddr) {
+    async fn serve_websocket(
+        self: Arc<Self>,
+        pending: PendingUpgrade,
+        from: SocketAddr,
+        is_in_reserve: bool,
+    ) {
         let mut ticket = self.callers.admit_unauthenticated(from);
         let handshake = Box::pin(async {
             let outer = pending.into_stream::<TlsStream>().await;
@@ -642,6 +668,7 @@ impl MainListener {
         };
         let client = MainPortClient {
             is_in_websocket: true,
+            is_in_reserve,
             ..MainPortClient::new(stream.peer_certificates(), from)
         };
         self.serve_http(stream, Arc::new(client), ticket).await;

@@ -43,6 +43,7 @@ use warren_gateway_config::{
 };
 use warren_identity::{TlsError, tls};
 use warren_net::{
+    descriptors,
     drain::{ReadinessProbes, serve_until_replaceable},
     handover::Generation,
     listener::Listener,
@@ -425,6 +426,11 @@ impl Gateway {
             .boxed(),
             degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone())
                 .boxed(),
+            descriptors::report_exhaustion(
+                registry.health().gateway_conditions().clone(),
+                ConditionKind::GatewayOutOfDescriptors,
+            )
+            .boxed(),
             RevokedMemberRemover::new(
                 registry.clone(),
                 store.clone(),

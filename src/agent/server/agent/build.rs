@@ -201,9 +201,9 @@ pub(super) async fn build(
     let secret_log = audit_log.clone();
     let secrets = secrets.with_observer(move |event| secret_log.record(event.into()));
     let vault_client = secrets.vault_client.clone();
-    let logins = LoginClient::new(targets.clone(), secrets.clone());
+    let mut logins = LoginClient::new(targets.clone(), secrets.clone());
     let services = LocalServices::new(live.subscribe(), &config.data_dir, group.clone());
-    let applications = ApplicationClient::new(targets.clone(), secrets, services);
+    let mut applications = ApplicationClient::new(targets.clone(), secrets, services);
     let (health_checker, probe_channels) = HealthChecker::new(
         group.clone(),
         targets.clone(),
@@ -212,6 +212,9 @@ pub(super) async fn build(
         live.subscribe(),
     );
     targets.outcomes = Some(probe_channels.dial_outcomes);
+    for dialer in [&mut targets, &mut logins.targets, &mut applications.targets] {
+        dialer.may_use_reserve = false;
+    }
     let sessions = SessionHandler::new(
         targets,
         logins,

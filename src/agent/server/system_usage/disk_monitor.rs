@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use warren_core::{
     group::instance::AgentInstance, message_formatting::error_chain, status::ConditionKind,
 };
-use warren_net::{conditions::ProcessConditions, offload};
+use warren_net::{conditions::ProcessConditions, descriptors, offload};
 
 use super::DiskSpace;
 use crate::{
@@ -77,8 +77,12 @@ impl DiskMonitor {
                     .identity
                     .save_certificate()
                     .and_then(|()| self.data_dir.save_instance(&self.instance));
-                saved.err().map(|error| error_chain(&error))
+                saved
+                    .err()
+                    .filter(|_| descriptors::check_available().is_ok())
+                    .map(|error| error_chain(&error))
             }
+            Err(error) if descriptors::is_exhausted(error) => return None,
             Err(error) => Some(error.to_string()),
         };
         self.conditions

@@ -48,7 +48,7 @@ pub(crate) use session_proxy::{HttpSessionProxy, IsCurrent};
 /// Opens connections to applications. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ApplicationClient {
-    targets: TargetDialer,
+    pub(crate) targets: TargetDialer,
     secrets: SecretStore,
     pub(crate) services: LocalServices,
     pool: ConnectionPool,

@@ -48,7 +48,7 @@ use policy_enforcement::LoginContext;
 /// Performs logins and login health checks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct LoginClient {
-    targets: TargetDialer,
+    pub(crate) targets: TargetDialer,
     pub(crate) secrets: SecretStore,
     passwords: Arc<Mutex<PasswordHistory>>,
     pub(crate) greetings: GreetingCache,

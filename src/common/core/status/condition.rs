@@ -170,6 +170,8 @@ condition_kinds! {
             "warren agents clear-clone {agent}";
         Restored: Info "restored", "data directory went back in time",
             "expected after a restore, or a restart on a full disk; otherwise, find out who changed it";
+        OutOfDescriptors: Warning "out_of_descriptors", "out of file descriptors, so it refuses new sessions",
+            "raise the hard limit for open files, such as LimitNOFILE in a systemd unit";
         DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
         AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write the site's audit log",
@@ -337,6 +339,8 @@ condition_kinds! {
         RolloutStopped: Warning "rollout_stopped", "has stopped updating agents to a version",
             "find out why the update failed, then set that version again or another one",
             "warren updates status";
+        GatewayOutOfDescriptors: Critical "gateway_out_of_descriptors", "out of file descriptors, so it refuses new sessions",
+            "raise the hard limit for open files, such as LimitNOFILE in a systemd unit";
         GatewayDiskUnwritable: Warning "gateway_disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
     }

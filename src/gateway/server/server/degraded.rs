@@ -8,7 +8,7 @@ use std::{
 use tokio::time::timeout;
 use warren_core::status::ConditionKind;
 use warren_identity::owner_only_file::check_dir_writable;
-use warren_net::offload;
+use warren_net::{descriptors, offload};
 use warren_proxy::registry::Registry;
 use warren_store::{Store, StoreHealth};
 
@@ -34,6 +34,7 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
     conditions.set(ConditionKind::StoreUnreachable, unreachable.as_deref());
     let data_dir = data_dir.to_owned();
     let error = match timeout(DISK_PROBE_INTERVAL, offload!(check_dir_writable(&data_dir))).await {
+        Ok(Err(error)) if descriptors::is_exhausted(&error) => return,
         Ok(probed) => probed.err().map(|error| error.to_string()),
         Err(_) => Some("the disk does not respond".to_owned()),
     };
