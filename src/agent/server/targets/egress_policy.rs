@@ -1,22 +1,31 @@
 //! The site's current egress policy, with the resolved addresses of the hostnames that it denies.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    io,
+    net::{IpAddr, ToSocketAddrs},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::watch,
-    task::JoinSet,
+    task::{JoinHandle, JoinSet},
     time::{sleep_until, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 use warren_core::net::destination::{DeniedNameCache, ResolvedNames};
+use warren_net::offload;
 
-use super::resolve::CanonicalResolver;
+use super::resolve::canonical_destination;
 use crate::config::ReloadableConfig;
 
 /// Maximum number of concurrent lookups of denied hostnames.
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Timeout for one DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Lookup = JoinHandle<io::Result<Vec<IpAddr>>>;
 
 /// A handle to the egress policy. While any clone exists, a background task keeps resolving the
 /// hostnames on the deny list. Cheap to clone.
@@ -68,9 +77,9 @@ async fn resolve_denied_names(
     mut config: watch::Receiver<Arc<ReloadableConfig>>,
     names_tx: watch::Sender<Arc<ResolvedNames>>,
 ) {
-    let mut resolver = CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS);
-    // The cache retries a failed lookup sooner, so that a host that has moved is denied again.
-    resolver.0.pass_on_failures();
+    // A retry waits for the lookup that timed out. A new one would never reach the second name
+    // server, which the system resolver tries only after 5 s.
+    let mut unfinished: HashMap<String, Lookup> = HashMap::new();
     let mut cache = DeniedNameCache::default();
     let mut lookups = JoinSet::new();
     loop {
@@ -87,13 +96,12 @@ async fn resolve_denied_names(
         while lookups.len() < MAX_CONCURRENT_LOOKUPS
             && let Some(name) = cache.take_due_name(now)
         {
-            let resolver = resolver.clone();
+            let mut lookup = unfinished
+                .remove(&name)
+                .unwrap_or_else(|| spawn_lookup(name.clone()));
             lookups.spawn(async move {
-                let result = timeout(LOOKUP_TIMEOUT, resolver.resolve(&name)).await;
-                (
-                    name,
-                    result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
-                )
+                let result = timeout(LOOKUP_TIMEOUT, &mut lookup).await;
+                (name, result.map_err(|_| lookup))
             });
         }
         // At the concurrency limit, wait for a lookup to finish instead.
@@ -101,8 +109,17 @@ async fn resolve_denied_names(
             .next_due()
             .filter(|_| lookups.len() < MAX_CONCURRENT_LOOKUPS);
         tokio::select! {
-            Ok(()) = config.changed() => {}
-            Some(Ok((name, result))) = lookups.join_next() => cache_denied_host_lookup(&mut cache, &name, result),
+            Ok(()) = config.changed() => unfinished.clear(),
+            Some(Ok((name, result))) = lookups.join_next() => {
+                let result = match result {
+                    Ok(joined) => joined.map_err(io::Error::other).flatten(),
+                    Err(lookup) => {
+                        unfinished.insert(name.clone(), lookup);
+                        Err(io::ErrorKind::TimedOut.into())
+                    }
+                };
+                cache_denied_host_lookup(&mut cache, &name, result);
+            }
             () = sleep_until(due.unwrap_or(now).into()), if due.is_some() => {}
             // The config channel has closed, so the agent has stopped.
             else => return,
@@ -110,10 +127,19 @@ async fn resolve_denied_names(
     }
 }
 
+fn spawn_lookup(name: String) -> Lookup {
+    tokio::spawn(async move {
+        let found = offload!((name.as_str(), 0).to_socket_addrs()).await?;
+        Ok(found
+            .map(|address| canonical_destination(address.ip()))
+            .collect())
+    })
+}
+
 fn cache_denied_host_lookup(
     cache: &mut DeniedNameCache,
     name: &str,
-    result: io::Result<Vec<std::net::IpAddr>>,
+    result: io::Result<Vec<IpAddr>>,
 ) {
     let now = std::time::Instant::now();
     let error = match result {

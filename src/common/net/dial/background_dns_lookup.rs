@@ -9,6 +9,7 @@ use std::{
     collections::HashMap,
     fmt, io,
     net::{IpAddr, ToSocketAddrs},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -28,8 +29,10 @@ const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(800);
 const TROUBLE_PERIOD: Duration = Duration::from_secs(60);
 /// Meanwhile, lookups run in the background and are at least this far apart.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an answer may stand in for a lookup (RFC 8767, section 5).
+/// How long a stale answer may be served (RFC 8767, section 5).
 const MAX_STALE_AGE: Duration = Duration::from_secs(24 * 3_600);
+/// A lookup that takes this long counts as failing until it returns.
+const STALLED_LOOKUP_THRESHOLD: Duration = Duration::from_secs(15);
 /// Beyond this many hosts, the oldest answer is forgotten.
 const MAX_HOSTS: usize = 4_096;
 
@@ -44,7 +47,6 @@ pub struct Resolver {
     hosts: Arc<Mutex<HashMap<String, HostState>>>,
     permits: Arc<Semaphore>,
     conditions: Option<ProcessConditions>,
-    hides_failures: bool,
 }
 
 /// The lookup in flight and the last good answer for one host. It is removed when the host has
@@ -53,7 +55,7 @@ pub struct Resolver {
 struct HostState {
     in_flight: Option<watch::Receiver<Option<LookupResult>>>,
     last_good: Option<(Vec<IpAddr>, Instant)>,
-    /// When the last lookup ended, if it was slow or failed.
+    /// When a lookup was last found to be slow or failing.
     troubled_at: Option<Instant>,
     has_failed: bool,
 }
@@ -89,16 +91,10 @@ impl Resolver {
             hosts: Arc::default(),
             permits: Arc::new(Semaphore::new(max_concurrency)),
             conditions: None,
-            hides_failures: true,
         }
     }
 
-    /// Makes a failed lookup an error, for a caller that keeps old answers itself.
-    pub const fn pass_on_failures(&mut self) {
-        self.hides_failures = false;
-    }
-
-    /// Raises `dns_failing` in `conditions` while old answers stand in for failed lookups.
+    /// Raises `dns_failing` in `conditions` while lookups fail and stale answers are served.
     pub fn report_to(&mut self, conditions: ProcessConditions) {
         self.conditions = Some(conditions);
     }
@@ -162,7 +158,13 @@ impl Resolver {
         let this = self.clone();
         tokio::spawn(async move {
             let started = Instant::now();
-            let result = this.run_lookup(host.clone()).await;
+            let mut lookup = pin!(this.run_lookup(host.clone()));
+            let result = loop {
+                match timeout(STALLED_LOOKUP_THRESHOLD, &mut lookup).await {
+                    Ok(result) => break result,
+                    Err(_) => this.record_stall(&host),
+                }
+            };
             let is_error = result.is_err();
             let (result, was_failing) = this.record_result(&host, result, started.elapsed());
             let is_stale = is_error && result.is_ok();
@@ -195,6 +197,14 @@ impl Resolver {
         }
     }
 
+    fn record_stall(&self, host: &str) {
+        if let Some(state) = self.hosts.lock().get_mut(host) {
+            state.has_failed = state.last_good().is_some();
+            state.troubled_at = Some(Instant::now());
+        }
+        self.update_condition();
+    }
+
     /// Returns the result for the callers, and whether the host's previous lookup had failed.
     fn record_result(
         &self,
@@ -209,7 +219,7 @@ impl Resolver {
         let last_good = match (result, before.last_good) {
             (Ok(addresses), _) => (addresses, now),
             (Err((_, error)), Some(last))
-                if self.hides_failures && is_temporary(&error) && now < last.1 + MAX_STALE_AGE =>
+                if is_temporary(&error) && now < last.1 + MAX_STALE_AGE =>
             {
                 if !before.has_failed {
                     tracing::warn!(host, error, "DNS lookup failed, using the last good answer");
@@ -368,5 +378,20 @@ mod tests {
             resolver.resolve("db").await.unwrap_err().kind(),
             io::ErrorKind::NotFound
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_lookup_raises_the_condition_until_it_returns() {
+        let (mut resolver, _) = resolver(Duration::ZERO);
+        let conditions = ProcessConditions::default();
+        resolver.report_to(conditions.clone());
+        let first = resolver.resolve("db").await.unwrap();
+        let stalled = resolver.permits.acquire_many(4).await.unwrap();
+        assert_eq!(resolver.resolve("db").await.unwrap(), first);
+        sleep(2 * TROUBLE_PERIOD).await;
+        assert!(conditions.current().contains(ConditionKind::DnsFailing));
+        drop(stalled);
+        sleep(RETRY_INTERVAL).await;
+        assert!(!conditions.current().contains(ConditionKind::DnsFailing));
     }
 }
