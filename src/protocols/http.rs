@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Applications reject a foreign `Host` or `Origin`, and put their own origin in redirects, so
-//! [`OriginRewriter`] rewrites both directions. Each request is load balanced separately. If its
-//! agent fails and [`is_retryable`] allows it, the request is retried on another.
+//! [`OriginRewriter`] rewrites both directions. If a request's agent fails and [`is_retryable`]
+//! allows it, the request is retried on another.
 //!
 //! A session can carry several requests. The agent closes it cleanly instead of responding only if
 //! the request can be sent again, whatever its method. Any other failure resets the session.

@@ -16,6 +16,8 @@ use warren_testkit::{
     uninterrupted,
 };
 
+use super::http_wire::{WireClient, WireMessage};
+
 const TIMEOUT: Duration = Duration::from_secs(20);
 const REQUIRED_TOOLS: [Requirement; 1] = [Requirement::Program("curl")];
 
@@ -468,6 +470,13 @@ fn slow_caller_gets_full_response_and_token_deletion_aborts_pending_request() {
 fn no_request_fails_when_agents_are_killed() {
     let mut site = Site::with_agents(3);
     let address = site.create_resource_with("shop", http_app::mirror(), &["--http", "on"]);
+    let mut client = WireClient::new(address);
+    eventually("a connection stays with its agent", TIMEOUT, || {
+        client.send(&WireMessage::request("GET", "/"));
+        let id = site.sessions("shop").first()?["id"].as_str()?.to_owned();
+        let session = site.run_json(&["sessions", "show", &id]).to_string();
+        session.contains("same_connection").then_some(())
+    });
     let until = Instant::now() + Duration::from_secs(8);
     let callers: Vec<_> = (0..8)
         .map(|_| thread::spawn(move || send_requests_until(address, until)))

@@ -89,6 +89,8 @@ pub const SLOW_START_MIN_SHARE: f64 = 0.1;
 pub enum SelectionRule {
     /// Only one member could be used.
     OnlyCandidate,
+    /// The member already serves the client's connection.
+    SameConnection,
     /// Every member was excluded, so health-based exclusions were ignored.
     Panic,
     /// Every member is disconnected, drained, disabled or already tried.
@@ -102,6 +104,7 @@ impl SelectionRule {
         match self {
             Self::Policy(policy) => policy.as_str(),
             Self::OnlyCandidate => "only_candidate",
+            Self::SameConnection => "same_connection",
             Self::Panic => "panic",
             Self::NoCandidate => "no_candidate",
         }
@@ -169,6 +172,8 @@ pub struct RoutingRequest<'a> {
     pub tried: &'a [AgentId],
     /// Identifies the caller, see [`caller_key`].
     pub caller: u64,
+    /// The member that serves the client's connection. It comes first unless it is excluded.
+    pub affinity: Option<AgentId>,
 }
 
 /// Whether a member responded to a request to open a session. Errors of the target do not count.
@@ -351,6 +356,7 @@ impl Balancer {
         let usual = ranking::rank_candidates(self, request, candidates, &[], &mut random, now);
         let plan = self.compare_suspect(usual, request, candidates, &mut random, now);
         if let Some(first) = plan.choices.first() {
+            let has_affinity = plan.rule == SelectionRule::SameConnection;
             if let Some(stats) = self.members.get_mut(first) {
                 stats.on_selected(now);
             }
@@ -359,13 +365,15 @@ impl Balancer {
             if let Some(turns) = self
                 .turns
                 .get_mut(request.resource)
-                .filter(|_| candidates.len() > 1)
+                .filter(|_| candidates.len() > 1 && !has_affinity)
             {
                 turns.take_turn(*first);
             }
             if let Some(paths) = self.paths.get_mut(request.resource) {
                 paths.on_selected(*first, now);
-                paths.is_sticky = request.policy == Policy::Sticky;
+                if request.policy == Policy::Sticky || has_affinity {
+                    paths.sticky_at = Some(now);
+                }
             }
         }
         plan
@@ -405,7 +413,9 @@ impl Balancer {
             return usual;
         }
         paths.end_stalled_comparison(|suspect| usual.choices.contains(&suspect), now);
-        let is_pinned = request.policy == Policy::Sticky || usual.choices.len() == 1;
+        let is_pinned = request.policy == Policy::Sticky
+            || usual.rule == SelectionRule::SameConnection
+            || usual.choices.len() == 1;
         let possible = if is_pinned {
             usual.choices.get(..1).unwrap_or_default()
         } else {

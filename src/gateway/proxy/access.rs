@@ -10,8 +10,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
-use warren_core::id::Tenant;
+use warren_core::id::{AgentId, Tenant};
 
 mod credential;
 mod decision;
@@ -31,6 +32,8 @@ pub(crate) struct Access {
     pub(crate) request: AccessRequest,
     /// `None` for a caller without a token or a dedicated port.
     pub(crate) credential: Option<Arc<Credential>>,
+    /// For an HTTP request, the agent that serves its connection.
+    pub(crate) affinity: Option<Arc<Mutex<Option<AgentId>>>>,
     policy: watch::Receiver<Arc<GroupPolicy>>,
     /// Whether the resource existed at first. If not, this gateway may only have been behind its
     /// peers.
@@ -50,6 +53,7 @@ impl Access {
         Self {
             request,
             credential,
+            affinity: None,
             policy,
             was_known,
         }

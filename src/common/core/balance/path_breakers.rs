@@ -17,7 +17,7 @@ use super::{
     Exclusion, PathFault, Response, SlowEvidence,
     circuit_breaker::CircuitBreaker,
     comparison::{Assignment, Comparison, ComparisonResult},
-    response_times::ResponseTimes,
+    response_times::{MAX_SAMPLE_AGE, ResponseTimes},
 };
 use crate::{group::state::Revision, id::AgentId};
 
@@ -99,8 +99,8 @@ pub(super) struct PathBreakers {
     answer_credit: u32,
     /// How many answers in a row have looked like a greeting.
     greetings: u8,
-    /// Whether each member has its own callers, whose response times cannot be compared.
-    pub(super) is_sticky: bool,
+    /// When members last had their own callers, whose response times cannot be compared.
+    pub(super) sticky_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -332,7 +332,8 @@ impl PathBreakers {
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (AgentId, SlowEvidence)> {
-        self.times.slow_members(now).filter(|_| !self.is_sticky)
+        let is_sticky = self.sticky_at.is_some_and(|at| now < at + MAX_SAMPLE_AGE);
+        self.times.slow_members(now).filter(move |_| !is_sticky)
     }
 
     pub(super) fn remove_member(&mut self, agent: AgentId) {

@@ -85,6 +85,14 @@ pub(super) fn rank_candidates(
     } else {
         sort_by_policy(balancer, request, &mut scored, random);
     }
+    if matches!(rule, SelectionRule::Policy(policy) if policy != Policy::ActiveStandby)
+        && let Some(index) = scored
+            .iter()
+            .position(|scored| Some(scored.agent) == request.affinity)
+    {
+        scored[..=index].rotate_right(1);
+        rule = SelectionRule::SameConnection;
+    }
     for record in &mut records {
         if let Some(scored) = scored.iter().find(|scored| scored.agent == record.member) {
             record.score = scored.score();

@@ -25,7 +25,7 @@ const MAX_SLOW_RUN_PROBABILITY: f64 = 1e-6;
 /// The weight of a response in the rate of slow ones.
 const SLOW_RATE_WEIGHT: f64 = 1.0 / 16.0;
 /// How long a member's last response says something about it.
-const MAX_SAMPLE_AGE: Duration = Duration::from_secs(120);
+pub(super) const MAX_SAMPLE_AGE: Duration = Duration::from_secs(120);
 /// The largest factor by which one sample moves a median.
 const MEDIAN_STEP: f64 = 1.1;
 /// The lowest median, in seconds. From zero, it could not grow.

@@ -35,6 +35,7 @@ struct Fixture {
     db: Name,
     random: u64,
     caller: u64,
+    affinity: Option<AgentId>,
 }
 
 impl Fixture {
@@ -48,6 +49,7 @@ impl Fixture {
             db: "db".parse().unwrap(),
             random: 0,
             caller: 0,
+            affinity: None,
         }
     }
 
@@ -59,6 +61,7 @@ impl Fixture {
             revision: 1,
             tried,
             caller: self.caller,
+            affinity: self.affinity,
         };
         self.balancer
             .rank_candidates(request, candidates, self.random, self.now)
@@ -113,6 +116,19 @@ fn exclusion_of(plan: &RoutingPlan, number: u64) -> Option<Exclusion> {
         .iter()
         .find(|record| record.member == agent(number))?
         .excluded
+}
+
+#[test]
+fn connection_stays_with_its_member_until_that_is_excluded() {
+    for policy in [Policy::P2c, Policy::RoundRobin, Policy::LeastSessions] {
+        let mut fixture = Fixture::with_members(3);
+        fixture.affinity = Some(agent(2));
+        let mut members = [1, 2, 3].map(candidate);
+        members[1].in_flight = 100;
+        assert_eq!(fixture.count_first_choices(policy, &members, 9), [0, 9, 0]);
+        members[1].tunnels = TunnelAvailability::Draining;
+        assert_eq!(fixture.count_first_choices(policy, &members, 9)[1], 0);
+    }
 }
 
 #[test]
@@ -713,6 +729,7 @@ fn failing_path_excludes_member_for_that_resource_only() {
         revision: 1,
         tried: &[],
         caller: 0,
+        affinity: None,
     };
     assert_eq!(
         fixture

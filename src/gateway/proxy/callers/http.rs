@@ -1,5 +1,4 @@
-//! The HTTP frontend. Each request is authenticated, load balanced and recorded as a session of its
-//! own.
+//! The HTTP frontend. Each request is authenticated, routed and recorded as a session of its own.
 //!
 //! Tokens are accepted only over TLS. The [`browser`] module has the rules for browsers.
 
@@ -39,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_core::{
     config::{Protocol, Resource, ResourceKind},
-    id::Tenant,
+    id::{AgentId, Tenant},
     limits::preauth_admission::client_source_address,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
@@ -145,6 +144,8 @@ struct HttpConnection {
     downstream: Option<RetirementHandle>,
     /// The caller that last authenticated on this connection.
     last_caller: Arc<Mutex<Option<Arc<Credential>>>>,
+    /// The agent that serves this connection. Applications may tie a login to its address.
+    affinity: Arc<Mutex<Option<AgentId>>>,
     /// Canceled when the first request is authorized.
     authorized: CancellationToken,
     tenant_permit: Arc<OnceLock<Permit<Tenant>>>,
@@ -338,6 +339,7 @@ impl HttpConnection {
             is_preauthenticated: authenticated.is_some(),
             downstream: None,
             last_caller: Arc::new(Mutex::new(authenticated)),
+            affinity: Arc::default(),
             authorized: CancellationToken::new(),
             tenant_permit: Arc::default(),
             busy: Arc::default(),
@@ -355,6 +357,8 @@ impl HttpConnection {
         }
         Arc::new(Self {
             remote_addr,
+            // A proxy's connection carries the requests of many clients.
+            affinity: Arc::default(),
             ..Self::clone(self)
         })
     }
@@ -675,8 +679,9 @@ impl HttpConnection {
         });
         let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
-        let access = self.access(authenticated);
+        let mut access = self.access(authenticated);
         let command_access = policy.has_commands.then(|| access.clone());
+        access.affinity = Some(self.affinity.clone());
         let mut response = self.forward_request(request, policy, access).await;
         if let Some(access) = command_access {
             response = command_outcome::apply_cancel_headers(dispatcher, &access, response).await;

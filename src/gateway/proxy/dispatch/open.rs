@@ -144,6 +144,7 @@ impl SessionOpener<'_> {
             resource: &self.access.request.key.resource,
             tried: &self.tried,
             caller: sticky_routing_key(self.access.request.from),
+            affinity: self.access.affinity.as_deref(),
             only: self.options.only_agent,
             may_forward: self.options.may_forward && !self.dispatcher.peers.is_standalone(),
             declined: &self.declined,

@@ -75,6 +75,7 @@ impl Dispatcher {
         access.check().ok()?;
         let AccessRequest { ref key, from, .. } = access.request;
         let request = RouteRequest {
+            affinity: access.affinity.as_deref(),
             may_forward: !self.peers.is_standalone(),
             ..RouteRequest::new(&key.resource, sticky_routing_key(from))
         };

@@ -254,6 +254,7 @@ impl GroupEntryState {
             revision: 0,
             tried: &[],
             caller: 0,
+            affinity: None,
         };
         self.balancer.eligible_candidates(request, &candidates, now)
     }

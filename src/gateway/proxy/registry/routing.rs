@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use warren_core::{
     balance::{
         Candidate, ResponseExpectation, RoutedSession, RoutingPlan, RoutingRequest, SelectionRule,
@@ -31,6 +32,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) tried: &'a [AgentId],
     /// The caller's hash key for sticky balancing.
     pub(crate) caller: u64,
+    /// The agent of the client's connection, which routing prefers and updates.
+    pub(crate) affinity: Option<&'a Mutex<Option<AgentId>>>,
     /// The only agent that may be chosen, if a peer gateway has asked for one.
     pub(crate) only: Option<AgentId>,
     /// Whether agents at peer gateways may be chosen, except for those that the peers have
@@ -46,6 +49,7 @@ impl<'a> RouteRequest<'a> {
             resource,
             tried: &[],
             caller,
+            affinity: None,
             only: None,
             may_forward: false,
             declined: &[],
@@ -264,6 +268,7 @@ impl GroupEntryState {
             revision,
             tried,
             caller,
+            affinity: request.affinity.and_then(|agent| *agent.lock()),
         };
         let plan = self
             .balancer
@@ -283,6 +288,12 @@ impl GroupEntryState {
             .and_then(AgentEntry::best_tunnel);
         if tunnel.is_none() && !is_remote {
             return RouteResult::NoAgent(plan);
+        }
+        // A request that is diverted for a comparison does not move its connection.
+        if let Some(affinity) = request.affinity
+            && (plan.assignment.is_none() || balance_request.affinity.is_none())
+        {
+            *affinity.lock() = Some(agent);
         }
         let counted = self.usage.count_session(agent, only.is_some(), now);
         RouteResult::Agent(Box::new(ChosenAgent {

@@ -12,6 +12,7 @@ fn rebalance(policy: Policy, candidates: &mut [Candidate]) -> u32 {
         revision: 1,
         tried: &[],
         caller: 0,
+        affinity: None,
     };
     let eligible = fixture
         .balancer

@@ -214,6 +214,7 @@ impl SimGateway {
             revision: target_revision(&state, request.resource),
             tried: request.tried,
             caller: request.caller,
+            affinity: None,
         };
         Some(
             self.balancer

@@ -13,6 +13,7 @@ const RULES = {
   sticky: 'Session affinity assigns this caller to it.',
   active_standby: 'It was the active agent.',
   only_candidate: 'It was the only eligible agent.',
+  same_connection: 'It already served this client connection.',
   panic: 'No agent was healthy, so it was tried as a last resort.',
 };
 
