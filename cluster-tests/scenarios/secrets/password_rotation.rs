@@ -312,7 +312,11 @@ impl GuardedApplication {
             reader.by_ref().take(length).read_to_string(&mut body)?;
             let credential = header("authorization").unwrap_or_default();
             let challenge = [&b"NTLMSSP\0\x02\0\0\0"[..], &[0; 44]].concat();
-            let (status, body) = if request_line.starts_with("HEAD") {
+            let (status, body) = if request_line.starts_with("HEAD /soap") {
+                ("200 OK".to_owned(), "")
+            } else if credential.is_empty() && request_line.contains("/soap") {
+                ("401 No\r\nWWW-Authenticate: NTLM".to_owned(), "log in")
+            } else if credential.starts_with("NTLM TlRMTVNTUAAB") {
                 (
                     format!(
                         "401 No\r\nWWW-Authenticate: NTLM {}",
@@ -412,6 +416,10 @@ fn http_credentials_rotate_in_either_order() {
             problems.extend(failures.map(|response| format!("{name}: {step}: {response}")));
         };
         expect_success("at first");
+        // This path needs a login for `POST`, but not for `HEAD`.
+        let soap = url.replace("orders", "soap");
+        let response = curl(&site, &["-H", &authorization, "-d", "a call", &soap]);
+        assert!(response.ends_with("\r\n\r\na call"), "{name}: {response}");
         fs::write(site.path(name), "second").unwrap();
         expect_success("the secret has changed");
         application.set_password("second");
@@ -434,4 +442,9 @@ fn http_credentials_rotate_in_either_order() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+
+    let address = site.create_resource_with("own", target, &["--http", "on"]);
+    let url = format!("http://{address}/");
+    let response = curl(&site, &["-H", "Authorization: NTLM TlRMTVNTUAAB", &url]);
+    assert!(response.contains("ntlm_not_supported"), "{response}");
 }

@@ -1,18 +1,22 @@
 //! Authenticates an HTTP connection with NTLM (MS-NTHT).
 //!
 //! The negotiation uses a `HEAD` request, so that the caller's request and its body are sent only
-//! once.
+//! once. It uses the request's own method only after the server has answered that request with 401.
 
 use std::{fmt, sync::Arc};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use http_body_util::BodyExt;
 use hyper::{
     HeaderMap, Request, StatusCode,
     header::{self, HeaderValue},
     http::request,
 };
 use thiserror::Error;
-use warren_protocols::ntlm::{self, NtlmError, NtlmLogin};
+use warren_protocols::{
+    http::{is_reserved_header, remove_header_all_spellings},
+    ntlm::{self, NtlmError, NtlmLogin},
+};
 use zeroize::Zeroizing;
 
 use super::{UpstreamConnection, full_body};
@@ -57,26 +61,42 @@ impl fmt::Debug for NtlmAccount {
 }
 
 /// Runs the NTLM challenge exchange on `connection`. Returns the `Authorization` value to send with
-/// the request `head`, or `None` if the application needs no authentication.
+/// the request `head`, or `None` if `HEAD` needs no authentication. `was_refused` means that the
+/// server has answered this request with 401.
 pub(super) async fn log_in(
     connection: &mut UpstreamConnection,
     head: &request::Parts,
     account: &NtlmAccount,
+    was_refused: bool,
 ) -> Result<Option<HeaderValue>, NtlmLoginError> {
     for scheme in SCHEMES {
         let negotiate = format!(
             "{scheme} {}",
             BASE64_STANDARD.encode(ntlm::negotiate_message())
         );
-        let mut request = Request::head(head.uri.clone()).header(header::AUTHORIZATION, negotiate);
-        if let Some(host) = head.headers.get(header::HOST) {
-            request = request.header(header::HOST, host);
+        let mut request = Request::head(head.uri.clone()).body(full_body(""))?;
+        if was_refused {
+            *request.method_mut() = head.method.clone();
+            request
+                .headers_mut()
+                .insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
-        let request = request.body(full_body(""))?;
-        let response = connection.send(request).await?;
-        if response.status() != StatusCode::UNAUTHORIZED {
-            return Ok(None);
+        let headers = request.headers_mut();
+        for (name, value) in &head.headers {
+            // A header such as `SOAPAction` may be what makes the server require a login.
+            if *name == header::HOST || was_refused && !is_reserved_header(name) {
+                headers.append(name, value.clone());
+            }
         }
+        remove_header_all_spellings(headers, &header::AUTHORIZATION);
+        headers.insert(header::AUTHORIZATION, HeaderValue::from_str(&negotiate)?);
+        let mut response = connection.send(request).await?;
+        match response.status() {
+            StatusCode::UNAUTHORIZED => {}
+            _ if was_refused => break,
+            _ => return Ok(None),
+        }
+        while response.body_mut().frame().await.transpose()?.is_some() {}
         let Some(challenge) = find_challenge(response.headers(), scheme) else {
             continue;
         };
@@ -94,6 +114,14 @@ pub(super) async fn log_in(
         return Ok(Some(value));
     }
     Err(NtlmLoginError::NotAvailable)
+}
+
+/// Returns whether a response has an NTLM challenge, which SPNEGO may wrap.
+pub(super) fn has_challenge(headers: &HeaderMap) -> bool {
+    let mut tokens = SCHEMES
+        .into_iter()
+        .filter_map(|scheme| find_challenge(headers, scheme));
+    tokens.any(|token| token.windows(8).any(|part| part == b"NTLMSSP\0"))
 }
 
 fn find_challenge(headers: &HeaderMap, scheme: &str) -> Option<Vec<u8>> {
@@ -166,7 +194,7 @@ mod tests {
             .body(())
             .unwrap()
             .into_parts();
-        log_in(connection, &head, &account).await
+        log_in(connection, &head, &account, false).await
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use hyper::{
     Request, Response, StatusCode,
     body::{Body as _, Incoming},
-    header::{self, HeaderValue},
+    header::{self, HeaderName, HeaderValue},
     http::request,
     server::conn::{http1, http2},
     service::service_fn,
@@ -26,8 +26,8 @@ use warren_net::{log_sampling::failed_session_sampler, sampled, tls::TlsFailure}
 use warren_protocols::http::{
     CALLER_HEADER, ConnectionReuse, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER,
     UnsafeRequest, UpstreamRoute, error_header_value, has_unsupported_transfer_coding,
-    is_service_failure, remove_header_all_spellings, sanitize_credentialed_request,
-    uses_connection_bound_auth,
+    is_replayable, is_service_failure, record_body, remove_header_all_spellings,
+    sanitize_credentialed_request, uses_connection_bound_auth,
 };
 use warren_tunnel::{
     OpenResult, ResetReason, SessionError, SessionStream,
@@ -72,6 +72,8 @@ pub(crate) struct HttpSessionProxy {
 }
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
+/// The header for the site's credential. It has no value if the server has not asked for NTLM.
+type CredentialHeader = (HeaderName, Option<HeaderValue>);
 
 /// The error for a session whose resource, secrets or target address have changed since it opened,
 /// or that cannot reconnect. The request is unsent or safe, so the gateway may send it again.
@@ -88,6 +90,11 @@ enum RequestError {
     Login(#[from] LoginFailure),
     #[error("{0}")]
     Upstream(String),
+    /// Its handshake would need one upstream connection for as long as the caller's own lasts.
+    #[error(
+        "a caller's own NTLM login needs a TCP resource; or set `ntlm=on` to use a site account"
+    )]
+    CallerNtlm,
     #[error(transparent)]
     Stale(#[from] StaleSession),
 }
@@ -264,6 +271,10 @@ impl HttpSessionProxy {
             };
         let mut must_close = self.state.lock().must_close;
         let mut response = match result {
+            Ok(response) if !has_ntlm && ntlm::has_challenge(response.headers()) => {
+                must_close = true;
+                RequestError::CallerNtlm.to_response(&self.upstream)
+            }
             Ok(mut response) => {
                 if self.upstream.application().is_none() && is_service_failure(response.status()) {
                     let status = response.status().as_u16();
@@ -478,16 +489,62 @@ impl HttpSessionProxy {
         })
     }
 
-    /// Adds the site's credentials, if their policies allow this request on this connection, and
-    /// sends it.
+    /// Adds the site's credentials to the request and sends it.
     async fn send_with_site_credentials(
         &self,
         connection: &mut UpstreamConnection,
-        mut head: request::Parts,
-        body: Body,
+        head: request::Parts,
+        mut body: Body,
         secrets: &ResourceSecrets,
         authority: Option<&str>,
     ) -> Result<Response<Incoming>, RequestError> {
+        let mut credential = self
+            .build_credential(connection, &head, secrets, authority, false)
+            .await?;
+        if matches!(credential, Some((_, None))) {
+            // `HEAD` needs no NTLM login. Only the real request can safely show whether it does.
+            let mut anonymous = head.clone();
+            if !is_replayable(&body) {
+                anonymous
+                    .headers
+                    .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+            }
+            let (first, recorder) = record_body(body);
+            let response = self
+                .send_request(connection, anonymous, first.boxed_unsync(), credential)
+                .await?;
+            if response.status() != StatusCode::UNAUTHORIZED
+                || !uses_connection_bound_auth(response.headers())
+            {
+                return Ok(response);
+            }
+            drop(response);
+            let text = "the server asked for NTLM only after reading a body too large to resend";
+            body = recorder
+                .replay()
+                .ok_or_else(|| RequestError::Upstream(text.to_owned()))?
+                .boxed_unsync();
+            *connection = self
+                .applications
+                .connect_upstream(&self.upstream, secrets, self.time_limit)
+                .await?;
+            credential = self
+                .build_credential(connection, &head, secrets, authority, true)
+                .await?;
+        }
+        self.send_request(connection, head, body, credential).await
+    }
+
+    /// Returns the site's credential, if its policies allow this request on this connection. See
+    /// [`ntlm::log_in`] for `was_refused`.
+    async fn build_credential(
+        &self,
+        connection: &mut UpstreamConnection,
+        head: &request::Parts,
+        secrets: &ResourceSecrets,
+        authority: Option<&str>,
+        was_refused: bool,
+    ) -> Result<Option<CredentialHeader>, RequestError> {
         let site_credential = match self.upstream.application() {
             Some(application) => {
                 let tls = connection.tls_info().clone();
@@ -504,17 +561,26 @@ impl HttpSessionProxy {
             }
             None => None,
         };
-        let credential = match site_credential {
+        Ok(match site_credential {
             Some(RequestCredential::Header(name, value)) => Some((name, Some(value))),
             Some(RequestCredential::Ntlm(account)) => {
-                let login =
-                    timeout(self.time_limit, ntlm::log_in(connection, &head, &account)).await;
+                let login = ntlm::log_in(connection, head, &account, was_refused);
+                let login = timeout(self.time_limit, login).await;
                 let login = login.unwrap_or(Err(ntlm::NtlmLoginError::Timeout));
                 let value = login.map_err(|error| RequestError::Upstream(error.to_string()))?;
                 Some((header::AUTHORIZATION, value))
             }
             None => None,
-        };
+        })
+    }
+
+    async fn send_request(
+        &self,
+        connection: &mut UpstreamConnection,
+        mut head: request::Parts,
+        body: Body,
+        credential: Option<CredentialHeader>,
+    ) -> Result<Response<Incoming>, RequestError> {
         if let Some((name, value)) = &credential {
             remove_header_all_spellings(&mut head.headers, name);
             if let Some(value) = value {
@@ -589,6 +655,7 @@ impl RequestError {
         let (status, reason) = match self {
             Self::Unsafe(UnsafeRequest::Method) => (StatusCode::METHOD_NOT_ALLOWED, "application"),
             Self::Unsafe(UnsafeRequest::Target) => (StatusCode::BAD_REQUEST, "application"),
+            Self::CallerNtlm => (StatusCode::FORBIDDEN, "ntlm_not_supported"),
             Self::Login(LoginFailure::NotAllowed(_)) => (
                 StatusCode::BAD_GATEWAY,
                 OpenResult::SecretNotAllowed.as_str(),

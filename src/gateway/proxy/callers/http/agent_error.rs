@@ -20,6 +20,7 @@ const JSON_MESSAGES: [&str; 3] = ["/error", "/error/message", "/result/content/0
 pub(super) fn reason(head: &response::Parts) -> &'static str {
     match head.headers.get("warren-reason").map(HeaderValue::as_bytes) {
         Some(b"secret_not_allowed") => "secret_not_allowed",
+        Some(b"ntlm_not_supported") => "ntlm_not_supported",
         Some(_) => "application",
         None => "request_failed",
     }
