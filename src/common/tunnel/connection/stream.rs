@@ -604,6 +604,11 @@ pub struct SessionResetter {
 }
 
 impl SessionResetter {
+    /// See [`SessionStream::unacknowledged`].
+    pub fn unacknowledged(&self) -> u64 {
+        self.shared.state.lock().bundle.unacknowledged(self.session)
+    }
+
     /// Resets the session if, after `limit` plus the path's slack, the peer has not read all of its data
     /// and has stopped responding.
     pub async fn reset_if_stalled(&self, limit: Duration, detail: &str) {

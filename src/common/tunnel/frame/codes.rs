@@ -122,6 +122,8 @@ open_codes! {
         Retired = 11,
         /// The session's compressed data could not be decoded.
         CorruptData = 12,
+        /// The gateway gave up on a caller that had stopped reading.
+        CallerStalled = 13,
     }
 }
 

@@ -11,6 +11,7 @@ const HEALTH_BADGES = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable
 const OUTCOMES = {
   ok: 'Connected',
   caller_disconnected: 'Client disconnected',
+  caller_stalled: 'Client stopped reading',
   retired: 'Closed between transactions',
   target_reset: 'Reset by target',
   peer_restarted: 'Agent restarted',

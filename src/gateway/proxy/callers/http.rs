@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+    rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
 use parking_lot::Mutex;
@@ -79,6 +79,7 @@ mod preauthenticated;
 mod response_body;
 mod s3;
 mod token;
+mod upload;
 mod webdav;
 
 use disconnect_monitor::{DownstreamStream, GracefulClose};
@@ -97,8 +98,10 @@ const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
 /// How long a connection may be idle between requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-const PING_INTERVAL: Duration = Duration::from_secs(20);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a transfer may make no visible progress. A slow reader shows none until it has emptied
+/// a sixteenth of its receive buffer, which at 1 KiB/s takes up to 35 minutes on Linux.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
+const MAX_PAUSED_RESPONSES: usize = 1_024;
 /// Maximum size of a request head, in bytes. Applications can have large cookies.
 const MAX_HEAD_LEN: usize = 64 << 10;
 const MAX_CONCURRENT_STREAMS: u32 = 128;
@@ -116,6 +119,8 @@ pub(super) struct HttpFrontend {
     /// Counts the connections that have had a request authorized. One tenant can have at most four
     /// fifths of them.
     tenant_limiter: KeyedLimiter<Tenant>,
+    /// Counts the responses whose callers have taken nothing for minutes.
+    pause_limiter: KeyedLimiter<Tenant>,
     session_pool: HttpSessionPool,
 }
 
@@ -195,6 +200,7 @@ impl HttpFrontend {
             public_port,
             connection_limiter,
             tenant_limiter: KeyedLimiter::fair_share(MAX_CONNECTIONS, 4),
+            pause_limiter: KeyedLimiter::fair_share(MAX_PAUSED_RESPONSES, 1),
             session_pool: HttpSessionPool::default(),
         }
     }
@@ -386,17 +392,14 @@ impl HttpConnection {
         ticket: Option<Ticket>,
     ) {
         let mut builder = auto::Builder::new(TokioExecutor::new());
+        // hyper's header and ping timeouts would run while a response is still in socket buffers.
         builder
             .http1()
-            .timer(TokioTimer::new())
-            .header_read_timeout(IDLE_TIMEOUT)
+            .header_read_timeout(None)
             .max_buf_size(MAX_HEAD_LEN)
             .preserve_header_case(true);
         builder
             .http2()
-            .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
             .max_header_list_size(MAX_HEAD_LEN as u32)
             .max_send_buf_size(MAX_HEAD_LEN)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
@@ -421,19 +424,21 @@ impl HttpConnection {
         let mut deadline = pin!(self.enforce_authentication_deadline(ticket));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
-            () = monitor.wait_for_disconnect_or_stall() => return,
+            () = monitor.wait_for_disconnect() => return,
             reason = &mut deadline => return count_rejected_request(reason),
             () = self.wait_until_idle_or_draining() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = connection.as_mut() => ended,
-                    () = monitor.wait_for_disconnect_or_stall() => return,
+                    () = monitor.wait_for_disconnect() => return,
+                    reason = &mut deadline => return count_rejected_request(reason),
+                    () = self.wait_until_idle(STALL_TIMEOUT) => return,
                 }
             }
         };
         match ended {
             Ok(()) if self.is_preauthenticated || self.authorized.is_cancelled() => {
-                monitor.close_on_drop()
+                monitor.close_on_drop(self.tenant_permit.clone())
             }
             // An unauthenticated connection stays evictable until its socket is closed.
             Ok(()) => tokio::select! {
@@ -447,7 +452,7 @@ impl HttpConnection {
                     .downcast_ref::<hyper::Error>()
                     .is_some_and(hyper::Error::is_parse);
                 if is_malformed && self.is_preauthenticated {
-                    monitor.close_on_drop();
+                    monitor.close_on_drop(self.tenant_permit.clone());
                 }
             }
         }
@@ -456,22 +461,24 @@ impl HttpConnection {
     /// Resolves when the connection should shut down gracefully, because it is idle, its dedicated
     /// port has closed, or the gateway or the caller's tunnel is draining.
     async fn wait_until_idle_or_draining(&self) {
-        let idle = async {
-            let mut idle_checks = 0;
-            let mut last = 0;
-            while idle_checks < 3 {
-                sleep(IDLE_TIMEOUT / 3).await;
-                let request_count = self.request_count.load(Relaxed);
-                let is_idle = request_count == last && Arc::strong_count(&self.busy) == 1;
-                idle_checks = if is_idle { idle_checks + 1 } else { 0 };
-                last = request_count;
-            }
-        };
         tokio::select! {
             () = self.services().draining.cancelled() => {}
             Some(_) = OptionFuture::from(self.downstream.as_ref().map(|handle| handle.requested(0.0))) => {}
             Some(()) = OptionFuture::from(self.lease.as_ref().map(|lease| lease.credential.ended())) => {}
-            () = idle => {}
+            () = self.wait_until_idle(IDLE_TIMEOUT) => {}
+        }
+    }
+
+    /// Resolves once no request has been in progress for about `period`.
+    async fn wait_until_idle(&self, period: Duration) {
+        let mut idle_checks = 0;
+        let mut last = 0;
+        while idle_checks < 3 {
+            sleep(period / 3).await;
+            let request_count = self.request_count.load(Relaxed);
+            let is_idle = request_count == last && Arc::strong_count(&self.busy) == 1;
+            idle_checks = if is_idle { idle_checks + 1 } else { 0 };
+            last = request_count;
         }
     }
 

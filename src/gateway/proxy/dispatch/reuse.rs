@@ -48,7 +48,7 @@ pub(crate) struct ReusableSession {
     /// The session's ID in the agent's tunnels.
     pub(crate) session_id: u64,
     pub(crate) meter: Arc<SessionMeter>,
-    pub(super) resetter: SessionResetter,
+    pub(crate) resetter: SessionResetter,
 }
 
 impl Dispatcher {

@@ -99,6 +99,7 @@ impl ActiveSession {
             }
             SessionOutcome::Reset(
                 ResetReason::CallerDisconnected
+                | ResetReason::CallerStalled
                 | ResetReason::Draining
                 | ResetReason::Revoked
                 | ResetReason::Disabled

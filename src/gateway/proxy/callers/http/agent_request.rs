@@ -37,9 +37,7 @@ use warren_tunnel::{ResetReason, SessionError};
 
 use super::{
     HttpConnection, MAX_HEAD_LEN, RequestPolicy, agent_error, command_outcome,
-    draining_body::DrainingBody,
-    pool::PooledSession,
-    response_body::{StallDetector, StreamedBody},
+    draining_body::DrainingBody, pool::PooledSession, response_body::StreamedBody,
 };
 use crate::{
     access::{Access, Denial},
@@ -72,7 +70,7 @@ enum UpstreamBody {
     /// truncated response.
     Buffered(Bytes),
     /// A streamed body, with the task that drives its connection.
-    Streaming(Incoming, AbortOnDropHandle<()>, StallDetector),
+    Streaming(Incoming, AbortOnDropHandle<()>),
 }
 
 /// Why a request got no usable response.
@@ -236,10 +234,8 @@ impl HttpConnection {
                 guard.end(SessionOutcome::Closed, summary);
                 Body::from(bytes)
             }
-            (None, UpstreamBody::Streaming(body, client, stall_detector)) => {
-                let busy = self.busy.clone();
-                let mut streamed =
-                    StreamedBody::new(body, guard, summary, client, stall_detector, busy, access);
+            (None, UpstreamBody::Streaming(body, client)) => {
+                let mut streamed = StreamedBody::new(body, guard, summary, client, self, access);
                 streamed.is_command = policy.has_commands;
                 Body::new(streamed)
             }
@@ -400,7 +396,6 @@ impl HttpConnection {
             sender,
             head_limit,
             client,
-            stall_detector,
         } = started.map_err(|error| UpstreamError::Lost {
             context: Box::new(FailureContext::gateway("no_response")),
             detail: describe_error(&error),
@@ -424,15 +419,13 @@ impl HttpConnection {
                         sender,
                         head_limit,
                         client,
-                        stall_detector,
                         reuse_info,
                     };
                     self.buffer_or_stream_response(result, session, access)
                         .await
                 }
-                None => result.map(|response| {
-                    response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))
-                }),
+                None => result
+                    .map(|response| response.map(|body| UpstreamBody::Streaming(body, client))),
             }
         };
         let read = tokio::select! {
@@ -498,11 +491,11 @@ impl HttpConnection {
             .is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
         if !is_short || head.status == StatusCode::SWITCHING_PROTOCOLS {
             // The session ends when the client task does.
-            let body = UpstreamBody::Streaming(body, session.client, session.stall_detector);
+            let body = UpstreamBody::Streaming(body, session.client);
             return Ok(Response::from_parts(head, body));
         }
         let bytes = body.collect().await?.to_bytes();
-        self.frontend.session_pool.put(access, session);
+        self.frontend.session_pool.put(access, session, &self.busy);
         Ok(Response::from_parts(head, UpstreamBody::Buffered(bytes)))
     }
 }
@@ -520,7 +513,7 @@ async fn explain_agent_error(
         UpstreamBody::Buffered(bytes) => bytes,
         // A command's output can be long, and so can the result of a batch delete.
         streaming if is_command || head.status.is_success() => return streaming,
-        UpstreamBody::Streaming(body, _client, _) => {
+        UpstreamBody::Streaming(body, _client) => {
             let read = timeout(
                 ERROR_BODY_TIMEOUT,
                 Limited::new(body, MAX_HEAD_LEN).collect(),
@@ -635,7 +628,6 @@ struct StartedRequest {
     head_limit: ResponseHeadLimit,
     /// The task that drives the connection. Dropping the handle aborts it.
     client: AbortOnDropHandle<()>,
-    stall_detector: StallDetector,
 }
 
 /// Starts writing the request to a stream whose session is not open yet.
@@ -644,8 +636,6 @@ async fn start_request(
     stream: PendingStream,
     is_http2: bool,
 ) -> hyper::Result<StartedRequest> {
-    let stall_detector = StallDetector::default();
-    let reader = stall_detector.clone();
     let head_limit = ResponseHeadLimit::new(if is_http2 { HTTP2_WINDOW } else { 0 });
     let stream = head_limit.wrap_stream(stream);
     if is_http2 {
@@ -655,9 +645,7 @@ async fn start_request(
             .initial_stream_window_size(HTTP2_WINDOW)
             .initial_connection_window_size(HTTP2_WINDOW);
         let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-        let client = AbortOnDropHandle::new(tokio::spawn(async move {
-            reader.run_until_stalled(connection).await
-        }));
+        let client = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
         let response_future = sender.send_request(request);
         let response_future = Box::pin(async move {
             let result = response_future.await;
@@ -670,15 +658,13 @@ async fn start_request(
             sender: None,
             head_limit,
             client,
-            stall_detector,
         });
     }
     let mut builder = http1::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true);
     builder.max_headers(MAX_HEADERS).max_buf_size(MAX_HEAD_LEN);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    let client =
-        tokio::spawn(async move { reader.run_until_stalled(connection.with_upgrades()).await });
+    let client = tokio::spawn(async move { drop(connection.with_upgrades().await) });
     let client = AbortOnDropHandle::new(client);
     let response_future = Box::pin(sender.send_request(request));
     Ok(StartedRequest {
@@ -686,7 +672,6 @@ async fn start_request(
         sender: Some(sender),
         head_limit,
         client,
-        stall_detector,
     })
 }
 

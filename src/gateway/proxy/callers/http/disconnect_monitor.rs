@@ -6,12 +6,9 @@
 use std::{
     io,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::Arc,
     task::{Context, Poll},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::{Buf, Bytes};
@@ -22,13 +19,16 @@ use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
 };
-use warren_net::tls::{TlsStream, is_peer_closed};
+use warren_net::{
+    tcp_info::TcpEndpoints,
+    tls::{TlsStream, is_peer_closed},
+};
 use warren_tunnel::SessionStream;
 
+use super::STALL_TIMEOUT;
+
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// A caller that reads nothing for this long is disconnected, which frees its connection's buffers.
-const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a caller has to read the last response before the connection closes.
+/// How long a caller that has received everything has to close its side.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stream that can be closed without losing the last bytes written.
@@ -38,25 +38,29 @@ pub(super) trait GracefulClose:
     /// Returns whether the caller has closed its side.
     fn is_peer_closed(&self) -> bool;
 
-    /// Shuts the stream down and waits briefly for the caller to do the same.
-    fn close_gracefully(mut self) -> impl Future<Output = ()> + Send {
-        async move {
-            drop(self.shutdown().await);
-            // A socket that is closed with unread bytes is reset.
-            drop(timeout(LINGER_TIMEOUT, copy(&mut self, &mut sink())).await);
-        }
-    }
+    /// Shuts the stream down, and waits until the caller has received everything.
+    fn close_gracefully(self) -> impl Future<Output = ()> + Send;
 }
 
 impl GracefulClose for TcpStream {
     fn is_peer_closed(&self) -> bool {
         is_peer_closed(self)
     }
+
+    async fn close_gracefully(self) {
+        let endpoints = TcpEndpoints::of(&self);
+        close_socket(self, endpoints).await;
+    }
 }
 
 impl GracefulClose for TlsStream {
     fn is_peer_closed(&self) -> bool {
         self.is_peer_closed()
+    }
+
+    async fn close_gracefully(self) {
+        let endpoints = TcpEndpoints::of(self.socket());
+        close_socket(self, endpoints).await;
     }
 }
 
@@ -69,8 +73,22 @@ impl GracefulClose for SessionStream {
         if self.retirement_handle().is_draining() {
             return self.close_retired().await;
         }
-        self.close_gracefully().await;
+        self.close_after_delivery().await;
     }
+}
+
+/// Closing a socket can reset it, which discards the bytes that the caller has not acknowledged.
+async fn close_socket(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    endpoints: Option<TcpEndpoints>,
+) {
+    drop(stream.shutdown().await);
+    let is_sending = |ends: TcpEndpoints| ends.info().is_ok_and(|tcp| tcp.bytes_queued > 0);
+    while timeout(LINGER_TIMEOUT, copy(&mut stream, &mut sink()))
+        .await
+        .is_err()
+        && endpoints.is_some_and(is_sending)
+    {}
 }
 
 pub(super) struct DownstreamStream<S: GracefulClose> {
@@ -82,18 +100,15 @@ pub(super) struct DownstreamStream<S: GracefulClose> {
 /// Observes the stream while the HTTP server uses it.
 pub(super) struct DownstreamMonitor<S> {
     stream: Mutex<Option<S>>,
-    /// Whether all responses were written completely.
-    is_done: AtomicBool,
-    /// When the current write became blocked, if it is.
-    blocked_since: Mutex<Option<Instant>>,
+    /// Set once all responses were written completely. Keeps the connection counted until it has closed.
+    closing_permit: Mutex<Option<Box<dyn Send>>>,
 }
 
 impl<S: GracefulClose> DownstreamStream<S> {
     pub(super) fn new(stream: S, prefix: Bytes) -> Self {
         let monitor = Arc::new(DownstreamMonitor {
             stream: Mutex::new(Some(stream)),
-            is_done: AtomicBool::new(false),
-            blocked_since: Mutex::default(),
+            closing_permit: Mutex::default(),
         });
         Self { prefix, monitor }
     }
@@ -107,37 +122,18 @@ impl<S: GracefulClose> DownstreamStream<S> {
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
-
-    /// Like [`Self::with_stream`], and records whether the write is blocked.
-    fn write_tracking_stalls<T>(
-        &self,
-        operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
-    ) -> Poll<io::Result<T>> {
-        let written = self.with_stream(operation);
-        let mut blocked_since = self.monitor.blocked_since.lock();
-        *blocked_since = if written.is_pending() {
-            blocked_since.or_else(|| Some(Instant::now()))
-        } else {
-            None
-        };
-        written
-    }
 }
 
 impl<S: GracefulClose> DownstreamMonitor<S> {
-    /// Resolves when the caller has disconnected or stopped reading.
-    pub(super) async fn wait_for_disconnect_or_stall(&self) {
+    /// Resolves when the caller has disconnected.
+    pub(super) async fn wait_for_disconnect(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let blocked_since = *self.blocked_since.lock();
-            let is_stalled =
-                blocked_since.is_some_and(|since| since.elapsed() > WRITE_STALL_TIMEOUT);
-            if is_stalled
-                || self
-                    .stream
-                    .lock()
-                    .as_ref()
-                    .is_some_and(GracefulClose::is_peer_closed)
+            if self
+                .stream
+                .lock()
+                .as_ref()
+                .is_some_and(GracefulClose::is_peer_closed)
             {
                 return;
             }
@@ -153,8 +149,8 @@ impl<S: GracefulClose> DownstreamMonitor<S> {
     }
 
     /// Makes the stream close gracefully when the HTTP server drops it.
-    pub(super) fn close_on_drop(&self) {
-        self.is_done.store(true, Relaxed);
+    pub(super) fn close_on_drop(&self, permit: impl Send + 'static) {
+        *self.closing_permit.lock() = Some(Box::new(permit));
     }
 }
 
@@ -163,12 +159,15 @@ impl<S: GracefulClose> Drop for DownstreamStream<S> {
     /// abruptly, so that the caller cannot mistake a truncated response for a complete one.
     fn drop(&mut self) {
         let stream = self.monitor.stream.lock().take();
-        if let (Some(stream), true, Ok(runtime)) = (
+        if let (Some(stream), Some(permit), Ok(runtime)) = (
             stream,
-            self.monitor.is_done.load(Relaxed),
+            self.monitor.closing_permit.lock().take(),
             Handle::try_current(),
         ) {
-            runtime.spawn(stream.close_gracefully());
+            runtime.spawn(async move {
+                drop(timeout(STALL_TIMEOUT, stream.close_gracefully()).await);
+                drop(permit);
+            });
         }
     }
 }
@@ -195,7 +194,7 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.write_tracking_stalls(|stream| stream.poll_write(cx, bytes))
+        self.with_stream(|stream| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -203,7 +202,7 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.write_tracking_stalls(|stream| stream.poll_write_vectored(cx, slices))
+        self.with_stream(|stream| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -215,10 +214,34 @@ impl<S: GracefulClose> AsyncWrite for DownstreamStream<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.write_tracking_stalls(|stream| stream.poll_flush(cx))
+        self.with_stream(|stream| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.with_stream(|stream| stream.poll_shutdown(cx))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn socket_stays_open_until_its_last_bytes_are_delivered() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut caller = TcpStream::connect(address).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        socket.set_zero_linger().unwrap();
+        socket.writable().await.unwrap();
+        let mut sent = 0;
+        while let Ok(count) = socket.try_write(&[0; 4_096]) {
+            sent += count as u64;
+        }
+        tokio::spawn(socket.close_gracefully());
+        sleep(LINGER_TIMEOUT * 10).await;
+        assert_eq!(copy(&mut caller, &mut sink()).await.unwrap(), sent);
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_protocols::http::ResponseHeadLimit;
 
-use super::response_body::StallDetector;
+use super::upload::finish_upload;
 use crate::{
     access::Access,
     dispatch::{ReusableSession, SessionRoute},
@@ -26,8 +26,8 @@ use crate::{
 
 /// How long a session stays in the pool. This also delays an agent's drain.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an upload may continue after the application has sent its whole response.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// A session that is not ready this soon after its response is still sending the request body.
+const READY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of idle sessions per resource and caller.
 const MAX_IDLE_PER_KEY: usize = 256;
 
@@ -40,8 +40,21 @@ pub(super) struct PooledSession {
     pub(super) sender: SendRequest<Body>,
     pub(super) head_limit: ResponseHeadLimit,
     pub(super) client: AbortOnDropHandle<()>,
-    pub(super) stall_detector: StallDetector,
     pub(super) reuse_info: ReusableSession,
+}
+
+impl PooledSession {
+    /// Dropping the session would discard what is still on its way to the agent.
+    fn close(self, access: Access) {
+        if self.reuse_info.resetter.unacknowledged() > 0 {
+            tokio::spawn(self.finish(access));
+        }
+    }
+
+    async fn finish(self, access: Access) {
+        drop(self.sender);
+        finish_upload(self.client, &self.reuse_info, &access).await;
+    }
 }
 
 #[derive(PartialEq, Eq, Hash)]
@@ -63,8 +76,8 @@ impl From<&Access> for SessionPoolKey {
 
 #[derive(Default)]
 struct IdleSessions {
-    /// Each session with the time of its last use, oldest first.
-    idle: HashMap<SessionPoolKey, Vec<(Instant, PooledSession)>>,
+    /// Each session with the time and the access of its last use, oldest first.
+    idle: HashMap<SessionPoolKey, Vec<(Instant, PooledSession, Access)>>,
     /// Whether a task is running that closes expired sessions.
     has_sweeper: bool,
 }
@@ -84,7 +97,7 @@ impl HttpSessionPool {
         let key = access.into();
         let mut sessions = self.0.lock();
         let idle = sessions.idle.get_mut(&key)?;
-        let position = idle.iter().rposition(|(last_used, session)| {
+        let position = idle.iter().rposition(|(last_used, session, _)| {
             session.reuse_info.route == Some(route)
                 && last_used.elapsed() < IDLE_TIMEOUT
                 && !session.sender.is_closed()
@@ -93,28 +106,33 @@ impl HttpSessionPool {
     }
 
     /// Adds a session whose response has been read. A request body that is still being sent is
-    /// finished first, because the next request would have to wait for it.
-    pub(super) fn put(&self, access: &Access, mut session: PooledSession) {
-        let key = access.into();
+    /// finished instead, for as long as it makes progress.
+    pub(super) fn put(&self, access: &Access, mut session: PooledSession, busy: &Arc<()>) {
         if session.sender.is_ready() {
-            return self.put_idle(key, session);
+            return self.put_idle(access, session);
         }
         let pool = self.clone();
+        let access = access.clone();
+        let busy = busy.clone();
         tokio::spawn(async move {
-            if let Ok(Ok(())) = timeout(UPLOAD_TIMEOUT, session.sender.ready()).await {
-                pool.put_idle(key, session);
+            match timeout(READY_TIMEOUT, session.sender.ready()).await {
+                Ok(Ok(())) => pool.put_idle(&access, session),
+                _ => session.finish(access).await,
             }
+            drop(busy);
         });
     }
 
-    fn put_idle(&self, key: SessionPoolKey, session: PooledSession) {
-        if session.reuse_info.route.is_none() {
-            return;
-        }
+    fn put_idle(&self, access: &Access, session: PooledSession) {
         let mut sessions = self.0.lock();
-        let idle = sessions.idle.entry(key).or_default();
-        if idle.len() < MAX_IDLE_PER_KEY && !session.sender.is_closed() {
-            idle.push((Instant::now(), session));
+        let idle = sessions.idle.entry(access.into()).or_default();
+        if session.reuse_info.route.is_some()
+            && idle.len() < MAX_IDLE_PER_KEY
+            && !session.sender.is_closed()
+        {
+            idle.push((Instant::now(), session, access.clone()));
+        } else {
+            session.close(access.clone());
         }
         if !std::mem::replace(&mut sessions.has_sweeper, true) {
             tokio::spawn(self.clone().sweep());
@@ -126,9 +144,10 @@ impl HttpSessionPool {
             sleep(IDLE_TIMEOUT).await;
             let mut sessions = self.0.lock();
             for idle in sessions.idle.values_mut() {
-                idle.retain(|(last_used, session)| {
-                    last_used.elapsed() < IDLE_TIMEOUT && !session.sender.is_closed()
+                let expired = idle.extract_if(.., |(last_used, session, _)| {
+                    last_used.elapsed() >= IDLE_TIMEOUT || session.sender.is_closed()
                 });
+                expired.for_each(|(_, session, access)| session.close(access));
             }
             sessions.idle.retain(|_, idle| !idle.is_empty());
             if sessions.idle.is_empty() {

@@ -2,39 +2,41 @@
 
 use std::{
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::time::sleep;
+use tokio::{
+    runtime::Handle,
+    time::{Instant, sleep},
+};
 use tokio_util::task::AbortOnDropHandle;
 use warren_tunnel::ResetReason;
 
-use super::{agent_request::describe_error, command_outcome};
-use crate::{
-    access::{Access, Denial},
-    dispatch::RequestSession,
-    sessions::SessionOutcome,
+use super::{
+    HttpConnection, STALL_TIMEOUT, agent_request::describe_error, command_outcome,
+    upload::finish_upload,
 };
+use crate::{access::Access, dispatch::RequestSession, sessions::SessionOutcome};
+
+/// A response counts as paused once its caller has taken nothing for this long.
+const MIN_PAUSE: Duration = Duration::from_secs(120);
+/// Keeps paused responses from holding all the memory that a tunnel's sessions share.
+const MAX_PAUSED_PER_TENANT: usize = 64;
 
 pub(super) struct StreamedBody {
     body: Incoming,
     session: Arc<Mutex<StreamedSession>>,
-    /// The task that reads the response. It closes the session after a complete response.
-    client: Option<AbortOnDropHandle<()>>,
-    stall_detector: StallDetector,
-    /// Keeps the caller's connection from counting as idle.
-    _busy: Arc<()>,
-    /// Ends the session when the caller loses access. It is a task, because a caller that stops
-    /// reading the response can still send a request body.
+    /// Owns the task that reads the response, and closes the session after a complete response.
+    finish: Option<BoxFuture<'static, ()>>,
+    /// Ends the session when the caller loses access or stalls. It is a task, because the body is
+    /// not polled while the caller is not reading.
     watcher: Option<AbortOnDropHandle<()>>,
     /// Whether the trailers hold a command's result, which is recorded instead of forwarded.
     pub(super) is_command: bool,
@@ -43,49 +45,9 @@ pub(super) struct StreamedBody {
 struct StreamedSession {
     /// The session that carries the request, and a summary of the request for the session record.
     open: Option<(RequestSession, String)>,
-    denial: Option<Denial>,
-}
-
-/// Detects callers that stop reading a response. They could otherwise hold all the memory that
-/// sessions share.
-#[derive(Debug, Clone, Default)]
-pub(super) struct StallDetector(Arc<ReadProgress>);
-
-#[derive(Debug, Default)]
-struct ReadProgress {
-    frames: AtomicU64,
-    /// Whether the caller is waiting for the application, which is not a stall.
-    is_waiting: AtomicBool,
-}
-
-/// A response is abandoned after its caller has read nothing for two to three of these intervals.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(40);
-
-impl StallDetector {
-    /// Records that the caller polled the body, and whether it received a frame.
-    fn record_poll(&self, has_frame: bool) {
-        self.0.frames.fetch_add(has_frame.into(), Relaxed);
-        self.0.is_waiting.store(!has_frame, Relaxed);
-    }
-
-    /// Runs `reading` until it completes or the caller stalls.
-    pub(super) async fn run_until_stalled<T>(self, reading: impl Future<Output = T>) {
-        let stalled = async {
-            let mut last = 0;
-            let mut stalled_checks = 0;
-            while stalled_checks < 2 {
-                sleep(STALL_CHECK_INTERVAL).await;
-                let frames = self.0.frames.load(Relaxed);
-                let is_stuck = frames == last && frames > 0 && !self.0.is_waiting.load(Relaxed);
-                stalled_checks = if is_stuck { stalled_checks + 1 } else { 0 };
-                last = frames;
-            }
-        };
-        tokio::select! {
-            _ = reading => {}
-            () = stalled => {}
-        }
-    }
+    is_aborted: bool,
+    /// When the caller last took a frame. `None` while it waits for the application.
+    unread_since: Option<Instant>,
 }
 
 /// Why a response body ended early.
@@ -93,8 +55,8 @@ impl StallDetector {
 pub(super) enum BodyError {
     #[error(transparent)]
     Lost(#[from] hyper::Error),
-    #[error(transparent)]
-    Revoked(Denial),
+    #[error("the gateway ended the session")]
+    Aborted,
 }
 
 impl StreamedBody {
@@ -103,36 +65,61 @@ impl StreamedBody {
         session: RequestSession,
         summary: String,
         client: AbortOnDropHandle<()>,
-        stall_detector: StallDetector,
-        busy: Arc<()>,
+        connection: &HttpConnection,
         access: Access,
     ) -> Self {
+        let reader = client.abort_handle();
+        let finish = {
+            let session = session.reusable.clone();
+            let access = access.clone();
+            let busy = Arc::downgrade(&connection.busy);
+            async move {
+                let _busy = busy.upgrade();
+                finish_upload(client, &session, &access).await;
+            }
+        };
         let session = Arc::new(Mutex::new(StreamedSession {
             open: Some((session, summary)),
-            denial: None,
+            is_aborted: false,
+            unread_since: Some(Instant::now()),
         }));
         let watched = session.clone();
-        let reader = client.abort_handle();
+        let busy = connection.busy.clone();
+        let limiter = connection.frontend.pause_limiter.clone();
         let watcher = tokio::spawn(async move {
-            let denial = access.revoked().await;
+            let acquire = || {
+                limiter
+                    .try_acquire_up_to(access.tenant(), MAX_PAUSED_PER_TENANT)
+                    .ok()
+            };
+            let (reason, detail) = tokio::select! {
+                denial = access.revoked() => (ResetReason::Revoked, denial.to_string()),
+                pause = wait_for_stall(&watched, acquire) => (
+                    ResetReason::CallerStalled,
+                    format!("ended by the gateway after {} s without progress", pause.as_secs()),
+                ),
+            };
             let mut session = watched.lock();
-            session.denial = Some(denial);
-            session.end(
-                SessionOutcome::Reset(ResetReason::Revoked),
-                &denial.to_string(),
-            );
+            session.is_aborted = true;
+            session.end(SessionOutcome::Reset(reason), &detail);
             reader.abort();
+            drop(busy);
         });
         let watcher = Some(AbortOnDropHandle::new(watcher));
         Self {
             body,
             session,
-            client: Some(client),
-            stall_detector,
-            _busy: busy,
+            finish: Some(Box::pin(finish)),
             watcher,
             is_command: false,
         }
+    }
+
+    fn complete(&mut self) {
+        if let Some((finish, runtime)) = self.finish.take().zip(Handle::try_current().ok()) {
+            runtime.spawn(finish);
+        }
+        self.end_session(SessionOutcome::Closed, "");
     }
 
     fn end_session(&self, outcome: SessionOutcome, detail: &str) {
@@ -167,10 +154,12 @@ impl Body for StreamedBody {
             .take_if(|watcher| Pin::new(watcher).poll(cx).is_ready());
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         // Check this second, so that an aborted body never passes for a complete one.
-        if let Some(denial) = self.session.lock().denial {
-            return Poll::Ready(Some(Err(BodyError::Revoked(denial))));
+        let mut session = self.session.lock();
+        if session.is_aborted {
+            return Poll::Ready(Some(Err(BodyError::Aborted)));
         }
-        self.stall_detector.record_poll(polled.is_ready());
+        session.unread_since = polled.is_ready().then(Instant::now);
+        drop(session);
         match ready!(polled) {
             Some(Ok(frame)) if self.is_command && frame.is_trailers() => {
                 let result = frame
@@ -188,7 +177,7 @@ impl Body for StreamedBody {
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
-                self.end_session(SessionOutcome::Closed, "");
+                self.complete();
                 Poll::Ready(None)
             }
         }
@@ -208,50 +197,57 @@ impl Drop for StreamedBody {
     /// needed because hyper drops a body of known length after its last byte, without polling for
     /// the end.
     fn drop(&mut self) {
-        let outcome = if self.body.is_end_stream() {
-            SessionOutcome::Closed
-        } else {
-            SessionOutcome::Reset(ResetReason::CallerDisconnected)
-        };
-        if outcome == SessionOutcome::Closed
-            && let Some(client) = self.client.take()
-        {
-            drop(client.detach());
+        if self.body.is_end_stream() {
+            self.complete();
         }
-        self.end_session(outcome, "");
+        self.end_session(SessionOutcome::Reset(ResetReason::CallerDisconnected), "");
+    }
+}
+
+/// Resolves with the length of a pause that reaches [`STALL_TIMEOUT`] or gets no permit.
+async fn wait_for_stall<P>(
+    session: &Mutex<StreamedSession>,
+    acquire: impl Fn() -> Option<P>,
+) -> Duration {
+    let mut permit = None;
+    loop {
+        sleep(MIN_PAUSE / 4).await;
+        let unread_since = session.lock().unread_since;
+        let pause = unread_since.map_or(Duration::ZERO, |since| since.elapsed());
+        if pause < MIN_PAUSE {
+            permit = None;
+            continue;
+        }
+        permit = permit.or_else(&acquire);
+        if permit.is_none() || pause >= STALL_TIMEOUT {
+            return pause;
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, timeout};
+    use tokio::time::timeout;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_caller_is_abandoned_but_waiting_caller_is_not() {
-        let hour = Duration::from_secs(3_600);
-        let waiting = StallDetector::default();
-        waiting.record_poll(true);
-        waiting.record_poll(false);
-        assert!(
-            timeout(
-                hour,
-                waiting.run_until_stalled(std::future::pending::<()>())
-            )
-            .await
-            .is_err()
-        );
-        let stall_detector = StallDetector::default();
-        let start = Instant::now();
-        stall_detector.record_poll(true);
-        stall_detector
-            .run_until_stalled(std::future::pending::<()>())
-            .await;
-        assert!(
-            start.elapsed() <= 4 * STALL_CHECK_INTERVAL,
-            "{:?}",
-            start.elapsed()
-        );
+    async fn pause_is_a_stall_only_if_it_is_very_long_or_one_too_many() {
+        for (is_unread, permit, minutes, is_stall) in [
+            // A Linux client that reads 1 KiB/s can keep its receive window closed for this long.
+            (true, Some(()), 35, false),
+            (true, Some(()), 61, true),
+            (true, None, 3, true),
+            (false, None, 600, false),
+        ] {
+            let session = Mutex::new(StreamedSession {
+                open: None,
+                is_aborted: false,
+                unread_since: is_unread.then(Instant::now),
+            });
+            let stall = wait_for_stall(&session, || permit);
+            let result = timeout(Duration::from_secs(minutes * 60), stall).await;
+            assert_eq!(result.is_ok(), is_stall, "{minutes} minutes");
+        }
     }
 }
