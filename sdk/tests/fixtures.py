@@ -2,12 +2,15 @@
 
 import base64
 import contextlib
+import ctypes
 import http.server
 import socket
 import socketserver
+import struct
 import threading
 
 LOGIN = "user:p%40ss"
+SO_ATTACH_FILTER = 26
 
 
 class Proxy(http.server.BaseHTTPRequestHandler):
@@ -17,6 +20,7 @@ class Proxy(http.server.BaseHTTPRequestHandler):
     - `down` ends all connections with a FIN, as a crash of the gateway would, and refuses new ones.
     - `lose` closes the next connection on which the gateway responds, and then changes to `pass`.
     - `stall` discards the gateway's responses.
+    - `silent` drops every packet of the open connections, as a dead host would.
     """
 
     mode = "pass"
@@ -31,6 +35,8 @@ class Proxy(http.server.BaseHTTPRequestHandler):
         Proxy.mode = self.path[1:]
         while Proxy.mode == "down" and Proxy.sockets:
             end(Proxy.sockets.pop())
+        while Proxy.mode == "silent" and Proxy.sockets:
+            drop_packets(Proxy.sockets.pop())
         self.respond(200, 0)
 
     def do_CONNECT(self):
@@ -71,6 +77,12 @@ def relay(source, sink, is_response):
 def end(connection):
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_WR)
+
+
+def drop_packets(connection):
+    return_zero = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+    with contextlib.suppress(OSError):
+        connection.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(return_zero)))
 
 
 class Greeter(socketserver.StreamRequestHandler):

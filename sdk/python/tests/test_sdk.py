@@ -210,6 +210,13 @@ class SdkTest(unittest.TestCase):
             self.assert_reset(local)
             self.assertIn("the proxy responded to CONNECT with 503", str(local.last_error))
 
+    def test_dead_host_resets_waiting_and_sending_clients(self) -> None:
+        with self.proxied().forward(ECHO) as local, connect(local) as waiting, connect(local) as sending:
+            self.assertEqual(echo(waiting) + echo(sending), b"xx")
+            control("silent")
+            self.assertRaises(ConnectionResetError, echo, sending)
+            self.assertRaises(ConnectionResetError, waiting.recv, 1)
+
     def test_rejection_is_explained_and_token_file_is_reread(self) -> None:
         token = Path("caller.token")
         token.write_text("wrong")

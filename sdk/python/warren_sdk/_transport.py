@@ -12,6 +12,7 @@ from urllib.parse import quote
 import httpx
 
 from ._errors import ApiError, TransportError, WarrenError, api_error, is_transient
+from ._liveness import DEAD_PEER_SECONDS, KEEPALIVE, tcp_options
 from ._settings import Settings
 
 Fields = dict[str, Any]
@@ -22,9 +23,11 @@ logger = logging.getLogger("warren_sdk")
 class Transport:
     def __init__(self, settings: Settings, timeout: float, max_retries: int) -> None:
         self.settings, self.max_retries = settings, max_retries
-        self.http = httpx.Client(
-            base_url=settings.url, verify=settings.tls, proxy=settings.proxy, timeout=timeout, trust_env=False
-        )
+        # The gateway reads a request at once, so there is no backpressure to mistake for a dead host.
+        options = KEEPALIVE + tcp_options(TCP_USER_TIMEOUT=DEAD_PEER_SECONDS * 1000)
+        transport = httpx.HTTPTransport(verify=settings.tls, proxy=settings.proxy, socket_options=options)
+        timeouts = httpx.Timeout(timeout, connect=min(timeout, DEAD_PEER_SECONDS))
+        self.http = httpx.Client(base_url=settings.url, transport=transport, timeout=timeouts, trust_env=False)
 
     def request(
         self,

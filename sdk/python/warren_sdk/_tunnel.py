@@ -5,12 +5,12 @@ import base64
 import contextlib
 import http.client
 import io
-import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from typing import Self
 
 from ._errors import TunnelError
+from ._liveness import DEAD_PEER_SECONDS, KEEPALIVE, watch_retransmissions
 from ._settings import Settings
 
 CHUNK_BYTES = 64 << 10
@@ -30,9 +30,11 @@ class Tunnel:
     async def open(cls, settings: Settings, resource: str) -> Self:
         gateway, proxy = settings.url, settings.proxy
         first_hop = (proxy.host, proxy.port or 80) if proxy else (gateway.host, gateway.port or 443)
-        reader, writer = await asyncio.open_connection(*first_hop)
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(*first_hop), DEAD_PEER_SECONDS)
         try:
-            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option in KEEPALIVE:
+                writer.get_extra_info("socket").setsockopt(*option)
+            watch_retransmissions(writer.transport)
             if proxy:
                 login = base64.b64encode(f"{proxy.username}:{proxy.password}".encode()).decode()
                 authority = gateway.netloc.decode() + ("" if gateway.port else ":443")

@@ -6,9 +6,12 @@ import { connect, isIP, type Socket } from 'node:net';
 import type { Duplex } from 'node:stream';
 import { connect as connectTls, type TLSSocket } from 'node:tls';
 import { TunnelError } from './errors.js';
+import { watchRetransmissions } from './liveness.js';
 import type { Settings } from './settings.js';
 
-const KEEPALIVE_DELAY_MS = 30_000;
+/** Node.js then sends ten probes, one second apart. */
+const KEEPALIVE_DELAY_MS = 10_000;
+const CONNECT_TIMEOUT_MS = 20_000;
 
 /** Opens a TCP connection that leads to the gateway's HTTPS port. */
 export async function dial({ url, proxy }: Settings, signal: AbortSignal): Promise<Socket> {
@@ -20,8 +23,10 @@ export async function dial({ url, proxy }: Settings, signal: AbortSignal): Promi
     keepAlive: true,
     keepAliveInitialDelay: KEEPALIVE_DELAY_MS,
   });
+  const timer = setTimeout(() => socket.destroy(new Error('timed out')), CONNECT_TIMEOUT_MS);
   try {
-    await once(socket, 'connect', { signal });
+    await once(socket, 'connect', { signal }).finally(() => clearTimeout(timer));
+    watchRetransmissions(socket);
     if (proxy) {
       const login = Buffer.from(decodeURIComponent(`${proxy.username}:${proxy.password}`)).toString('base64');
       const credentials = proxy.username && `Basic ${login}`;

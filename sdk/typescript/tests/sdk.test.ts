@@ -213,6 +213,16 @@ test('interrupted tunnel resets the client, and the error has a cause', async ()
   });
 });
 
+test('dead host resets waiting and sending clients', async () => {
+  await using local = await proxied().forward(ECHO);
+  const sending = open(local);
+  const sockets = [open(local), sending];
+  await Promise.all(sockets.map(assertEchoes));
+  await control('silent');
+  sending.write('x');
+  await Promise.all(sockets.map((socket) => assert.rejects(buffer(socket), RESET)));
+});
+
 test('rejection is explained and token file is reread', async () => {
   writeFileSync('caller.token', 'wrong');
   await using local = await new sdk.Warren({ token: '@caller.token', logger }).forward(ECHO);
