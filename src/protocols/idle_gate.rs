@@ -240,7 +240,8 @@ pub struct GatedStream<S> {
 enum Closing {
     /// Holds the unsent part of the shutdown error.
     Sending(Bytes),
-    Lingering(Pin<Box<Sleep>>),
+    /// The timer starts once the server has closed too.
+    Lingering(Option<Pin<Box<Sleep>>>),
 }
 
 impl<S> GatedStream<S> {
@@ -268,7 +269,7 @@ impl<S: AsyncWrite + Unpin> GatedStream<S> {
                 error.advance(written);
             }
             let _ = ready!(stream.poll_shutdown(cx));
-            self.closing = Some(Closing::Lingering(Box::pin(sleep(LINGER_TIMEOUT))));
+            self.closing = Some(Closing::Lingering(None));
         }
         Poll::Ready(())
     }
@@ -283,7 +284,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedStream<S> {
         let this = self.get_mut();
         let start = out.filled().len();
         loop {
-            // Until it is told, the client takes the connection for a healthy one.
+            // Until it gets EOF, the client takes the connection for a healthy one.
             ready!(this.poll_close_client(cx));
             let stream = Pin::new(&mut this.stream);
             let Some(gate) = this.gate.as_ref().filter(|_| out.remaining() > 0) else {
@@ -343,6 +344,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedStream<S> {
         let Some(Closing::Lingering(timer)) = &mut this.closing else {
             return stream.poll_shutdown(cx);
         };
+        let timer = timer.get_or_insert_with(|| Box::pin(sleep(LINGER_TIMEOUT)));
         while timer.as_mut().poll(cx).is_pending() {
             let mut buffer = [0; 1_024];
             let mut discarded = ReadBuf::new(&mut buffer);

@@ -3950,7 +3950,7 @@ pub struct Resource {
     /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// The age from which a PostgreSQL or MySQL session is closed between transactions, from `1s` to `30d`. `none` removes the
+    /// The age from which a PostgreSQL or MySQL session is closed at its next pause, from `1s` to `30d`. `none` removes the
     /// limit.
     #[prost(string, optional, tag = "61")]
     pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
@@ -8710,7 +8710,7 @@ pub mod groups_client {
         /// Rebalance a group
         ///
         /// Closes PostgreSQL and MySQL sessions of the agents that have more than their share, on all gateways. Each is closed
-        /// between two transactions, and loses its session state. Its client reconnects to the least loaded agent.
+        /// once it is quiet, and loses its session state. Its client reconnects to the least loaded agent.
         pub async fn rebalance(
             &mut self,
             request: impl tonic::IntoRequest<super::RebalanceGroupRequest>,
@@ -8813,7 +8813,7 @@ pub mod groups_server {
         /// Rebalance a group
         ///
         /// Closes PostgreSQL and MySQL sessions of the agents that have more than their share, on all gateways. Each is closed
-        /// between two transactions, and loses its session state. Its client reconnects to the least loaded agent.
+        /// once it is quiet, and loses its session state. Its client reconnects to the least loaded agent.
         fn rebalance(
             &self,
             request: tonic::Request<super::RebalanceGroupRequest>,
@@ -9455,8 +9455,8 @@ pub mod agents_client {
         }
         /// Enable, drain or disable an agent
         ///
-        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions between
-        /// transactions. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
+        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions once they are
+        /// quiet. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
         pub async fn set_admin_state(
             &mut self,
             request: impl tonic::IntoRequest<super::SetAgentAdminStateRequest>,
@@ -9664,8 +9664,8 @@ pub mod agents_server {
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::Agent>, tonic::Status>> + Send;
         /// Enable, drain or disable an agent
         ///
-        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions between
-        /// transactions. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
+        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions once they are
+        /// quiet. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
         fn set_admin_state(
             &self,
             request: tonic::Request<super::SetAgentAdminStateRequest>,

@@ -115,8 +115,8 @@ pub(crate) enum GroupsCommand {
     Recover(recover::RecoverGroupArgs),
     /// Spread open PostgreSQL and MySQL sessions over the group's agents
     ///
-    /// Agents that have more than their share of the sessions close the excess between
-    /// transactions, and the clients reconnect to the least loaded agents. A closed session loses
+    /// Agents that have more than their share of the sessions close the excess at their next
+    /// pause, and the clients reconnect to the least loaded agents. A closed session loses
     /// its state, such as temporary tables and advisory locks.
     Rebalance {
         /// Group name or ID
@@ -268,11 +268,8 @@ pub(crate) async fn run(
             let count = response.count;
             let message = match (count, dry_run) {
                 (0, _) => "No database sessions need to move.".to_owned(),
-                (_, true) => format!(
-                    "Would close {} between transactions.",
-                    count_sessions(count)
-                ),
-                (_, false) => format!("Closing {} between transactions.", count_sessions(count)),
+                (_, true) => format!("Would close {} at the next pause.", count_sessions(count)),
+                (_, false) => format!("Closing {} at the next pause.", count_sessions(count)),
             };
             format.show_result(&response, message)?;
             fail_if_unreachable(&response.unreachable)

@@ -218,7 +218,7 @@ struct ResourceFlags {
     /// active_standby
     #[arg(long, value_name = "N")]
     max_sessions: Option<u32>,
-    /// Close PostgreSQL and MySQL sessions between transactions once they are this old: 1s to 30d,
+    /// Close PostgreSQL and MySQL sessions at their next pause once they are this old: 1s to 30d,
     /// or `none`
     #[arg(long, value_name = "DURATION")]
     max_session_age: Option<String>,

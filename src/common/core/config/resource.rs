@@ -102,7 +102,7 @@ pub struct Resource {
     pub resume_timeout: Option<Duration>,
     /// Maximum number of concurrent sessions in the whole group.
     pub max_sessions: Option<NonZeroU32>,
-    /// The age from which a database session is closed between transactions, in whole seconds.
+    /// The age from which a database session is closed at its next pause, in whole seconds.
     pub max_session_age: Option<Duration>,
     /// The limit on the resource's sessions in the whole group.
     pub bandwidth: BandwidthLimit,
