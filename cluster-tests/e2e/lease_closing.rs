@@ -11,8 +11,7 @@ use std::{
 };
 
 use warren_testkit::{
-    ExtraGateway, Postgres, Relay, Site, caller, eventually,
-    faults::relay::Direction,
+    ExtraGateway, Postgres, Site, caller, eventually,
     load::Latencies,
     rpc::RpcClient,
     target,
@@ -50,26 +49,15 @@ pub(crate) fn run_benchmark() {
         .gateway_args(&shared)
         .gateway_args(&[&store])
         .start();
-    let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
-    let relayed = format!(
-        "postgres://warren@{}/warren?sslmode=disable",
-        store_relay.address()
-    );
-    let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&relayed]].concat());
+    let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&store]].concat());
     site.add_agent("agent", &["--gateway", &second.url]);
     site.wait_for_members(1);
     site.create_token_resource("echo", target::echo());
     let api = site.admin_client();
 
     println!("{:<58}  median ms  max ms", "");
-    let deleted = run_trials("deletion", |trial| measure_deletion(&api, trial, || {}));
+    let deleted = run_trials("deletion", |trial| measure_deletion(&api, trial));
     let expired = run_trials("expiry", |trial| measure_expiry(&api, trial));
-    // The worst case: the store is lost just before the deletion. The bound does not apply.
-    run_trials("deletion, gateway 2 cut off", |trial| {
-        let times = measure_deletion(&api, trial, || store_relay.black_hole(&Direction::BOTH));
-        store_relay.heal();
-        times
-    });
     assert!(
         deleted.max(expired) <= BOUND,
         "a port or session took longer than {BOUND:?} to close"
@@ -92,11 +80,10 @@ fn run_trials(case: &str, measure: impl Fn(u32) -> ClosingTimes) -> Duration {
     longest
 }
 
-fn measure_deletion(api: &RpcClient, trial: u32, before: impl FnOnce()) -> ClosingTimes {
+fn measure_deletion(api: &RpcClient, trial: u32) -> ClosingTimes {
     let sessions = lease(api, "deleted", 900);
     // A new lease restarts the gateways' polling, so spread the deletions over its interval.
     sleep(Duration::from_millis(500) * trial / TRIALS);
-    before();
     let sent = Instant::now();
     thread::scope(|scope| {
         scope.spawn(|| api.delete_caller("deleted").expect("the caller is deleted"));

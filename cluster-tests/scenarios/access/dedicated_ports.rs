@@ -241,6 +241,7 @@ impl TwoGateways {
             key.to_str().unwrap(),
             "--config",
             config.to_str().unwrap(),
+            "--drain-timeout=2s",
             "--store",
         ];
         let mut site = Site::builder()
@@ -271,12 +272,7 @@ impl TwoGateways {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn dedicated_port_closes_at_every_gateway() {
-    let TwoGateways {
-        site,
-        store_relay,
-        postgres,
-        ..
-    } = &TwoGateways::start(100);
+    let TwoGateways { site, postgres, .. } = &TwoGateways::start(100);
     site.create_token_resource("echo", target::echo());
     let open_at_both = |address| {
         [address, at_second_gateway(address)].map(|address| {
@@ -316,16 +312,8 @@ fn dedicated_port_closes_at_every_gateway() {
     });
     wait_until_closed(expiring.unwrap());
 
-    // A gateway that cannot read the store learns from the other one which leases have ended.
     let address = lease(site, "lasting", "site/echo", &[]);
     let [_, (_, mut session)] = open_at_both(address);
-    let deleted = open_at_both(lease(site, "deleted-later", "site/echo", &[]));
-    store_relay.black_hole(&Direction::BOTH);
-    site.run_json(&["callers", "delete", "deleted-later"]);
-    wait_until_closed(deleted);
-    caller::round_trip(&mut session, b"the other sessions continue").unwrap();
-    open_at_both(address);
-
     // If no gateway can confirm the lease, its port closes before it can go to another resource.
     postgres.stop();
     sleep_until(Instant::now() + Duration::from_secs(8));
@@ -578,13 +566,13 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
         caller::open_echo(address).ok()
     });
 
-    store_relay.black_hole(&Direction::BOTH);
     for (access, is_allowed) in [
         ("auto", false),
         ("open", true),
         ("token", false),
         ("open", true),
     ] {
+        store_relay.black_hole(&Direction::BOTH);
         let update = [
             "resources",
             "update",
@@ -601,6 +589,10 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
                 == 0)
                 .then_some(())
         });
+        // A longer outage would drain the first gateway.
+        if is_allowed {
+            store_relay.heal();
+        }
         eventually(&format!("`callers: {access}` applies"), TIMEOUT, || {
             (caller::open_echo(address).is_ok() == is_allowed).then_some(())
         });

@@ -157,7 +157,7 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn gateway_without_the_store_learns_of_callers_revocations_and_locks_from_its_peer() {
+fn gateway_that_alone_has_lost_the_store_drains_and_returns() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
     let store = postgres.create_database("warren");
     let key = postgres
@@ -176,7 +176,14 @@ fn gateway_without_the_store_learns_of_callers_revocations_and_locks_from_its_pe
     let mut peer = ExtraGateway::start(
         &site,
         2,
-        &["--operator-key-file", &key, "--store", &relayed],
+        &[
+            "--operator-key-file",
+            &key,
+            "--store",
+            &relayed,
+            "--drain-timeout",
+            "2s",
+        ],
     );
     let mut sessions = [&kept, &deleted, &rotated, &locked].map(|tokens| {
         let (job, address) = start_connect(&site, &peer.url, &tokens.caller);
@@ -210,31 +217,34 @@ fn gateway_without_the_store_learns_of_callers_revocations_and_locks_from_its_pe
 
     // The peer's copy of the store lacks these. It must not call them invalid.
     let late = Tokens::create(&site, "late");
-    let (_job, address) = start_connect(&site, &peer.url, &late.caller);
-    let (mut late_session, _) = caller::open_echo(address).unwrap();
     let env = [("WARREN_API", &*peer.url), ("WARREN_TOKEN", &late.user)];
     let whoami = site.run_with_env(&["whoami"], &env);
     assert!(whoami.stderr.contains("store_unavailable"), "{whoami:?}");
-    site.run(&["callers", "delete", "late"]).assert_success();
-    caller::wait_for_close(&mut late_session, TIMEOUT).unwrap();
 
     revoke(&site);
     site.run(&["lock", "caller", "locked"]).assert_success();
-    for (_, session) in &mut sessions[1..] {
+    wait_for_condition(&mut peer.process, "store_isolated");
+    assert_eq!(http::get(peer_metrics, "/readyz").unwrap().0, 503);
+    eventually("the peer refuses every token", TIMEOUT, || {
+        (kept.are_accepted(&site, &peer.url) == [false; 2]).then_some(())
+    });
+    for (_, session) in &mut sessions {
         caller::wait_for_close(session, TIMEOUT).unwrap();
     }
-    caller::round_trip(&mut sessions[0].1, b"unaffected").unwrap();
-    assert_only_kept_is_accepted(&site, &peer.url, &kept, &[deleted, rotated]);
-    assert!(!can_open_session(&site, &peer.url, &locked.caller));
-    site.run(&["unlock", "caller", "locked"]).assert_success();
-    eventually("the peer unlocks", TIMEOUT, || {
-        can_open_session(&site, &peer.url, &locked.caller).then_some(())
-    });
-    site.run(&["agents", "revoke", "other-1", "--force"])
-        .assert_success();
     eventually("the peer disconnects the agent", TIMEOUT, || {
         (count_tunnels() == 0.0).then_some(())
     });
+
+    eventually("a restart cannot use the outdated copy", TIMEOUT, || {
+        (!site.path("gateway-2/data/store-cache.jsonl").exists()).then_some(())
+    });
+
+    relay.heal();
+    assert_only_kept_is_accepted(&site, &peer.url, &kept, &[deleted, rotated]);
+    eventually("the peer serves again", TIMEOUT, || {
+        can_open_session(&site, &peer.url, &late.caller).then_some(())
+    });
+    assert!(!can_open_session(&site, &peer.url, &locked.caller));
 }
 
 #[test(quick)]

@@ -320,8 +320,8 @@ pub struct IngressConfig {
     #[default(Duration::from_mins(10))]
     #[serde(with = "DurationRange::<{ 10 * SECOND }, DAY>")]
     pub dedicated_port_quarantine: Duration,
-    /// How long dedicated ports and their sessions continue while neither the PostgreSQL store nor a
-    /// peer gateway can confirm that their callers still exist.
+    /// How long dedicated ports and their sessions continue while the PostgreSQL store cannot
+    /// confirm that their callers still exist.
     #[default(Duration::from_mins(10))]
     #[serde(with = "DurationRange::<{ 10 * SECOND }, DAY>")]
     pub dedicated_port_outage_timeout: Duration,

@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 use warren_core::id::{AgentId, Tenant};
 
+use crate::peering::store_isolation::Isolation;
+
 mod credential;
 mod decision;
 mod port;
@@ -38,6 +40,9 @@ pub(crate) struct Access {
     /// Whether the resource existed at first. If not, this gateway may only have been behind its
     /// peers.
     was_known: bool,
+    isolation: watch::Receiver<Isolation>,
+    /// The stage of an isolation from which access is denied.
+    denied_from: Isolation,
 }
 
 impl Access {
@@ -45,7 +50,10 @@ impl Access {
         request: AccessRequest,
         credential: Option<Arc<Credential>>,
         policy: watch::Receiver<Arc<GroupPolicy>>,
+        isolation: watch::Receiver<Isolation>,
     ) -> Self {
+        let is_late =
+            *isolation.borrow() != Isolation::None && request.entry != EntryPoint::Internal;
         let was_known = policy
             .borrow()
             .resources
@@ -56,6 +64,12 @@ impl Access {
             affinity: None,
             policy,
             was_known,
+            isolation,
+            denied_from: if is_late {
+                Isolation::Draining
+            } else {
+                Isolation::Drained
+            },
         }
     }
 
@@ -90,14 +104,19 @@ impl Access {
             .map(|credential| credential.state());
         let policy = self.policy.borrow().clone();
         match decision::decide(&self.request, caller.as_ref(), &policy) {
-            Err(Denial::ResourceDeleted) if !self.was_known => Ok(()),
-            decision => decision,
+            Err(Denial::ResourceDeleted) if !self.was_known => {}
+            decision => decision?,
         }
+        if *self.isolation.borrow() >= self.denied_from {
+            return Err(Denial::Isolated);
+        }
+        Ok(())
     }
 
     /// Waits until the caller may no longer use the resource. Cancel safe.
     pub(crate) async fn denied(&self) -> Denial {
         let mut policy = self.policy.clone();
+        let mut isolation = self.isolation.clone();
         let mut caller = self
             .credential
             .as_ref()
@@ -109,6 +128,7 @@ impl Access {
             }
             tokio::select! {
                 Ok(()) = policy.changed() => {}
+                Ok(()) = isolation.changed() => {}
                 Some(Ok(())) = async { Some(caller.as_mut()?.changed().await) } => {}
                 else => std::future::pending().await,
             }

@@ -160,8 +160,7 @@ impl Callers {
         dispatcher: Arc<Dispatcher>,
         draining: CancellationToken,
     ) -> Self {
-        let peers = dispatcher.peers.clone();
-        let authenticator = Authenticator::new(store, peers, config.access_keys);
+        let authenticator = Authenticator::new(store, config.access_keys);
         let resolver = ResourceResolver {
             registry,
             dispatcher: dispatcher.clone(),

@@ -246,7 +246,7 @@ impl Dispatcher {
             .registry
             .get_or_create_group(request.key.group)
             .watch_policy();
-        Access::new(request, credential, policy)
+        Access::new(request, credential, policy, self.peers.watch_isolation())
     }
 
     /// Returns the access that a connection has because of its port alone.

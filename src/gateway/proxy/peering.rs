@@ -28,13 +28,11 @@ use futures_util::future::join_all;
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::{
-    io::AsyncReadExt,
     sync::{Semaphore, SemaphorePermit, watch},
     time::timeout,
 };
 use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
-use warren_store::Store;
 use warren_tunnel::{
     Bundles, Config, IncomingSession, Liveness, OpenResult, TunnelHandle, TunnelStatus,
 };
@@ -42,7 +40,6 @@ use warren_tunnel::{
 use crate::{metrics, sessions::ResourceKey};
 use forward_throttle::ForwardThrottle;
 
-pub(crate) mod caller_lookup;
 pub(crate) mod control_session;
 mod dialer;
 mod forward_throttle;
@@ -53,6 +50,7 @@ mod lost_peers;
 pub mod peer_listener;
 pub(crate) mod port_sync;
 mod predecessors;
+pub(crate) mod store_isolation;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 pub(crate) use forwarded_name::ForwardedName;
@@ -100,6 +98,7 @@ struct PeerGatewaysInner {
     /// Limits concurrent API requests that fan out to all peers.
     fanout: FanoutLimit,
     port_sync: port_sync::PortSync,
+    isolation: watch::Sender<store_isolation::Isolation>,
 }
 
 /// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.
@@ -288,6 +287,9 @@ impl PeerGateways {
         if self.inner.is_shutting_down.load(SeqCst) {
             return incoming.reject(OpenResult::Busy, "that gateway is shutting down too");
         }
+        if self.is_isolated() {
+            return incoming.reject(OpenResult::Busy, "that gateway has lost the store");
+        }
         incoming.accept().close_gracefully().await;
     }
 }
@@ -303,39 +305,4 @@ pub(crate) fn parse_resource_path(text: &str) -> Option<ResourceKey> {
         group: group.parse().ok()?,
         resource: resource.parse().ok()?,
     })
-}
-
-/// Name of the control session. The request is a period in milliseconds, as 8 bytes in network
-/// order. The response is [`RESPONSE_PREFIX`] and the revocations that this gateway has learned of
-/// within that period.
-pub(crate) const REVOCATION_LIST: &str = "list-revocations";
-const RESPONSE_PREFIX: &str = "ok\n";
-const MAX_RESPONSE_BYTES: u64 = 16 << 20;
-const TIMEOUT: Duration = Duration::from_secs(3);
-
-pub(crate) async fn serve_revocations(incoming: IncomingSession, store: Store) {
-    let mut session = incoming.accept();
-    let respond = async {
-        let period = Duration::from_millis(session.read_u64().await.ok()?);
-        let lines = store.revocations().journal().export_recent(period);
-        session
-            .send_bytes(format!("{RESPONSE_PREFIX}{lines}").into())
-            .await
-            .ok()
-    };
-    // After any failure, the peer asks again.
-    let _ = timeout(TIMEOUT, respond).await;
-    session.close_gracefully().await;
-}
-
-/// Lets a gateway that has lost the store learn of new revocations and locks from a peer.
-pub(crate) async fn fetch_revocations(tunnel: TunnelHandle, period: Duration) -> Option<String> {
-    let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
-    let message = period_ms.to_be_bytes().to_vec().into();
-    let request = control_session::request(tunnel, REVOCATION_LIST, message, MAX_RESPONSE_BYTES);
-    let response = timeout(TIMEOUT, request).await.ok()??;
-    let lines = str::from_utf8(&response)
-        .ok()?
-        .strip_prefix(RESPONSE_PREFIX);
-    lines.map(str::to_owned)
 }

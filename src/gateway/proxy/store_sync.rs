@@ -3,8 +3,7 @@
 //!
 //! Users and tokens are read from the store on every use. Groups, agents, revocations, locks and
 //! quotas are cached, and follow the store's change feed. Each round also compares the store with
-//! this gateway's revocation journal. During an outage, the journal is kept up to date through the
-//! peer gateways.
+//! this gateway's revocation journal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,62 +11,42 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    peering::{PeerGateways, fetch_revocations},
-    registry::Registry,
-    tunnels::clone_detection::IdentityEvent,
-};
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use crate::{registry::Registry, tunnels::clone_detection::IdentityEvent};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
-use warren_core::{
-    id::{GatewayId, GroupId},
-    status::ConditionKind,
-};
+use warren_core::{id::GroupId, status::ConditionKind};
 use warren_net::sampled;
 use warren_store::{
-    Credential, GroupRecord, Keys, Store, StoreError, Subscription, Table, audit_writer,
-    repository::revocations::ReappliedRevocations, with_cached_reads,
+    GroupRecord, Keys, Store, StoreError, Subscription, Table, audit_writer,
+    repository::revocations::ReappliedRevocations,
 };
 use warren_tunnel::CloseReason;
 
 /// Interval between rounds without changes.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// The peer gateways are asked for revocations once the store has not been read for this long.
-const MAX_STALENESS: Duration = Duration::from_millis(750);
-/// Added to the period that a peer gateway is asked about, for the time that the request takes.
-const RELAY_OVERLAP: Duration = Duration::from_secs(5);
 
 /// Updates cached state whenever the store changes.
 #[derive(Debug)]
 pub struct StoreSync {
     store: Store,
     registry: Registry,
-    peers: PeerGateways,
     changes: Subscription,
     /// Separate, because the local copy of the store does not have this table.
     revocations: Subscription,
     /// Everything that was committed before this time has been applied.
     synced_at: Option<Instant>,
-    /// When each peer gateway was last asked for its revocations, if it answered.
-    relayed_at: BTreeMap<GatewayId, Instant>,
-    /// Whether a peer gateway has sent revocations that have not been applied.
-    has_relayed: bool,
     are_locks_stale: bool,
 }
 
 impl StoreSync {
-    pub fn new(store: Store, registry: Registry, peers: PeerGateways) -> Self {
+    pub fn new(store: Store, registry: Registry) -> Self {
         let tables = &[Table::Customers, Table::Groups, Table::Agents, Table::Locks];
         Self {
             changes: store.changes().subscribe(tables),
             revocations: store.changes().subscribe(&[Table::RevokedCredentials]),
             store,
             registry,
-            peers,
             synced_at: None,
-            relayed_at: BTreeMap::new(),
-            has_relayed: false,
             are_locks_stale: false,
         }
     }
@@ -93,9 +72,6 @@ impl StoreSync {
                     );
                 }
                 has_failed = result.is_err();
-            }
-            if self.synced_at.is_none_or(|at| at.elapsed() > MAX_STALENESS) {
-                self.sync_through_peers().await;
             }
         }
     }
@@ -129,50 +105,6 @@ impl StoreSync {
         self.synced_at = changes.read_at();
         changes.finish();
         Ok(())
-    }
-
-    /// Learns of revoked tokens and agents, and of locks, without the store.
-    async fn sync_through_peers(&mut self) {
-        let journal = self.store.revocations().journal();
-        let asked_at = Instant::now();
-        let requests = self.peers.reachable().into_iter().map(|peer| {
-            let since = self
-                .synced_at
-                .max(self.relayed_at.get(&peer.gateway).copied());
-            let period = since.map_or(Duration::MAX, |since| since.elapsed() + RELAY_OVERLAP);
-            async move { Some((peer.gateway, fetch_revocations(peer.tunnel, period).await?)) }
-        });
-        let mut requests: FuturesUnordered<_> = requests.collect();
-        while let Some(response) = requests.next().await {
-            if let Some((gateway, lines)) = response {
-                self.has_relayed |= journal.import(&lines).await;
-                self.relayed_at.insert(gateway, asked_at);
-            }
-            if self.has_relayed {
-                self.has_relayed = !self.apply_journal().await;
-            }
-        }
-    }
-
-    /// Disconnects the agents that the journal has as revoked, and applies its locks. Returns
-    /// whether that has succeeded.
-    async fn apply_journal(&self) -> bool {
-        let journal = self.store.revocations().journal();
-        for tunnel in self.registry.all_tunnels() {
-            if journal.contains(&Credential::Agent(tunnel.agent)) {
-                self.registry
-                    .disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Revoked);
-            }
-        }
-        let reloaded = with_cached_reads(self.registry.reload_locks(&self.store)).await;
-        if let Err(error) = &reloaded {
-            sampled!(
-                warn,
-                error = error as &dyn Error,
-                "failed to apply the locks from a peer gateway, retrying"
-            );
-        }
-        reloaded.is_ok()
     }
 
     /// Copies new revocations to the journal, and applies those that the store has lost.

@@ -297,11 +297,7 @@ impl Gateway {
             with_cached_reads(components.check_id_is_unique()).await?;
         }
         // Load the current state from the store before accepting any connection.
-        let mut store_sync = StoreSync::new(
-            store.clone(),
-            components.registry.clone(),
-            components.peers.clone(),
-        );
+        let mut store_sync = StoreSync::new(store.clone(), components.registry.clone());
         with_cached_reads(Box::pin(store_sync.sync_once())).await?;
         with_cached_reads(Box::pin(components.control.load_all())).await?;
         components.ingress.load_dedicated_ports().await;
@@ -451,6 +447,11 @@ impl Gateway {
             background::watch_ca(components.clone()).boxed(),
             background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
             store_sync.run().boxed(),
+            components
+                .peers
+                .clone()
+                .drain_while_isolated(store.clone(), registry.clone(), config.drain_timeout)
+                .boxed(),
             components.ingress.clone().run_dedicated_ports().boxed(),
             monitor.run().boxed(),
             async move { callers.revalidate_tokens_forever().await }.boxed(),

@@ -121,6 +121,7 @@ enum DatabasePool {
 struct OutageFallback {
     is_down: AtomicBool,
     replica: Mutex<Option<Arc<Replica>>>,
+    is_replica_outdated: AtomicBool,
 }
 
 /// A connection from either pool.
@@ -261,6 +262,16 @@ impl Database {
         drop(previous);
     }
 
+    pub(crate) fn set_replica_outdated(&self, is_outdated: bool) {
+        self.fallback
+            .is_replica_outdated
+            .store(is_outdated, Relaxed);
+    }
+
+    pub(crate) fn is_replica_outdated(&self) -> bool {
+        self.fallback.is_replica_outdated.load(Relaxed)
+    }
+
     pub(crate) fn has_replica(&self) -> bool {
         self.fallback.replica.lock().is_some()
     }
@@ -285,6 +296,7 @@ impl Database {
                 result => return result,
             };
             let replica = self.fallback.replica.lock().clone();
+            let replica = replica.filter(|_| !self.is_replica_outdated());
             let Some(replica) = replica.filter(|replica| now_s() < replica.expires_s) else {
                 return Err(error);
             };

@@ -132,6 +132,11 @@ impl Store {
         &self.change_feed
     }
 
+    /// Sets whether the local copy is known to lack changes. It then answers no reads.
+    pub fn set_copy_outdated(&self, is_outdated: bool) {
+        self.database.set_replica_outdated(is_outdated);
+    }
+
     /// Leaves the revocation journal's file and the local copy's file to this process's successor.
     pub async fn hand_over_files(&self) {
         self.has_successor.store(true, Relaxed);

@@ -352,7 +352,12 @@ impl ReplicaRefresher {
     async fn run(mut self) {
         while self.is_enabled() {
             drop(timeout(RENEWAL_INTERVAL, self.changes.changed()).await);
-            if !self.store.database.is_down() {
+            if self.store.database.is_replica_outdated() && !self.store.has_successor.load(Relaxed)
+            {
+                // Otherwise, a restart would serve from it again. It may already be gone.
+                let path = self.cache.path.clone();
+                drop(warren_net::offload!(fs::remove_file(path)).await);
+            } else if !self.store.database.is_down() {
                 self.refresh().await;
             }
             sleep(if self.failed {

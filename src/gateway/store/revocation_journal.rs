@@ -10,8 +10,7 @@
 //! for no expiry.
 
 use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     fs::{self, OpenOptions},
     io::{self, Write},
@@ -34,8 +33,6 @@ use crate::{Credential, LockRecord, Revocation};
 
 /// How long a change waits for the file. The database already has the revocation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of revocations that are sent to another gateway at once.
-const MAX_EXPORTED: usize = 20_000;
 
 /// The revocations that this process has made or read. Clones share one journal.
 #[derive(Debug, Clone, Default)]
@@ -47,8 +44,7 @@ pub struct RevocationJournal {
 
 #[derive(Debug, Default)]
 struct JournalState {
-    /// Each with the time at which this process learned of it.
-    records: BTreeMap<Revocation, Instant>,
+    records: BTreeSet<Revocation>,
     /// An index of the locks in `records` that have not been removed.
     locks: BTreeMap<LockId, LockRecord>,
     /// The records that no read has found in the database. Those with a time were committed by
@@ -110,7 +106,6 @@ impl RevocationJournal {
         let mut own = state
             .records
             .range(first..)
-            .map(|(record, _)| record)
             .take_while(|record| record.credential == *credential);
         own.any(|record| record.effective_s <= now_s)
     }
@@ -138,45 +133,15 @@ impl RevocationJournal {
         known.chain(kept).collect()
     }
 
-    /// Returns the revocations that this process has learned of within `period`, as lines, for a
-    /// gateway that cannot read the database. If there are too many, it leaves out the oldest of
-    /// those that expire, which are mostly leases.
-    pub fn export_recent(&self, period: Duration) -> String {
-        let since = Instant::now().checked_sub(period);
-        let state = self.state.lock();
-        let mut recent: Vec<_> = state
-            .records
-            .iter()
-            .filter(|(_, at)| Some(**at) >= since)
-            .collect();
-        recent.sort_by_key(|(record, at)| (record.expires_s.is_some(), Reverse(**at)));
-        recent
-            .into_iter()
-            .take(MAX_EXPORTED)
-            .map(|(record, _)| format_line(record))
-            .collect()
-    }
-
-    /// Adds the result of another gateway's [`Self::export_recent`]. Returns whether any of it is
-    /// new.
-    pub async fn import(&self, lines: &str) -> bool {
-        let has_new =
-            self.add_committed(lines.split_inclusive('\n').filter_map(parse_line).collect());
-        self.save().await;
-        has_new
-    }
-
     /// Adds revocations that were just committed. They are unconfirmed until they are read back,
-    /// because the database can lose them in between. Returns whether any is new.
-    pub(crate) fn add_committed(&self, mut revocations: Vec<Revocation>) -> bool {
+    /// because the database can lose them in between.
+    pub(crate) fn add_committed(&self, mut revocations: Vec<Revocation>) {
         let mut state = self.state.lock();
         revocations.retain(|revocation| state.insert(revocation));
-        let has_new = !revocations.is_empty();
         let now = Some(Instant::now());
         state
             .unconfirmed
             .extend(revocations.into_iter().map(|revocation| (revocation, now)));
-        has_new
     }
 
     /// Adds revocations that the database has.
@@ -193,7 +158,7 @@ impl RevocationJournal {
         let mut state = self.state.lock();
         state.unconfirmed = state
             .records
-            .keys()
+            .iter()
             .map(|record| (record.clone(), None))
             .collect();
     }
@@ -219,9 +184,7 @@ impl RevocationJournal {
 
     pub(crate) fn forget_expired(&self, before_s: u64) {
         let mut state = self.state.lock();
-        state
-            .records
-            .retain(|record, _| !record.is_expired(before_s));
+        state.records.retain(|record| !record.is_expired(before_s));
         state
             .unconfirmed
             .retain(|record, _| !record.is_expired(before_s));
@@ -271,11 +234,7 @@ impl JournalState {
             Credential::Lock(id) => drop(self.locks.remove(id)),
             _ => {}
         }
-        let is_new = !self.records.contains_key(revocation);
-        if is_new {
-            self.records.insert(revocation.clone(), Instant::now());
-        }
-        is_new
+        self.records.insert(revocation.clone())
     }
 
     fn is_unlocked(&self, id: LockId) -> bool {
@@ -283,7 +242,7 @@ impl JournalState {
         self.records
             .range(&first..)
             .next()
-            .is_some_and(|(record, _)| record.credential == first.credential)
+            .is_some_and(|record| record.credential == first.credential)
     }
 }
 
@@ -300,7 +259,7 @@ impl JournalFile {
             self.line_count = Some(line_count + unsaved.len());
             return Ok(());
         }
-        let records: Vec<_> = state.lock().records.keys().cloned().collect();
+        let records: Vec<_> = state.lock().records.iter().cloned().collect();
         if let Err(error) = write_private(&self.path, format_lines(&records).as_bytes()) {
             state.lock().unsaved.extend(unsaved);
             return Err(error);
@@ -434,18 +393,5 @@ mod tests {
         );
         journal.mark_unconfirmed();
         assert_eq!(journal.list_missing(before, 0, 9).len(), 2);
-    }
-
-    #[test]
-    fn leases_do_not_displace_other_revocations_from_an_export() {
-        let journal = RevocationJournal::default();
-        journal.add_stored([revocation(1, None)]);
-        let lease = |created_ms| Revocation {
-            created_ms,
-            ..revocation(2, Some(9))
-        };
-        journal.add_stored((0..MAX_EXPORTED as u64).map(lease));
-        let lines = journal.export_recent(Duration::MAX);
-        assert!(lines.contains(&format_line(&revocation(1, None))));
     }
 }

@@ -303,6 +303,9 @@ condition_kinds! {
     Gateway {
         NotAccepting: Info + Stops "not_accepting", "not accepting connections",
             "wait for the gateway to finish starting or restarting";
+        StoreIsolated: Warning + Stops "store_isolated", "is draining because it has lost the store",
+            "restore its connection to the database, and it serves again; the load balancer should send callers \
+             to the other gateways meanwhile";
         Isolated: Warning + Stops "isolated", "has no route to any agent",
             "repair the network between this gateway and the other gateways, and check their `internal_url`; the \
              load balancer should send callers to them meanwhile";

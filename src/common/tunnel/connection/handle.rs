@@ -267,6 +267,16 @@ impl TunnelHandle {
         });
     }
 
+    /// Asks the peer to dial another tunnel for new sessions. See [`Tunnel::announce_handover`].
+    pub fn announce_handover(&self) {
+        let key = self.signals.key;
+        self.shared.with_tunnel(key, |state| {
+            state
+                .bundle
+                .with_tunnel(key, now(), Tunnel::announce_handover)
+        });
+    }
+
     /// Closes the tunnel unless it carries a resource session. Only the side that opens sessions
     /// can do this without losing one that is in flight.
     pub fn close_if_idle(&self) {

@@ -60,7 +60,7 @@ impl ApiState {
             all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
         };
         Self {
-            tokens: TokenLookup::new(context.store.clone(), context.peers.clone()),
+            tokens: TokenLookup::new(context.store.clone()),
             anonymous_requests: Pool::new(MAX_ANONYMOUS_REQUESTS),
             documents: DocumentWorkers::new(),
             quotas: ApiQuotas::new(context.registry.clone()),

@@ -83,6 +83,8 @@ pub(crate) enum Denial {
     /// Holds the kind of the lock's target.
     #[error("an operator has locked this {0}")]
     Locked(&'static str),
+    #[error("{}", crate::peering::store_isolation::ISOLATION_DETAIL)]
+    Isolated,
 }
 
 /// Decides whether `caller`, which is `None` if it is anonymous, may use the resource.
@@ -186,6 +188,7 @@ impl Denial {
             Self::NotGranted => SessionFailure::Rejected("resource_not_allowed"),
             Self::Locked(_) => SessionFailure::Rejected("locked"),
             Self::ResourceDeleted => SessionFailure::UnknownResource,
+            Self::Isolated => SessionFailure::Stopping,
         }
     }
 }

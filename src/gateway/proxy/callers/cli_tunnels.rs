@@ -139,6 +139,7 @@ impl CallerTunnels {
     /// A process that has handed over still accepts the tunnels on which its sessions resume.
     pub(super) fn is_stopping(&self) -> bool {
         self.services.draining.is_cancelled() && !self.bundles.has_handed_over()
+            || self.services.dispatcher.peers.is_isolated()
     }
 
     pub(super) fn close(&self) {
@@ -252,6 +253,7 @@ impl CallerTunnels {
         info!(caller = &*client.principal().name, %remote_addr, "caller tunnel established");
         tokio::select! {
             () = self.accept_sessions(&handle, &client, remote_addr) => {}
+            () = self.redirect_when_isolated(&handle) => {}
             () = client.credential.ended() => {
                 let detail = Denial::TokenRevoked.to_string();
                 handle.close(CloseReason::Revoked, &detail);
@@ -265,6 +267,14 @@ impl CallerTunnels {
             tunnel.is_open &= *seq != connection_seq;
             tunnel.is_open || tunnel.handle.stats().parked > 0
         });
+    }
+
+    /// Sends the client's new sessions to another gateway. Unlike a drain, that leaves the open ones
+    /// alone if this gateway recovers. Never returns.
+    async fn redirect_when_isolated(&self, tunnel: &TunnelHandle) {
+        self.services.dispatcher.peers.isolated().await;
+        tunnel.announce_handover();
+        std::future::pending().await
     }
 
     /// Adds a bulk connection to the tunnel that its hello names, which must belong to the same

@@ -463,6 +463,7 @@ impl HttpConnection {
     async fn wait_until_idle_or_draining(&self) {
         tokio::select! {
             () = self.services().draining.cancelled() => {}
+            () = self.services().dispatcher.peers.isolated() => {}
             Some(_) = OptionFuture::from(self.downstream.as_ref().map(|handle| handle.requested(0.0))) => {}
             Some(()) = OptionFuture::from(self.lease.as_ref().map(|lease| lease.credential.ended())) => {}
             () = self.wait_until_idle(IDLE_TIMEOUT) => {}

@@ -41,11 +41,8 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
         DispatchLimits::default(),
         Default::default(),
     );
-    let authenticator = Authenticator::new(
-        store.clone(),
-        Default::default(),
-        TokenKey::generate().unwrap().access_keys(),
-    );
+    let authenticator =
+        Authenticator::new(store.clone(), TokenKey::generate().unwrap().access_keys());
     let revocations = authenticator.revocations.clone();
     let resolver = ResourceResolver {
         registry,

@@ -12,7 +12,6 @@ use super::{error::CallerError, revocation::RevocationTracker};
 use crate::{
     access::{CallerPermissions, Principal},
     callers::token_lookup::{TokenLookup, TokenOwner},
-    peering::PeerGateways,
 };
 
 /// Maximum length of a token, in bytes. Longer ones are rejected without a lookup.
@@ -29,9 +28,9 @@ pub(super) struct Authenticator {
 }
 
 impl Authenticator {
-    pub(super) fn new(store: Store, peers: PeerGateways, access_keys: AccessKeys) -> Self {
+    pub(super) fn new(store: Store, access_keys: AccessKeys) -> Self {
         Self {
-            tokens: TokenLookup::new(store.clone(), peers),
+            tokens: TokenLookup::new(store.clone()),
             store,
             revocations: Arc::default(),
             access_keys,

@@ -12,10 +12,14 @@
 //! 256 random bits, so no limit is needed against guessing.
 //!
 //! While the store is unavailable, its local copy answers instead. Either can be out of date, so
-//! the revocation journal has the last word. For a token that the copy lacks, the peer gateways are
-//! asked. If they do not find it either, the lookup fails, because the token may well be valid.
+//! the revocation journal has the last word. The lookup of a token that the copy lacks fails,
+//! because the token may well be valid.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -27,8 +31,6 @@ use warren_store::{
     CallerRecord, Credential, Store, StoreError, UserRecord, clock::now_s, has_read_local_copy,
     with_cached_reads,
 };
-
-use crate::peering::{PeerGateways, caller_lookup::CallerQuery};
 
 /// If more lookups than this fail per second, each batch waits for [`FLOOD_PAUSE`].
 const FAILURES_PER_SECOND: u32 = 20;
@@ -56,7 +58,6 @@ pub struct TokenLookup(Arc<TokenLookupInner>);
 #[derive(Debug)]
 struct TokenLookupInner {
     store: Store,
-    peers: PeerGateways,
     state: Mutex<TokenLookupState>,
     /// A batch holds one permit while it is read, or all of them during a flood.
     reading: Semaphore,
@@ -71,6 +72,13 @@ struct TokenLookupState {
     is_flooded: bool,
     /// The batch that has not started reading.
     next_batch: Option<(CallerQuery, BatchResult)>,
+}
+
+/// Selects the owners that have any of these token hashes or caller names.
+#[derive(Debug, Default)]
+struct CallerQuery {
+    hashes: BTreeSet<TokenHash>,
+    names: BTreeSet<Name>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -95,7 +103,7 @@ struct Attempt<'a> {
 }
 
 impl TokenLookup {
-    pub fn new(store: Store, peers: PeerGateways) -> Self {
+    pub fn new(store: Store) -> Self {
         let state = Mutex::new(TokenLookupState {
             known: BTreeMap::new(),
             failures: RateLimit::per_second(FAILURES_PER_SECOND),
@@ -104,7 +112,6 @@ impl TokenLookup {
         });
         Self(Arc::new(TokenLookupInner {
             store,
-            peers,
             state,
             reading: Semaphore::new(CONCURRENT_BATCHES as usize),
         }))
@@ -114,7 +121,7 @@ impl TokenLookup {
     ///
     /// # Errors
     ///
-    /// Fails if the store is unavailable, and neither its local copy nor a peer knows the token.
+    /// Fails if the store is unavailable, and its local copy lacks the token.
     pub async fn find(&self, hash: &[u8; 32]) -> Result<Option<TokenOwner>, StoreError> {
         let TokenLookupInner { store, state, .. } = &*self.0;
         let mut attempt = Attempt {
@@ -278,18 +285,13 @@ impl TokenOwner {
 impl TokenLookupInner {
     async fn read_batch(&self, mut batch: CallerQuery) -> Result<FoundOwners, StoreError> {
         let mut found = FoundOwners::default();
-        found.add_callers(batch.read(&self.store).await?);
+        found.add_callers(self.store.callers().list_by_names(&batch.names).await?);
+        found.add_callers(self.store.callers().list_by_tokens(&batch.hashes).await?);
         batch
             .hashes
             .retain(|hash| !found.by_hash.contains_key(hash));
         found.add_users(self.store.users().list_by_tokens(&batch.hashes).await?);
-        batch
-            .hashes
-            .retain(|hash| !found.by_hash.contains_key(hash));
         found.is_incomplete = self.store.is_shared() && has_read_local_copy();
-        if found.is_incomplete && !batch.is_empty() {
-            found.add_callers(self.peers.find_callers(&batch).await);
-        }
         Ok(found)
     }
 }
@@ -332,7 +334,7 @@ mod tests {
     use crate::testing::{name, open_test_store, test_group_id};
 
     async fn without_budget(dir: &tempfile::TempDir) -> TokenLookup {
-        let lookup = TokenLookup::new(open_test_store(dir).await, PeerGateways::default());
+        let lookup = TokenLookup::new(open_test_store(dir).await);
         lookup.0.state.lock().failures = RateLimit::new(Duration::from_secs(1), 0);
         lookup
     }

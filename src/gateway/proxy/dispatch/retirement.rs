@@ -16,6 +16,7 @@ use warren_tunnel::RetirementHandle;
 use super::{Dispatcher, OpenedSession};
 use crate::{
     access::Access,
+    peering::{PeerGateways, store_isolation::ISOLATION_DETAIL},
     registry::{GroupEntry, Registry},
     sessions::SessionOutcome,
 };
@@ -31,6 +32,7 @@ pub(super) struct Retirement {
 /// Everything that can call for retiring one session.
 pub(super) struct RetirementTriggers {
     registry: Registry,
+    peers: PeerGateways,
     group: Arc<GroupEntry>,
     access: Access,
     /// `None` if the agent is at a peer gateway.
@@ -73,6 +75,7 @@ impl RetirementTriggers {
     ) -> Self {
         Self {
             registry: dispatcher.registry.clone(),
+            peers: dispatcher.peers.clone(),
             group: dispatcher
                 .registry
                 .get_or_create_group(access.request.key.group),
@@ -101,6 +104,7 @@ impl RetirementTriggers {
         });
         tokio::select! {
             reason = self.upstream.requested(jitter) => reason,
+            () = self.peers.isolated() => ISOLATION_DETAIL.to_owned(),
             Some(reason) = OptionFuture::from(downstream) => reason,
             Some(()) = OptionFuture::from(drained) => "agent is draining".to_owned(),
             () = self.wait_for_max_age(jitter) => "session has reached its maximum age".to_owned(),

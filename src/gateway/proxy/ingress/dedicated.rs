@@ -11,8 +11,7 @@
 //! A port has no credential of its own, so serving it from an outdated copy could connect one
 //! customer's client to another customer's resource. The store gives a released port to another
 //! resource only after its quarantine. A gateway that cannot read the store therefore serves its
-//! leases for less than that time after they were last verified, by the store or through a peer
-//! ([`outage`]).
+//! leases for less than that time after it last read them.
 
 use std::{
     collections::BTreeMap,
@@ -48,7 +47,6 @@ use crate::{
 };
 
 mod lease;
-mod outage;
 mod restore;
 mod sync;
 
@@ -71,8 +69,6 @@ pub(super) struct DedicatedPorts {
     /// Set before the first stored lease is served.
     suspension: OnceLock<LeaseSuspension>,
     changes: Subscription,
-    /// When a peer gateway was last asked to confirm the leases, if it answered.
-    confirmed_at: Mutex<Option<Instant>>,
     state: Mutex<DedicatedState>,
 }
 
@@ -109,7 +105,6 @@ impl DedicatedPorts {
             outage_timeout: config.dedicated_port_outage_timeout,
             suspension: OnceLock::new(),
             changes: store.changes().subscribe(&[Table::Ports]),
-            confirmed_at: Mutex::default(),
             state: Mutex::new(DedicatedState::new(config)),
         }
     }
@@ -118,6 +113,22 @@ impl DedicatedPorts {
     fn max_unverified_age(&self) -> Duration {
         let safe = self.quarantine - QUARANTINE_MARGIN.min(self.quarantine / 2);
         self.outage_timeout.min(safe)
+    }
+}
+
+impl LeasedPort {
+    /// Ends the sessions. The port opens again if the store turns out to have the lease.
+    fn interrupt(&mut self) {
+        count_dedicated_port_event(DedicatedPortEvent::OutageTimeout);
+        sampled!(
+            warn,
+            caller = &*self.lease.credential.principal().name,
+            "ending the sessions of a dedicated port that cannot be verified"
+        );
+        self.listening = None;
+        self.may_have_sessions = false;
+        self.lease.close();
+        self.lease = Arc::new(self.lease.detached_copy());
     }
 }
 
@@ -311,13 +322,7 @@ impl Ingress {
         if !matches!(self.store.health(), StoreHealth::Unreachable { .. }) {
             let _ = timeout(UPDATE_TIMEOUT, port_sync.wait_until_fresh(MAX_STALENESS)).await;
         }
-        self.are_leases_verified(max_age)
-    }
-
-    /// Returns whether the store or a peer gateway has confirmed the leases within `max_age`.
-    fn are_leases_verified(&self, max_age: Duration) -> bool {
-        let confirmed_at = *self.dedicated.confirmed_at.lock();
-        self.is_port_table_fresh(max_age) || confirmed_at.is_some_and(|at| at.elapsed() <= max_age)
+        self.is_port_table_fresh(max_age)
     }
 
     fn accept_for_lease(

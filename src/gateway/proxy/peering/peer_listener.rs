@@ -38,11 +38,9 @@ use crate::{
     metrics::count_rejected_request,
     peer_relay::PeerRelay,
     peering::{
-        ForwardedName, PeerGateways, REVOCATION_LIST, TAKE_OVER,
-        caller_lookup::{CALLER_LOOKUP, serve_caller_lookup},
-        forwarded_api,
-        port_sync::{LEASE_LIST, PORT_SYNC},
-        serve_revocations,
+        ForwardedName, PeerGateways, TAKE_OVER, forwarded_api,
+        port_sync::PORT_SYNC,
+        store_isolation::{HAS_STORE, serve_has_store},
     },
     registry::Registry,
     tunnels::{SHUTDOWN_DETAIL, handshake},
@@ -297,9 +295,7 @@ impl PeerListener {
         match incoming.request().name.as_str() {
             CANCEL_LOOKUP => tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming)),
             PORT_SYNC => tasks.spawn(peers.serve_port_sync(incoming)),
-            LEASE_LIST => tasks.spawn(peers.serve_lease_list(incoming)),
-            REVOCATION_LIST => tasks.spawn(serve_revocations(incoming, self.store.clone())),
-            CALLER_LOOKUP => tasks.spawn(serve_caller_lookup(incoming, self.store.clone())),
+            HAS_STORE => tasks.spawn(serve_has_store(incoming, self.store.clone())),
             TAKE_OVER => tasks.spawn(peers.serve_take_over(incoming)),
             _ => tasks.spawn(forwarded_api::serve_request(incoming, api.clone())),
         };

@@ -1,8 +1,7 @@
-//! Brings a gateway's copy of the dedicated ports up to date on demand, here or at its peers, and
-//! fetches the leases from a peer during a store outage.
+//! Brings a gateway's copy of the dedicated ports up to date on demand, here or at its peers.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{Arc, OnceLock, Weak},
     time::{Duration, Instant},
 };
@@ -19,33 +18,22 @@ use warren_tunnel::{IncomingSession, TunnelHandle};
 
 use super::{
     PeerGateways,
-    control_session::{first_response, open_request, read_message, request},
+    control_session::{open_request, read_message},
 };
 use crate::metrics::{DedicatedPortEvent, count_dedicated_port_event};
 
 /// Name of the control session in which a peer gateway asks this one to read some dedicated
 /// ports. The request has their numbers, as two bytes each in network order.
 pub(crate) const PORT_SYNC: &str = "sync-ports";
-/// Name of the control session in which a peer gateway asks for the current leases. The response is
-/// one byte, followed by the port and token hash of each lease. It is empty if this gateway cannot
-/// read the store.
-pub(crate) const LEASE_LIST: &str = "list-leases";
 const MAX_CONCURRENT_UPDATES: usize = 4;
 const MAX_SYNC_BYTES: u64 = 2 * 65_536;
-const LEASE_BYTES: usize = 2 + 32;
-const MAX_LEASE_LIST_BYTES: u64 = 1 + 65_536 * LEASE_BYTES as u64;
 /// How long a request or connection waits for the ports to be read.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an API request waits for peer gateways to open its ports.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The token hash of the caller that has each leased port.
-pub(crate) type LeaseHolders = BTreeMap<u16, [u8; 32]>;
-
 /// A gateway's copy of the table of dedicated ports.
 pub(crate) trait LeaseTable: Send + Sync {
-    fn lease_holders(&self) -> LeaseHolders;
-
     /// Reads `ports` from the store, and opens or closes them. Returns whether that has succeeded.
     fn update_ports(self: Arc<Self>, ports: BTreeSet<u16>) -> BoxFuture<'static, bool>;
 }
@@ -87,12 +75,6 @@ impl PortSync {
         timeout(READ_TIMEOUT, reads.wait_for(is_fresh))
             .await
             .is_ok_and(|read| read.is_ok())
-    }
-
-    /// Waits for a read that begins after this call. Fails at once during a store outage, so that a
-    /// peer does not wait for this gateway with each of its requests.
-    async fn read_for_peer(&self) -> bool {
-        self.is_fresh(READ_TIMEOUT) && self.wait_until_fresh(Duration::ZERO).await
     }
 
     pub(crate) fn is_fresh(&self, max_age: Duration) -> bool {
@@ -151,46 +133,6 @@ impl PeerGateways {
         }
         session.close_gracefully().await;
     }
-
-    /// Returns the leases from the first peer that reads them from the store after this call.
-    pub(crate) async fn fetch_leases_from_peers(&self) -> Option<LeaseHolders> {
-        let peers = self.reachable().into_iter();
-        let requests = peers.map(|peer| request_leases(peer.tunnel)).collect();
-        timeout(READ_TIMEOUT, first_response(requests)).await.ok()?
-    }
-
-    /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the
-    /// store.
-    pub(crate) async fn serve_lease_list(self, incoming: IncomingSession) {
-        let session = incoming.accept();
-        let sync = self.port_sync();
-        if sync.read_for_peer().await
-            && let Some(table) = sync.table.get().and_then(Weak::upgrade)
-        {
-            let mut response = vec![1_u8];
-            for (port, token_hash) in table.lease_holders() {
-                response.extend(port.to_be_bytes().into_iter().chain(token_hash));
-            }
-            // If this fails, the peer has stopped waiting.
-            let _ = session.send_bytes(response.into()).await;
-        }
-        session.close_gracefully().await;
-    }
-}
-
-async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
-    let response = request(tunnel, LEASE_LIST, Bytes::new(), MAX_LEASE_LIST_BYTES).await?;
-    let leases = response
-        .strip_prefix(&[1])?
-        .chunks(LEASE_BYTES)
-        .map(|lease| {
-            let (port, token_hash) = lease.split_first_chunk::<2>()?;
-            Some((
-                u16::from_be_bytes(*port),
-                <[u8; 32]>::try_from(token_hash).ok()?,
-            ))
-        });
-    leases.collect()
 }
 
 async fn request_sync(tunnel: TunnelHandle, ports: &[u16]) -> Option<()> {
@@ -200,24 +142,4 @@ async fn request_sync(tunnel: TunnelHandle, ports: &[u16]) -> Option<()> {
     session.send_bytes(ports).await.ok()?;
     session.finish();
     session.read_u8().await.ok().map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn peer_waits_for_a_read_only_while_the_store_responds() {
-        let sync = PortSync::default();
-        sync.record_read(Instant::now() - READ_TIMEOUT * 2);
-        assert_eq!(sync.read_for_peer().now_or_never(), Some(false));
-        let next_read = async {
-            sync.requested().await;
-            sync.record_read(Instant::now());
-        };
-        sync.record_read(Instant::now() - Duration::from_millis(1));
-        assert!(tokio::join!(sync.read_for_peer(), next_read).0);
-    }
 }

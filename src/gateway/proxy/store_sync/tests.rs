@@ -5,10 +5,7 @@ use crate::testing::*;
 
 fn sync_fixture(store: Store) -> (StoreSync, Registry) {
     let registry = Registry::default();
-    (
-        StoreSync::new(store, registry.clone(), PeerGateways::default()),
-        registry,
-    )
+    (StoreSync::new(store, registry.clone()), registry)
 }
 
 #[tokio::test]

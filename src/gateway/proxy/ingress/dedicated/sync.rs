@@ -17,7 +17,7 @@ use super::{DedicatedState, LeasedPort, MAX_STALENESS, report_store_error};
 use crate::{
     ingress::{Ingress, port_allocator::PortUse},
     metrics,
-    peering::port_sync::{LeaseHolders, LeaseTable},
+    peering::port_sync::LeaseTable,
 };
 
 /// Interval between checks for expired callers, and for ports that could not be bound.
@@ -46,7 +46,6 @@ impl Ingress {
             self.follow_port_changes(),
             self.close_invalid_ports(),
             self.release_expired_ports(),
-            self.check_leases_during_outages(),
             self.mark_activity_periodically()
         );
     }
@@ -114,7 +113,7 @@ impl Ingress {
             let journal = self.store.revocations().journal();
             let mut unavailable = 0;
             let mut state = self.dedicated.state.lock();
-            let is_verified = self.are_leases_verified(self.dedicated.max_unverified_age());
+            let is_verified = self.is_port_table_fresh(self.dedicated.max_unverified_age());
             if is_verified {
                 // During an outage, a port that was interrupted stays closed.
                 let is_fresh = self.is_port_table_fresh(MAX_STALENESS);
@@ -125,6 +124,7 @@ impl Ingress {
                 let ports: Vec<_> = open.map(|(port, _)| *port).collect();
                 self.bind_leased_ports(&mut state, ports);
             }
+            let has_timed_out = !self.is_port_table_fresh(self.dedicated.outage_timeout);
             for leased in state.leased.values_mut() {
                 if let Some(lease) = leased.lease.replace_if_unexpired(now_s) {
                     leased.lease = Arc::new(lease);
@@ -134,6 +134,8 @@ impl Ingress {
                 let is_valid = leased.lease.is_valid(now_s) && !journal.is_revoked(&token, now_s);
                 if !is_valid {
                     leased.lease.close();
+                } else if has_timed_out && leased.may_have_sessions {
+                    leased.interrupt();
                 }
                 if !is_valid || !is_verified {
                     leased.listening = None;
@@ -180,15 +182,6 @@ impl Ingress {
 }
 
 impl LeaseTable for Ingress {
-    fn lease_holders(&self) -> LeaseHolders {
-        let state = self.dedicated.state.lock();
-        state
-            .leased
-            .iter()
-            .map(|(port, leased)| (*port, leased.lease.token_hash()))
-            .collect()
-    }
-
     fn update_ports(self: Arc<Self>, ports: BTreeSet<u16>) -> BoxFuture<'static, bool> {
         Box::pin(async move {
             let keys = Keys::Only(ports.clone());

@@ -1,0 +1,231 @@
+//! Decides what a gateway does when it cannot read a shared store.
+//!
+//! ```text
+//! its feed   a peer's feed   state           what it does
+//! fresh                      current         everything
+//! stale      stale           shared outage   serves from its copy, since access cannot change
+//! stale      fresh           isolated        drains, since it would miss every change
+//! ```
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use warren_core::status::ConditionKind;
+use warren_store::Store;
+use warren_tunnel::{CloseReason, IncomingSession, OpenResult};
+
+use super::{PeerGateways, control_session};
+use crate::registry::Registry;
+
+/// Name of the control session that asks whether a gateway's feed is fresh. Accepting it means yes.
+pub(super) const HAS_STORE: &str = "has-store";
+pub(crate) const ISOLATION_DETAIL: &str =
+    "this gateway has lost its store; connect to another gateway";
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A feed is fresh for this long after a read has begun.
+const MAX_FEED_AGE: Duration = Duration::from_secs(2);
+/// How long a peer must be ahead. Gateways notice the start and the end of an outage at different
+/// times.
+const ISOLATION_DELAY: Duration = Duration::from_secs(10);
+/// Readiness fails sooner, so that load balancers send no caller that would be refused.
+const UNREADY_DELAY: Duration = Duration::from_secs(5);
+/// How long an isolated gateway has to apply the changes that it has missed. A single read
+/// does not keep its feed fresh for that long.
+const CATCH_UP_TIME: Duration = Duration::from_secs(3);
+
+/// Which sessions a gateway serves.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Isolation {
+    #[default]
+    None,
+    /// Only those that are already open.
+    Draining,
+    Drained,
+}
+
+/// Who can read the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StoreReader {
+    ThisGateway,
+    OnlyPeer,
+    Nobody,
+}
+
+#[derive(Debug, Default)]
+struct IsolationRule {
+    /// When a peer was first and last seen ahead of this gateway.
+    behind: Option<(Instant, Instant)>,
+    current_since: Option<Instant>,
+    isolated_at: Option<Instant>,
+}
+
+impl IsolationRule {
+    /// Returns for how long the gateway has been isolated, if it is.
+    fn update(&mut self, reader: StoreReader, now: Instant) -> Option<Duration> {
+        self.current_since =
+            (reader == StoreReader::ThisGateway).then(|| self.current_since.unwrap_or(now));
+        self.behind
+            .take_if(|(_, last)| now - *last > ISOLATION_DELAY / 2);
+        match reader {
+            StoreReader::ThisGateway => self.behind = None,
+            StoreReader::OnlyPeer => {
+                let first = self.behind.map_or(now, |(first, _)| first);
+                self.behind = Some((first, now));
+                if now - first >= ISOLATION_DELAY {
+                    self.isolated_at.get_or_insert(now);
+                }
+            }
+            // An isolated gateway still lacks what has changed meanwhile.
+            StoreReader::Nobody => {}
+        }
+        if self
+            .current_since
+            .is_some_and(|since| now - since >= CATCH_UP_TIME)
+        {
+            self.isolated_at = None;
+        }
+        self.isolated_at.map(|at| now - at)
+    }
+
+    fn is_unready(&self) -> bool {
+        self.isolated_at.is_some()
+            || self
+                .behind
+                .is_some_and(|(first, last)| last - first >= UNREADY_DELAY)
+    }
+}
+
+impl PeerGateways {
+    /// Drains this gateway for as long as it is isolated. Never returns.
+    pub async fn drain_while_isolated(
+        self,
+        store: Store,
+        registry: Registry,
+        drain_timeout: Duration,
+    ) {
+        let mut rule = IsolationRule::default();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let reader = self.find_store_reader(&store).await;
+            let isolation = match rule.update(reader, Instant::now()) {
+                None => Isolation::None,
+                Some(time) if time < drain_timeout => Isolation::Draining,
+                Some(_) => Isolation::Drained,
+            };
+            let is_isolated = isolation != Isolation::None;
+            if isolation != *self.inner.isolation.borrow() {
+                store.set_copy_outdated(is_isolated);
+                self.inner.isolation.send_replace(isolation);
+            }
+            let detail = rule.is_unready().then_some("another gateway can read it");
+            registry
+                .health()
+                .gateway_conditions()
+                .set(ConditionKind::StoreIsolated, detail);
+            if !is_isolated {
+                continue;
+            }
+            // The agents reconnect to other gateways.
+            for tunnel in registry.all_tunnels() {
+                match isolation {
+                    Isolation::Drained => {
+                        tunnel.handle.close(CloseReason::Shutdown, ISOLATION_DETAIL)
+                    }
+                    _ => tunnel.handle.close_if_idle(),
+                }
+            }
+        }
+    }
+
+    async fn find_store_reader(&self, store: &Store) -> StoreReader {
+        if is_feed_fresh(store) {
+            return StoreReader::ThisGateway;
+        }
+        let requests = self.reachable().into_iter().map(|peer| async move {
+            let request = peer.tunnel.open(control_session::open_request(HAS_STORE));
+            matches!(timeout(PEER_TIMEOUT, request).await, Ok(Ok(_)))
+        });
+        match join_all(requests).await.contains(&true) {
+            true => StoreReader::OnlyPeer,
+            false => StoreReader::Nobody,
+        }
+    }
+
+    pub(crate) fn is_isolated(&self) -> bool {
+        *self.inner.isolation.borrow() != Isolation::None
+    }
+
+    pub(crate) fn watch_isolation(&self) -> watch::Receiver<Isolation> {
+        self.inner.isolation.subscribe()
+    }
+
+    /// Waits until this gateway is isolated, which may be never.
+    pub(crate) async fn isolated(&self) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self
+            .watch_isolation()
+            .wait_for(|state| *state != Isolation::None)
+            .await;
+    }
+}
+
+pub(super) async fn serve_has_store(incoming: IncomingSession, store: Store) {
+    if !is_feed_fresh(&store) {
+        return incoming.reject(
+            OpenResult::Unreachable,
+            "that gateway has lost the store too",
+        );
+    }
+    incoming.accept().close_gracefully().await;
+}
+
+fn is_feed_fresh(store: &Store) -> bool {
+    store
+        .changes()
+        .read_at()
+        .is_some_and(|at| at.elapsed() <= MAX_FEED_AGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{StoreReader::*, *};
+
+    /// Returns the seconds in which the gateway is isolated.
+    fn isolated_seconds(periods: &[(StoreReader, usize)]) -> Vec<u64> {
+        let start = Instant::now();
+        let mut rule = IsolationRule::default();
+        let readers = periods
+            .iter()
+            .flat_map(|(reader, seconds)| std::iter::repeat_n(*reader, *seconds));
+        let isolated = readers.zip(0..).filter_map(|(reader, second)| {
+            rule.update(reader, start + Duration::from_secs(second))
+                .map(|_| second)
+        });
+        isolated.collect()
+    }
+
+    #[test]
+    fn shared_outage_that_begins_and_ends_unevenly_isolates_nobody() {
+        assert!(
+            isolated_seconds(&[(OnlyPeer, 9), (Nobody, 60), (OnlyPeer, 9), (ThisGateway, 1)])
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn isolation_outlasts_missed_answers_and_ends_only_with_the_store() {
+        let periods = [
+            (OnlyPeer, 4),
+            (Nobody, 2),
+            (OnlyPeer, 6),
+            (Nobody, 8),
+            (ThisGateway, 5),
+        ];
+        assert_eq!(isolated_seconds(&periods), Vec::from_iter(10..=22));
+    }
+}
