@@ -101,7 +101,9 @@ impl EventTask {
     /// Returns whether a condition of this gateway prevents it from recording events.
     pub(crate) fn is_store_outage(&self, kind: ConditionKind) -> bool {
         match kind {
-            ConditionKind::StoreUnreachable | ConditionKind::StoreReadOnly => true,
+            ConditionKind::StoreUnreachable
+            | ConditionKind::StoreStalled
+            | ConditionKind::StoreReadOnly => true,
             ConditionKind::GatewayDiskUnwritable => !self.store.is_shared(),
             _ => false,
         }

@@ -24,7 +24,10 @@ use sqlx::{
     pool::{PoolConnection, PoolOptions},
     sqlite::SqliteError,
 };
-use tokio::{sync::Notify, time::timeout};
+use tokio::{
+    sync::{Notify, OwnedSemaphorePermit},
+    time::timeout,
+};
 use tracing::debug;
 use warren_identity::owner_only_file;
 
@@ -120,6 +123,7 @@ enum DatabasePool {
 #[derive(Debug, Default)]
 struct OutageFallback {
     is_down: AtomicBool,
+    is_stalled: AtomicBool,
     replica: Mutex<Option<Arc<Replica>>>,
     is_replica_outdated: AtomicBool,
 }
@@ -129,11 +133,12 @@ type AnyPoolConnection = Either<PoolConnection<Sqlite>, postgres::PooledConnecti
 
 /// A connection that returns to its pool only if it is idle.
 ///
-/// If it is dropped during a statement or transaction, it is closed instead, which makes the server
-/// abort that work.
+/// If it is dropped during a statement or transaction, it is closed instead, and the next use of
+/// a PostgreSQL pool terminates its backend.
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard {
     connection: Option<AnyPoolConnection>,
+    _write_permit: Option<OwnedSemaphorePermit>,
     in_flight: bool,
     in_transaction: bool,
     timeout: Duration,
@@ -257,6 +262,11 @@ impl Database {
         self.fallback.is_down.load(Relaxed)
     }
 
+    /// While the database is marked as stalled, writes fail at once.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.fallback.is_stalled.store(is_stalled, Relaxed);
+    }
+
     pub(crate) fn set_replica(&self, replica: Option<Replica>) {
         let previous = std::mem::replace(&mut *self.fallback.replica.lock(), replica.map(Arc::new));
         drop(previous);
@@ -314,19 +324,22 @@ impl Database {
         })
     }
 
-    /// Makes a write that changes nothing and is not synced to disk.
-    pub(crate) async fn probe_write(&self) -> Result<()> {
+    /// Makes a write that changes nothing. Returns whether the database responded in time.
+    /// PostgreSQL ends every wait sooner than that, except that of a commit.
+    pub(crate) async fn probe_write(&self) -> Result<bool> {
         let operation = "write to the store";
         // SQLite would skip an `UPDATE` that leaves the row as it is.
         let text = if self.is_sqlite() {
             "PRAGMA user_version = 0"
         } else {
-            "UPDATE settings SET value = value WHERE key = (SELECT min(key) FROM settings)"
+            // With a shared row, all gateways but one would wait for its lock and not for a commit.
+            "INSERT INTO changes (source) VALUES ('probe'); \
+             DELETE FROM changes WHERE xid = pg_current_xact_id()::text::bigint"
         };
-        self.acquire(operation)
-            .await?
-            .execute_raw(operation, text)
-            .await
+        let mut guard = self.acquire(operation).await?;
+        guard.timeout = BULK_TIMEOUT;
+        let response = timeout(RESPONSE_TIMEOUT, guard.execute_raw(operation, text)).await;
+        Ok(response.ok().transpose()?.is_some())
     }
 
     /// Closes the connections that are not in use. Returns the number that remain open.
@@ -340,6 +353,30 @@ impl Database {
     pub(crate) fn acquire(
         &self,
         operation: &'static str,
+    ) -> BoxFuture<'_, Result<ConnectionGuard>> {
+        self.acquire_with_permit(operation, None)
+    }
+
+    fn acquire_for_write(&self, operation: &'static str) -> BoxFuture<'_, Result<ConnectionGuard>> {
+        Box::pin(async move {
+            let permit = match &self.pool {
+                _ if self.fallback.is_stalled.load(Relaxed) => {
+                    Err(sqlx::Error::Io(io::Error::other("commits are stalled")))
+                }
+                DatabasePool::Postgres(pool) if !self.is_down() => {
+                    pool.acquire_write_permit().await.map(Some)
+                }
+                _ => Ok(None),
+            };
+            let permit = permit.map_err(|error| classify_error(operation, error))?;
+            self.acquire_with_permit(operation, permit).await
+        })
+    }
+
+    fn acquire_with_permit(
+        &self,
+        operation: &'static str,
+        write_permit: Option<OwnedSemaphorePermit>,
     ) -> BoxFuture<'_, Result<ConnectionGuard>> {
         Box::pin(async move {
             if self.is_down() {
@@ -357,6 +394,7 @@ impl Database {
             let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
             Ok(ConnectionGuard {
                 connection,
+                _write_permit: write_permit,
                 in_flight: false,
                 in_transaction: false,
                 timeout: RESPONSE_TIMEOUT,
@@ -388,7 +426,8 @@ impl Database {
                 DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE".to_owned(),
                 DatabasePool::Postgres(..) => commands.join("; "),
             };
-            let mut tx = Transaction::begin(self.clone(), operation, &begin).await?;
+            let guard = self.acquire_for_write(operation).await?;
+            let mut tx = Transaction::begin(self.clone(), guard, operation, &begin).await?;
             for check in &mut checks {
                 check.start(&mut tx).await?;
             }
@@ -404,7 +443,8 @@ impl Database {
             DatabasePool::Sqlite(..) => "BEGIN",
             DatabasePool::Postgres(..) => BEGIN_SNAPSHOT_READ,
         };
-        let mut tx = Transaction::begin(self.clone(), operation, begin).await?;
+        let guard = self.acquire(operation).await?;
+        let mut tx = Transaction::begin(self.clone(), guard, operation, begin).await?;
         tx.use_bulk_timeout().await?;
         Ok(tx)
     }
@@ -461,8 +501,12 @@ impl Database {
 }
 
 impl Transaction {
-    async fn begin(database: Database, operation: &'static str, begin: &str) -> Result<Self> {
-        let mut guard = database.acquire(operation).await?;
+    async fn begin(
+        database: Database,
+        mut guard: ConnectionGuard,
+        operation: &'static str,
+        begin: &str,
+    ) -> Result<Self> {
         guard.in_transaction = true;
         guard.execute_raw(operation, begin).await?;
         Ok(Self {
@@ -566,11 +610,12 @@ impl ConnectionGuard {
                         .await
                         .map(|result| result.rows_affected())
                 }
-                Either::Right(conn) => {
-                    with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
-                        .await
-                        .map(|result| result.rows_affected())
-                }
+                Either::Right(conn) => with_timeout(
+                    limit,
+                    statement.to_sqlx_query().execute(&mut conn.connection),
+                )
+                .await
+                .map(|result| result.rows_affected()),
             };
             self.finish_statement(operation, result)
                 .inspect(|rows| self.work.add_rows(*rows))
@@ -590,11 +635,12 @@ impl ConnectionGuard {
                         .await
                         .map(|rows| rows.into_iter().map(DbRow::Sqlite).collect())
                 }
-                Either::Right(conn) => {
-                    with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
-                        .await
-                        .map(|rows| rows.into_iter().map(DbRow::Postgres).collect())
-                }
+                Either::Right(conn) => with_timeout(
+                    limit,
+                    statement.to_sqlx_query().fetch_all(&mut conn.connection),
+                )
+                .await
+                .map(|rows| rows.into_iter().map(DbRow::Postgres).collect()),
             };
             self.finish_statement(operation, result)
                 .inspect(|rows: &Vec<DbRow>| self.work.add_rows(rows.len() as u64))
@@ -614,7 +660,7 @@ impl ConnectionGuard {
                 Either::Left(conn) => with_timeout(limit, command.execute(&mut **conn))
                     .await
                     .map(drop),
-                Either::Right(conn) => with_timeout(limit, command.execute(&mut **conn))
+                Either::Right(conn) => with_timeout(limit, command.execute(&mut conn.connection))
                     .await
                     .map(drop),
             };

@@ -1,9 +1,10 @@
-//! Keeps a gateway working while its database is read-only or unreachable.
+//! Keeps a gateway working while its database is read-only, stalled or unreachable.
 //!
 //! ```text
 //! database     plain reads   reads in `with_cached_reads`   writes
 //! available    database      database                       database
 //! read-only    database      database                       fail
+//! stalled      database      database                       fail at once
 //! unreachable  fail at once  replica, until it expires      fail at once
 //! ```
 //! The replica of a PostgreSQL store follows the database, and is saved in a
@@ -37,7 +38,7 @@ use crate::{
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between test writes while the database accepts them.
-const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// Interval at which a replica without changes is marked as current.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// The file gets that mark after this fraction of its maximum age.
@@ -57,6 +58,8 @@ pub enum StoreHealth {
     ReadOnly {
         error: String,
     },
+    /// It answers reads, but commits wait, as they do for a lost synchronous standby.
+    Stalled,
     Unreachable {
         error: String,
     },
@@ -216,6 +219,7 @@ impl Store {
     }
 
     fn set_health(&self, health: StoreHealth) {
+        self.database.set_stalled(health == StoreHealth::Stalled);
         self.health
             .send_if_modified(|current| std::mem::replace(current, health.clone()) != health);
     }
@@ -292,20 +296,25 @@ impl StoreProber {
 
     async fn probe(&mut self) {
         let database = self.store.database.without_fallback();
-        if let Err(error) = self.probe_read(&database).await {
+        if let Err(error) = self.probe_read_and_write(&database).await {
             self.store.set_down(&error);
             if self.store.is_shared() {
                 // After a failover, each would cost a timeout.
                 database.close_idle_connections().await;
             }
-            return self.prepare_replica().await;
+            self.prepare_replica().await;
         }
+    }
+
+    /// Updates the health of a database that can be read, and fails otherwise.
+    async fn probe_read_and_write(&mut self, database: &Database) -> Result<()> {
+        self.probe_read(database).await?;
         self.store.database.set_down(false);
         if !self.store.is_shared() {
             self.store.database.set_replica(None);
         }
         if self.store.health() == StoreHealth::Available && Instant::now() < self.next_write_probe {
-            return;
+            return Ok(());
         }
         self.next_write_probe = Instant::now() + WRITE_PROBE_INTERVAL;
         match database.probe_write().await {
@@ -317,9 +326,16 @@ impl StoreProber {
                 // writable.
                 database.close_idle_connections().await;
             }
+            Ok(false) if self.store.is_shared() => {
+                // An unreachable database does not respond either.
+                self.probe_read(database).await?;
+                self.store.set_health(StoreHealth::Stalled);
+            }
             // Other errors, such as a lock timeout, say nothing about the database as a whole.
-            Ok(()) | Err(_) => self.store.set_health(StoreHealth::Available),
+            Err(_) if self.store.health() == StoreHealth::Stalled => {}
+            Ok(_) | Err(_) => self.store.set_health(StoreHealth::Available),
         }
+        Ok(())
     }
 
     async fn probe_read(&mut self, database: &Database) -> Result<()> {

@@ -319,6 +319,9 @@ condition_kinds! {
         StoreUnreachable: Warning "store_unreachable", "store is unreachable",
             "restore the connection to the database; sessions continue, but admin changes, enrollment and new \
              leases fail, and dedicated ports close after several minutes";
+        StoreStalled: Critical "store_stalled", "store does not complete commits",
+            "check the database's synchronous standbys and its disk; sessions continue, but admin changes, \
+             enrollment and new leases fail";
         StoreReadOnly: Warning "store_read_only", "store is read-only",
             "free disk space or make the database writable; sessions continue, but admin changes and \
              enrollment fail";

@@ -24,12 +24,15 @@ pub(super) async fn watch_conditions(registry: Registry, store: Store, data_dir:
 }
 
 pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_dir: &Path) {
-    let (read_only, unreachable) = match store.health() {
-        StoreHealth::Available => (None, None),
+    let health = store.health();
+    let stalled = (health == StoreHealth::Stalled).then_some("a test write timed out");
+    let (read_only, unreachable) = match health {
+        StoreHealth::Available | StoreHealth::Stalled => (None, None),
         StoreHealth::ReadOnly { error } => (Some(error), None),
         StoreHealth::Unreachable { error } => (None, Some(error)),
     };
     let conditions = registry.health().gateway_conditions();
+    conditions.set(ConditionKind::StoreStalled, stalled);
     conditions.set(ConditionKind::StoreReadOnly, read_only.as_deref());
     conditions.set(ConditionKind::StoreUnreachable, unreachable.as_deref());
     let data_dir = data_dir.to_owned();

@@ -32,10 +32,10 @@ impl Database {
         let migrated = match &self.pool {
             DatabasePool::Sqlite(pool, _) => SQLITE_MIGRATOR.run(pool).await,
             DatabasePool::Postgres(pool) => {
-                let mut connection = pool.acquire().await?;
+                let mut pooled = pool.acquire().await?;
                 // The future of `run` is not `Send` for a borrowed connection.
                 POSTGRES_MIGRATOR
-                    .run_direct(None, &mut *connection, false)
+                    .run_direct(None, &mut pooled.connection, false)
                     .await
             }
         };

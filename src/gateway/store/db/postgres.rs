@@ -1,6 +1,6 @@
 //! Connects to PostgreSQL.
 
-use std::{io, str::FromStr, time::Duration};
+use std::{io, str::FromStr, sync::Arc, time::Duration};
 
 use deadpool::managed::{self, Metrics, PoolError, QueueMode, RecycleError, RecycleResult};
 use parking_lot::Mutex;
@@ -8,7 +8,10 @@ use sqlx::{
     Connection, Executor, PgConnection, PgPool, Postgres,
     postgres::{PgConnectOptions, PgDatabaseError, PgSeverity, PgSslMode},
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{sleep, timeout},
+};
 use tracing::warn;
 use warren_net::offload;
 
@@ -17,6 +20,8 @@ use crate::location::{PostgresUrl, ResolvedPassword};
 
 /// The pool size. A request holds a connection for a few round trips.
 const MAX_CONNECTIONS: usize = 16;
+/// The other connections are left for reads, which work even while commits wait.
+const MAX_WRITERS: usize = 12;
 /// A connection is pinged before use only if it has been idle for this long.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(200);
 /// The number of prepared statements per connection. It has room for all that a gateway uses.
@@ -42,6 +47,20 @@ pub(super) struct ConnectionPool(managed::Pool<Connector>);
 pub(super) struct Connector {
     url: PostgresUrl,
     options: Mutex<PgConnectOptions>,
+    writers: Arc<Semaphore>,
+    /// The keys of the connections that have left the pool, whose backends may still be running.
+    abandoned: Mutex<Vec<i64>>,
+    /// Held while connecting if there are such backends, so that the server has at most one more
+    /// than [`MAX_CONNECTIONS`].
+    replacing: tokio::sync::Mutex<()>,
+}
+
+/// A connection whose backend holds the advisory lock `key`. Unlike a process ID, that cannot name
+/// another client's backend after a failover or behind a pooler.
+#[derive(Debug)]
+pub(super) struct KeyedConnection {
+    pub(super) connection: PgConnection,
+    key: i64,
 }
 
 /// Connects once without the pool, which would report any error as a timeout.
@@ -69,6 +88,9 @@ impl ConnectionPool {
         let connector = Connector {
             url: url.clone(),
             options: Mutex::new(options),
+            writers: Arc::new(Semaphore::new(MAX_WRITERS)),
+            abandoned: Mutex::default(),
+            replacing: tokio::sync::Mutex::default(),
         };
         managed::Pool::builder(connector)
             .max_size(MAX_CONNECTIONS)
@@ -91,11 +113,20 @@ impl ConnectionPool {
         }
     }
 
+    pub(super) async fn acquire_write_permit(&self) -> sqlx::Result<OwnedSemaphorePermit> {
+        let writers = Arc::clone(&self.0.manager().writers);
+        let permit = timeout(ACQUIRE_TIMEOUT, writers.acquire_owned()).await;
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(sqlx::Error::PoolTimedOut)
+    }
+
     /// Closes the connections that are not in use. Returns the number that remain open.
     pub(super) async fn close_idle(&self) -> usize {
-        for connection in self.0.retain(|_, _| false).removed {
+        for idle in self.0.retain(|_, _| false).removed {
             // The connection is gone whether or not it closes cleanly.
-            drop(timeout(CONNECT_RETRY_DELAY, connection.close()).await);
+            drop(timeout(CONNECT_RETRY_DELAY, idle.connection.close()).await);
         }
         self.0.status().size
     }
@@ -124,14 +155,42 @@ impl Connector {
             }
         }
     }
+
+    /// A backend that waits for a standby notices neither `statement_timeout` nor a closed socket.
+    /// Its transaction has committed locally, but its caller is gone and never sees a success.
+    async fn terminate_abandoned(&self, connection: &mut PgConnection) -> sqlx::Result<()> {
+        let keys = self.abandoned.lock().clone();
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let terminate = format!(
+            "SET LOCAL client_min_messages = error; SELECT pg_terminate_backend(pid) FROM pg_locks \
+             WHERE locktype = 'advisory' AND ((classid::bigint << 32) | objid::bigint) = ANY (ARRAY{keys:?})"
+        );
+        match connection.execute(sqlx::AssertSqlSafe(terminate)).await {
+            Ok(_) => {}
+            Err(sqlx::Error::Database(error)) if !ends_session(&*error) => {
+                warn!(%error, "failed to terminate abandoned store connections");
+            }
+            Err(error) => return Err(error),
+        }
+        self.abandoned.lock().retain(|key| !keys.contains(key));
+        Ok(())
+    }
 }
 
 impl managed::Manager for Connector {
-    type Type = PgConnection;
+    type Type = KeyedConnection;
     type Error = sqlx::Error;
 
-    async fn create(&self) -> sqlx::Result<PgConnection> {
+    async fn create(&self) -> sqlx::Result<KeyedConnection> {
+        let replacing = self.replacing.lock().await;
+        let has_abandoned = !self.abandoned.lock().is_empty();
+        let replacing = has_abandoned.then_some(replacing);
         let mut connection = Box::pin(self.connect()).await?;
+        self.terminate_abandoned(&mut connection).await?;
+        drop(replacing);
+        let key: i64 = rand::random();
         // A gateway that hangs in a transaction must not hold its locks forever.
         //
         // A prepared statement keeps its plan until the table is analyzed again. A sequential scan
@@ -140,22 +199,31 @@ impl managed::Manager for Connector {
         let limit = STATEMENT_TIMEOUT.as_millis();
         let limits = format!(
             "SET statement_timeout = {limit}; SET lock_timeout = {limit}; \
-             SET idle_in_transaction_session_timeout = {}; SET enable_seqscan = off; SET jit = off",
+             SET idle_in_transaction_session_timeout = {}; SET enable_seqscan = off; SET jit = off; \
+             SELECT pg_advisory_lock_shared({key})",
             2 * limit
         );
         connection.execute(sqlx::AssertSqlSafe(limits)).await?;
-        Ok(connection)
+        Ok(KeyedConnection { connection, key })
     }
 
     async fn recycle(
         &self,
-        connection: &mut PgConnection,
+        idle: &mut KeyedConnection,
         used: &Metrics,
     ) -> RecycleResult<sqlx::Error> {
+        let connection = &mut idle.connection;
+        self.terminate_abandoned(connection)
+            .await
+            .map_err(RecycleError::Backend)?;
         if used.last_used() < PING_AFTER_IDLE {
             return Ok(());
         }
         connection.ping().await.map_err(RecycleError::Backend)
+    }
+
+    fn detach(&self, removed: &mut KeyedConnection) {
+        self.abandoned.lock().push(removed.key);
     }
 }
 

@@ -78,7 +78,7 @@ impl Statement {
         match executor.into() {
             SqlExecutor::Database(database) => {
                 let count = database
-                    .acquire(self.operation)
+                    .acquire_for_write(self.operation)
                     .await?
                     .execute(&self)
                     .await?;
@@ -100,7 +100,7 @@ impl Statement {
             // Writes can return rows too, and need a sync.
             SqlExecutor::Database(database) => {
                 let rows = database
-                    .acquire(self.operation)
+                    .acquire_for_write(self.operation)
                     .await?
                     .fetch_rows(&self)
                     .await?;

@@ -74,6 +74,9 @@ async fn statement_timeout_is_reported_as_unavailable() {
     let mut other = PgConnection::connect(&location.to_string()).await.unwrap();
     other.execute("BEGIN").await.unwrap();
     other.execute("LOCK TABLE settings").await.unwrap();
+    other.execute("LOCK TABLE changes").await.unwrap();
+    // A lock timeout is a response, and so not a stall.
+    store.database.probe_write().await.unwrap_err();
     let late = store.settings().get("k").await.unwrap_err();
     assert!(matches!(late, StoreError::Unavailable { .. }), "{late:?}");
 }
@@ -136,22 +139,74 @@ async fn cached_copy_answers_only_permitted_reads() {
             .await
             .run(),
     );
-    let mut health = store.watch_health();
-    let recovered = async {
-        health
-            .wait_for(|health| *health == StoreHealth::Available)
-            .await
-            .map(drop)
-    };
-    tokio::time::timeout(Duration::from_secs(30), recovered)
-        .await
-        .unwrap()
-        .unwrap();
+    wait_for_health(&store, StoreHealth::Available).await;
     store
         .settings()
         .get_or_insert("other", "two")
         .await
         .unwrap();
+    monitor.abort();
+}
+
+async fn wait_for_health(store: &Store, wanted: StoreHealth) {
+    let mut health = store.watch_health();
+    let reached = health.wait_for(|health| *health == wanted);
+    drop(
+        tokio::time::timeout(Duration::from_secs(60), reached)
+            .await
+            .unwrap()
+            .unwrap(),
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn lost_standby_fails_only_writes_and_leaks_no_backends() {
+    let server = Postgres::start(&[
+        "synchronous_commit=on",
+        "max_wal_senders=1",
+        "wal_level=replica",
+    ]);
+    let set_standby = |name: &str| {
+        server.sql(&format!(
+            "ALTER SYSTEM SET synchronous_standby_names = '{name}'"
+        ));
+        server.sql("SELECT pg_reload_conf()");
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let location = create_database(&server);
+    let mut observer = PgConnection::connect(&location.to_string()).await.unwrap();
+    let store = Store::open(&location).await.unwrap();
+    let monitor = StoreMonitor::start(store.clone(), location, cache_in(&dir)).await;
+    let monitor = tokio::spawn(monitor.run());
+
+    set_standby("lost");
+    wait_for_health(&store, StoreHealth::Stalled).await;
+    let refused = store.settings().set("k", "one").await.unwrap_err();
+    assert!(format!("{refused:?}").contains("stalled"), "{refused:?}");
+
+    // These stand for writes that began before the stall was noticed.
+    let unaware = store.database.without_fallback();
+    let insert = "INSERT INTO changes (source) VALUES ('test')";
+    let writes = (0..20).map(|_| db::sql("write", insert).execute(&unaware));
+    let writes = futures_util::future::join_all(writes);
+    let (written, read) = futures_util::future::join(writes, store.changes().poll()).await;
+    assert!(written.iter().all(|result| result.is_err()));
+    read.unwrap();
+    let waiting =
+        "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%test%'";
+    let terminated = async {
+        while !observer.fetch_all(waiting).await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), terminated)
+        .await
+        .unwrap();
+
+    set_standby("");
+    wait_for_health(&store, StoreHealth::Available).await;
+    store.settings().set("k", "two").await.unwrap();
     monitor.abort();
 }
 
