@@ -81,7 +81,7 @@ struct PeerGatewaysInner {
     limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
     /// The session state of all outbound peer tunnels.
     bundles: OnceLock<Bundles>,
-    /// The URL of each peer that the store lists as alive.
+    /// The URL of each peer that has a working tunnel or recent heartbeats.
     addresses: RwLock<BTreeMap<GatewayId, String>>,
     /// The public URLs of the same peers, or `None` until the store has listed them.
     public_urls: RwLock<Option<BTreeSet<String>>>,

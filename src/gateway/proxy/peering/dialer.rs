@@ -1,4 +1,5 @@
-//! Maintains an outbound tunnel to each peer gateway that the store lists as alive.
+//! Maintains an outbound tunnel to each peer gateway that the store lists. A peer is alive while
+//! it has a working tunnel or recent heartbeats.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
@@ -75,9 +76,9 @@ struct PeerEndpoint {
 
 #[derive(Debug)]
 struct DialTask {
-    /// Whether the store lists the gateway as alive at this address. If not, it is not dialed
-    /// again, but an open tunnel stays up.
-    is_alive: watch::Sender<bool>,
+    /// Whether the store lists the gateway at this address. If not, it is not dialed again, but an
+    /// open tunnel stays up. Each notification resets the backoff.
+    is_listed: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
@@ -129,7 +130,7 @@ impl PeerConnector {
         self.dialer.clone()
     }
 
-    /// Dials every live gateway until `stop` is canceled. Established tunnels are left for
+    /// Dials every listed gateway until `stop` is canceled. Established tunnels are left for
     /// [`PeerGateways::drain`]. Peers that stay out of reach are reported in `conditions`.
     pub async fn run(mut self, conditions: ProcessConditions, stop: CancellationToken) {
         let mut changes = self.store.changes().subscribe(&[Table::Gateways]);
@@ -151,7 +152,7 @@ impl PeerConnector {
             }
         }
         for dial_task in self.dial_tasks.values() {
-            dial_task.is_alive.send_replace(false);
+            dial_task.is_listed.send_replace(false);
         }
         self.tasks.close();
         self.tasks.wait().await;
@@ -172,20 +173,22 @@ impl PeerConnector {
             .peers
             .prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
         all.retain(|gateway| gateway.id.number() != own);
+        let listed: BTreeSet<PeerEndpoint> = all
+            .iter()
+            .map(|gateway| PeerEndpoint {
+                gateway: gateway.id,
+                address: gateway.address.clone(),
+            })
+            .collect();
         if has_heartbeats {
             let reachable = self.dialer.peers.reachable();
-            let lost = all
-                .iter()
-                .filter(|one| reachable.iter().all(|peer| peer.gateway != one.id));
+            let has_tunnel = |id: GatewayId| reachable.iter().any(|peer| peer.gateway == id);
+            let lost = all.iter().filter(|one| !has_tunnel(one.id));
             for (kind, detail) in self.lost.update(&Vec::from_iter(lost), Instant::now()) {
                 conditions.set(kind, detail.as_deref());
             }
-            let silent: Vec<_> = all.extract_if(.., |gateway| !gateway.is_alive()).collect();
             // A gateway that has lost both its tunnel and the store is not worth waiting for.
-            for gateway in silent
-                .iter()
-                .filter(|one| all.iter().all(|alive| alive.id != one.id))
-            {
+            for gateway in all.extract_if(.., |one| !one.is_alive() && !has_tunnel(one.id)) {
                 self.dialer
                     .bundles
                     .reset_parked_for_peer(gateway.id.number(), "the peer gateway is down");
@@ -193,47 +196,44 @@ impl PeerConnector {
         }
         *self.dialer.peers.inner.public_urls.write() =
             Some(all.iter().map(|gateway| gateway.url.clone()).collect());
-        let alive: BTreeSet<PeerEndpoint> = all
-            .into_iter()
-            .map(|gateway| PeerEndpoint {
-                gateway: gateway.id,
-                address: gateway.address,
-            })
-            .collect();
-        *self.dialer.peers.inner.addresses.write() = alive
-            .iter()
-            .map(|peer| (peer.gateway, peer.address.clone()))
-            .collect();
+        let alive: BTreeMap<GatewayId, String> =
+            all.into_iter().map(|one| (one.id, one.address)).collect();
+        let was_alive = std::mem::replace(
+            &mut *self.dialer.peers.inner.addresses.write(),
+            alive.clone(),
+        );
         for (endpoint, dial_task) in &self.dial_tasks {
-            let is_alive = alive.contains(endpoint);
-            dial_task
-                .is_alive
-                .send_if_modified(|before| std::mem::replace(before, is_alive) != is_alive);
+            let is_listed = listed.contains(endpoint);
+            let is_back =
+                alive.contains_key(&endpoint.gateway) && !was_alive.contains_key(&endpoint.gateway);
+            dial_task.is_listed.send_if_modified(|before| {
+                std::mem::replace(before, is_listed) != is_listed || is_back
+            });
         }
         self.dial_tasks
             .retain(|_, dial_task| !dial_task.task.is_finished());
-        for endpoint in alive {
+        for endpoint in listed {
             let btree_map::Entry::Vacant(entry) = self.dial_tasks.entry(endpoint) else {
                 continue;
             };
-            let (is_alive, alive_rx) = watch::channel(true);
+            let (is_listed, listed_rx) = watch::channel(true);
             let task = self.tasks.spawn(
                 self.dialer
                     .clone()
-                    .maintain_tunnel(entry.key().clone(), alive_rx),
+                    .maintain_tunnel(entry.key().clone(), listed_rx),
             );
-            entry.insert(DialTask { is_alive, task });
+            entry.insert(DialTask { is_listed, task });
         }
         Ok(())
     }
 }
 
 impl PeerGatewayDialer {
-    async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_alive: watch::Receiver<bool>) {
+    async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_listed: watch::Receiver<bool>) {
         let PeerEndpoint { gateway, address } = peer;
         let mut backoff = Backoff::STANDARD;
         let mut logged = false;
-        while *is_alive.borrow_and_update() {
+        while *is_listed.borrow_and_update() {
             let started = Instant::now();
             match self.run_tunnel(gateway, &address).await {
                 Ok(None) => {
@@ -255,7 +255,10 @@ impl PeerGatewayDialer {
             tokio::select! {
                 () = sleep(backoff.next_delay(rand::random())) => {}
                 // An error means that the tunnel is no longer wanted.
-                changed = is_alive.changed() => if changed.is_err() { return },
+                changed = is_listed.changed() => match changed {
+                    Ok(()) => backoff = Backoff::STANDARD,
+                    Err(_) => return,
+                },
             }
         }
     }
