@@ -57,6 +57,7 @@ fn setup_error_exit_code(error: &SetupError) -> Exit {
     match error {
         SetupError::OperatorKey(_)
         | SetupError::OperatorKeyMissing { .. }
+        | SetupError::WrongStore { .. }
         | SetupError::InvalidAdminToken { .. }
         | SetupError::Authority(CaError::Seal(SealError::WrongKey { .. }))
         | SetupError::TokenKey(TokenError::Seal(SealError::WrongKey { .. })) => Exit::Usage,

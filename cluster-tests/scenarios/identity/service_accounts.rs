@@ -186,6 +186,20 @@ fn pod_in_the_gateways_cluster_waits_until_it_is_declared() {
     declare_account(&site, json!({"cluster": "local"}));
     fs::write(&token, key.sign(&json!({}))).unwrap();
     agent.process.wait_ready();
+
+    // A gateway that has lost both its data directory and its store does not replace the CA.
+    let [config, data] =
+        ["gateway.yaml", "empty"].map(|name| dir.path().join(name).display().to_string());
+    fs::write(
+        &config,
+        format!("kubernetes: {{{cluster}, ca_config_map: warren/ca}}"),
+    )
+    .unwrap();
+    let refused = site.run(&["gateway", "--config", &config, "--data-dir", &data]);
+    assert!(
+        refused.stderr.contains("of ConfigMap warren/ca"),
+        "{refused:?}"
+    );
 }
 
 #[test]

@@ -21,6 +21,7 @@ use warren_identity::{
     CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey,
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
+use warren_net::kubernetes::KubernetesError;
 use warren_store::{Store, StoreError, with_cached_reads};
 
 use crate::config::{Alias, GatewayConfig, OperatorKeySource, PublicUrl};
@@ -29,6 +30,7 @@ mod admin_user;
 mod ca;
 mod ca_rotation;
 mod caller_facing_certificate;
+mod deployment;
 mod operator_key_rotation;
 
 pub use admin_user::reset_admin_token;
@@ -41,6 +43,8 @@ pub use ca_rotation::{
 pub use caller_facing_certificate::{
     CallerCertificate, CallerCertificateError, CertificateProblem, check_certificate,
 };
+use deployment::KnownDeployment;
+pub use deployment::{DEPLOYMENT_ID_KEY, deployment_id};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
@@ -68,6 +72,19 @@ pub enum SetupError {
     CorruptSetting { key: &'static str },
     #[error("no gateway data found at `{}`; start the gateway once to initialize it", path.display())]
     NotInitialized { path: PathBuf },
+    #[error(
+        "the store {problem}, so this gateway's agents could not connect; correct the `store` setting, or \
+         copy the previous store to an empty one with --export and --import; to give up the previous \
+         deployment and enroll its agents again, stop its gateways and delete {record}"
+    )]
+    WrongStore {
+        problem: &'static str,
+        record: String,
+    },
+    #[error(
+        "the store is empty, and the ConfigMap that shows whether this is a new deployment cannot be read"
+    )]
+    DeploymentUnknown(#[source] Box<KubernetesError>),
     #[error(
         "an operator key rotation is in progress; finish it first with --drop-other-operator-keys"
     )]
@@ -143,8 +160,8 @@ impl GatewayState {
     ///
     /// # Errors
     ///
-    /// Fails if the data directory or store is unusable, or if the operator key is missing or
-    /// wrong.
+    /// Fails if the data directory or store is unusable, if the store is not the one that the
+    /// gateway has used before, or if the operator key is missing or wrong.
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         create_data_dir(&config.data_dir)?;
         let store = Store::open_with_cache(&config.store, &config.store_cache()).await?;
@@ -159,6 +176,10 @@ impl GatewayState {
         config: &GatewayConfig,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
+        let mut known = Box::pin(KnownDeployment::read(config)).await?;
+        if store.settings().get(TOKEN_KEY_SETTING).await?.is_none() {
+            known.require_none()?;
+        }
         let operator_key = load_operator_key(
             &config.operator_key,
             store.settings().get(CA_SETTING).await?.is_some(),
@@ -169,6 +190,7 @@ impl GatewayState {
             .clone()
             .unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
         let tokens = load_or_create_token_key(&store, &operator_key).await?;
+        known.confirm(&deployment_id(&tokens), &config.data_dir)?;
         let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
         let gateway_id =
             load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;

@@ -206,6 +206,47 @@ async fn wrong_or_missing_operator_key_fails_startup() {
     );
 }
 
+#[tokio::test]
+async fn empty_store_is_refused_until_a_backup_is_imported() {
+    let dir = tempfile::tempdir().unwrap();
+    let now = SystemTime::now();
+    let mut config = test_config(dir.path());
+    let first = GatewayState::open(&config, now).await.unwrap();
+    let backup = first.store.export().await.unwrap();
+    // The backup has none of the CA certificates that the gateway last used.
+    for step in [
+        RotationCommand::Begin,
+        RotationCommand::Finish { force: true },
+    ] {
+        rotate_ca(&config, step).await.unwrap();
+    }
+    GatewayState::open(&config, now).await.unwrap();
+
+    config.store = warren_store::StoreLocation::Sqlite(dir.path().join("new.db"));
+    let error = GatewayState::open(&config, now).await.unwrap_err();
+    assert!(error.to_string().contains("store is empty"), "{error}");
+    let store = Store::open(&config.store).await.unwrap();
+    store.import(&backup).await.unwrap();
+    GatewayState::open(&config, now).await.unwrap();
+}
+
+#[tokio::test]
+async fn foreign_store_is_refused_until_the_deployment_id_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let now = SystemTime::now();
+    let mut config = test_config(&dir.path().join("own"));
+    let mut other = test_config(&dir.path().join("other"));
+    other.operator_key = config.operator_key.clone();
+    GatewayState::open(&config, now).await.unwrap();
+    GatewayState::open(&other, now).await.unwrap();
+
+    config.store = other.store;
+    let error = GatewayState::open(&config, now).await.unwrap_err();
+    assert!(error.to_string().contains("another deployment"), "{error}");
+    fs::remove_file(config.data_dir.join(DEPLOYMENT_ID_KEY)).unwrap();
+    GatewayState::open(&config, now).await.unwrap();
+}
+
 /// Issues a certificate to `agent` and records it as in use. Returns the issuer's name.
 async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String {
     let store = &state.store;
