@@ -380,7 +380,7 @@ fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
 #[ignore = "needs PostgreSQL, and waits for the outage timeout"]
 fn lease_outlasts_only_a_short_outage_of_the_store() {
     let TwoGateways { site, postgres, .. } =
-        &TwoGateways::start_with(10, "dedicated_port_outage_timeout: 30s");
+        &mut TwoGateways::start_with(10, "dedicated_port_outage_timeout: 30s");
     site.create_token_resource("echo", target::echo());
     let address = lease(site, "run", "site/echo", &[]);
     let open = || {
@@ -390,14 +390,26 @@ fn lease_outlasts_only_a_short_outage_of_the_store() {
         .0
         .0
     };
-    let mut session = open();
+    let copy = site.path("gateway/data/store-cache.jsonl");
+    eventually("the local copy has the lease", TIMEOUT, || {
+        let text = fs::read_to_string(&copy).ok()?;
+        text.contains(&format!(r#""port":{}"#, address.port()))
+            .then_some(())
+    });
     postgres.stop();
+    // A restart neither closes the port nor extends its time.
+    site.kill_gateway();
+    site.restart_gateway();
+    let mut session = open();
     sleep_until(Instant::now() + Duration::from_secs(6));
     for address in [address, at_second_gateway(address)] {
         caller::open_echo(address).unwrap();
     }
     caller::wait_for_close(&mut session, TIMEOUT * 2).unwrap();
     wait_until_refused(address);
+    site.kill_gateway();
+    site.restart_gateway();
+    assert!(caller::connect(address).is_err(), "the copy is too old");
     postgres.launch();
     open();
 }

@@ -5,12 +5,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Returns the Unix time in seconds.
 pub fn now_s() -> u64 {
-    since_epoch().as_secs()
+    host_time().as_secs()
 }
 
 /// Returns the Unix time in milliseconds.
 pub fn now_ms() -> u64 {
-    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(host_time().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats a Unix time in seconds as an RFC 3339 timestamp.
@@ -21,7 +21,8 @@ pub fn format_timestamp(seconds: u64) -> String {
     time.map_or_else(|| seconds.to_string(), |time| time.to_string())
 }
 
-fn since_epoch() -> Duration {
+/// Returns the time since the Unix epoch by this host's clock.
+pub(crate) fn host_time() -> Duration {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()

@@ -16,7 +16,7 @@ use std::sync::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 use warren_net::line_appender::LineAppender;
 
 pub mod audit_writer;
@@ -64,6 +64,7 @@ pub struct Store {
     health: watch::Sender<StoreHealth>,
     audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     has_successor: Arc<AtomicBool>,
+    copy_read_at: Arc<OnceLock<Instant>>,
     retention_clock: Arc<Mutex<RetentionClock>>,
 }
 
@@ -116,6 +117,7 @@ impl Store {
             health: watch::Sender::default(),
             audit_file: Arc::default(),
             has_successor: Arc::default(),
+            copy_read_at: Arc::default(),
             retention_clock: Arc::default(),
         }
     }
@@ -135,6 +137,12 @@ impl Store {
     /// Sets whether the local copy is known to lack changes. It then answers no reads.
     pub fn set_copy_outdated(&self, is_outdated: bool) {
         self.database.set_replica_outdated(is_outdated);
+    }
+
+    /// If a shared store was opened from its local copy, returns when that was last current. `None`
+    /// also if the host's clock has been set back to before then.
+    pub fn copy_read_at(&self) -> Option<Instant> {
+        self.copy_read_at.get().copied()
     }
 
     /// Leaves the revocation journal's file and the local copy's file to this process's successor.

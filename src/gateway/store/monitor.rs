@@ -32,17 +32,15 @@ use tracing::{debug, warn};
 use crate::{
     Result, Store, StoreError, StoreLocation, Subscription,
     cache_file::{COPIED_TABLES, CopyLog, StoreCacheConfig},
-    clock::now_s,
+    clock::{host_time, now_s},
     db::{Database, Replica, sql, with_cached_reads},
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between test writes while the database accepts them.
 const WRITE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// Interval at which a replica without changes is marked as current.
+/// Interval at which a replica without changes, and its file, are marked as current.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// The file gets that mark after this fraction of its maximum age.
-const SAVES_PER_MAX_AGE: u32 = 100;
 /// Interval between attempts to write a file that could not be written.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -176,6 +174,10 @@ impl Store {
                 let expires_s = read_s.saturating_add(cache.max_age.as_secs());
                 if cache.max_age.is_zero() || expires_s <= now_s() {
                     return Err(CopyError::Expired);
+                }
+                let age = host_time().checked_sub(Duration::from_secs(read_s));
+                if let Some(read_at) = age.and_then(|age| Instant::now().checked_sub(age)) {
+                    self.copy_read_at.get_or_init(|| read_at);
                 }
                 self.database
                     .set_replica(Some(Replica::new(Arc::new(log), expires_s)));
@@ -406,7 +408,7 @@ impl ReplicaRefresher {
     async fn copy_store(&mut self) -> Result<(), CopyError> {
         let changes = self.changes.take();
         let age = changes.read_at().map(|at| at.elapsed()).unwrap_or_default();
-        let read_s = now_s().saturating_sub(age.as_secs());
+        let read_s = host_time().saturating_sub(age).as_secs();
         let current = self
             .log
             .clone()
@@ -447,7 +449,7 @@ impl ReplicaRefresher {
         self.is_unsaved = saved.is_err();
         self.next_save = Instant::now()
             + match saved {
-                Ok(()) => self.cache.max_age / SAVES_PER_MAX_AGE,
+                Ok(()) => RENEWAL_INTERVAL,
                 Err(_) => SAVE_RETRY_INTERVAL,
             };
         saved.map_err(CopyError::Write)

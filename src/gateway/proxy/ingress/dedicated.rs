@@ -17,7 +17,7 @@ use std::{
     collections::BTreeMap,
     error::Error,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -67,7 +67,7 @@ pub(super) struct DedicatedPorts {
     quarantine: Duration,
     outage_timeout: Duration,
     /// Set before the first stored lease is served.
-    suspension: OnceLock<LeaseSuspension>,
+    suspension: Mutex<Option<LeaseSuspension>>,
     changes: Subscription,
     state: Mutex<DedicatedState>,
 }
@@ -103,7 +103,7 @@ impl DedicatedPorts {
             range: config.dedicated_ports,
             quarantine: config.dedicated_port_quarantine,
             outage_timeout: config.dedicated_port_outage_timeout,
-            suspension: OnceLock::new(),
+            suspension: Mutex::default(),
             changes: store.changes().subscribe(&[Table::Ports]),
             state: Mutex::new(DedicatedState::new(config)),
         }
@@ -220,7 +220,7 @@ impl Ingress {
     ) {
         let now_s = now_s();
         let now = Instant::now();
-        let Some(suspension) = self.dedicated.suspension.get() else {
+        let Some(suspension) = *self.dedicated.suspension.lock() else {
             return;
         };
         for port in ports {

@@ -97,9 +97,11 @@ async fn cached_copy_answers_only_permitted_reads() {
     let cache = cache_in(&dir);
     let first = Store::open_with_cache(&location, &cache).await.unwrap();
     first.settings().get_or_insert("k", "one").await.unwrap();
+    assert_eq!(first.copy_read_at(), None);
     drop(StoreMonitor::start(first, location.clone(), cache.clone()).await);
 
     server.stop();
+    let stopped_at = std::time::Instant::now();
     let disabled = StoreCacheConfig {
         max_age: Duration::ZERO,
         ..cache.clone()
@@ -113,6 +115,7 @@ async fn cached_copy_answers_only_permitted_reads() {
     );
     let store = Store::open_with_cache(&location, &cache).await.unwrap();
     assert!(matches!(store.health(), StoreHealth::Unreachable { .. }));
+    assert!(store.copy_read_at().unwrap().into_std() < stopped_at);
     store.settings().get("k").await.unwrap_err();
     with_cached_reads(async {
         assert_eq!(

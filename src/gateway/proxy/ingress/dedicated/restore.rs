@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tracing::warn;
 use warren_core::settings::config_reader::format_duration;
-use warren_store::{PortActivity, StoreError};
+use warren_store::{PortActivity, StoreError, has_read_local_copy};
 
 use super::report_store_error;
 use crate::ingress::Ingress;
@@ -24,6 +24,8 @@ const MARKS_PER_QUARANTINE: u32 = 10;
 pub(super) struct LeaseSuspension {
     through_version: u64,
     until: Instant,
+    /// Decided from the local copy. The store may yet come back from a backup.
+    is_provisional: bool,
 }
 
 impl LeaseSuspension {
@@ -32,6 +34,7 @@ impl LeaseSuspension {
         Self {
             through_version: activity.version_before_gap,
             until: now + quarantine.saturating_sub(elapsed),
+            is_provisional: false,
         }
     }
 
@@ -44,7 +47,8 @@ impl Ingress {
     /// Decides which leases are suspended, once after the gateway starts. No stored lease is served
     /// before.
     pub(super) async fn load_suspension(&self) -> Result<(), StoreError> {
-        if self.dedicated.suspension.get().is_some() {
+        let current = *self.dedicated.suspension.lock();
+        if current.is_some_and(|current| !current.is_provisional) {
             return Ok(());
         }
         let activity = self.mark_activity().await?.unwrap_or_default();
@@ -56,7 +60,10 @@ impl Ingress {
                 "suspending earlier dedicated ports, because the store may have been restored from a backup"
             );
         }
-        self.dedicated.suspension.get_or_init(|| suspension);
+        *self.dedicated.suspension.lock() = Some(LeaseSuspension {
+            is_provisional: has_read_local_copy(),
+            ..suspension
+        });
         Ok(())
     }
 

@@ -29,10 +29,13 @@ const EXPIRED_RETENTION_S: u64 = 60;
 const PURGE_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Ingress {
-    /// Opens the dedicated ports that are in the store. If that fails,
-    /// [`Self::run_dedicated_ports`] does it later.
+    /// Opens the dedicated ports that are in the store, or during an outage in a recent local copy.
+    /// If that fails, [`Self::run_dedicated_ports`] does it later.
     pub async fn load_dedicated_ports(self: &Arc<Self>) {
-        self.read_ports().await;
+        let max_age = self.dedicated.max_unverified_age();
+        let copy_read_at = self.store.copy_read_at().map(|at| at.into_std());
+        self.read_ports(copy_read_at.filter(|at| at.elapsed() < max_age))
+            .await;
     }
 
     /// Opens and closes dedicated ports as their callers change. Never returns, because sessions
@@ -63,12 +66,13 @@ impl Ingress {
                     }
                 }
             }
-            self.read_ports().await;
+            self.read_ports(None).await;
         }
     }
 
-    /// Applies the changes that the feed has read.
-    async fn read_ports(self: &Arc<Self>) {
+    /// Applies the changes that the feed has read, or the local copy that was current at
+    /// `copy_read_at`.
+    async fn read_ports(self: &Arc<Self>, copy_read_at: Option<Instant>) {
         let changes = self.dedicated.changes.take();
         let ports = changes.keys(Table::Ports);
         let known = self.dedicated.state.lock().leased_versions(&ports);
@@ -77,7 +81,7 @@ impl Ingress {
             self.store.dedicated_ports().list_changed(&ports).await
         });
         // Only a store that no other gateway changes is as good as its local copy.
-        let stored = if self.store.is_shared() {
+        let stored = if self.store.is_shared() && copy_read_at.is_none() {
             read.await
         } else {
             with_cached_reads(read).await
@@ -95,11 +99,8 @@ impl Ingress {
             &mut state,
             stored.records.iter().map(|record| record.port.port),
         );
-        if let Some(read_at) = changes.read_at() {
-            self.dispatcher
-                .peers
-                .port_sync()
-                .record_read(read_at.into_std());
+        if let Some(read_at) = changes.read_at().map(|at| at.into_std()).or(copy_read_at) {
+            self.dispatcher.peers.port_sync().record_read(read_at);
         }
         changes.finish();
     }
