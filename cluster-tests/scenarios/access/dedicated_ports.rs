@@ -13,7 +13,7 @@ use std::{
 
 use serde_json::Value;
 use warren_testkit::{
-    ExtraGateway, GROUP, Postgres, Relay, Site, caller, eventually,
+    ExtraGateway, FakeClock, GROUP, Postgres, Relay, Site, caller, eventually,
     faults::relay::Direction,
     http, ports,
     rpc::{
@@ -412,6 +412,25 @@ fn lease_outlasts_only_a_short_outage_of_the_store() {
     assert!(caller::connect(address).is_err(), "the copy is too old");
     postgres.launch();
     open();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and libfaketime"]
+fn gateway_with_a_slow_clock_reports_it_and_issues_valid_leases() {
+    let clock = FakeClock::new();
+    clock.set_offset(-120);
+    let TwoGateways { site, .. } =
+        &mut TwoGateways::start_with(10, "dedicated_port_quarantine: 10m");
+    site.create_token_resource("echo", target::echo());
+    site.kill_gateway();
+    site.restart_gateway_in(clock.launch_env());
+    let address = lease(site, "run", "site/echo", &["--expires", "100s"]);
+    for address in [address, at_second_gateway(address)] {
+        eventually("the port is served", TIMEOUT, || {
+            caller::open_echo(address).ok()
+        });
+    }
+    assert!(site.gateway.log().contains("gateway_clock_skew"));
 }
 
 #[test]

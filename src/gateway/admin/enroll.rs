@@ -158,7 +158,7 @@ impl EnrollmentService {
         if let Some(token) = ServiceAccountToken::parse(&params.token) {
             return Box::pin(self.enroll_pod(&token, &params, from)).await;
         }
-        let now = SystemTime::now();
+        let now = warren_store::clock::now();
         let (claims, expired) = self.verify_token(&params.token, now)?;
         self.check_rate_limit(claims.id.to_string(), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;

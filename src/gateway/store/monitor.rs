@@ -408,6 +408,7 @@ impl ReplicaRefresher {
     async fn copy_store(&mut self) -> Result<(), CopyError> {
         let changes = self.changes.take();
         let age = changes.read_at().map(|at| at.elapsed()).unwrap_or_default();
+        // A process that starts during an outage has only the host's clock.
         let read_s = host_time().saturating_sub(age).as_secs();
         let current = self
             .log
@@ -430,7 +431,7 @@ impl ReplicaRefresher {
                 .insert(Arc::new(CopyLog::new(rows, read_s)))
                 .clone(),
         };
-        let expires_s = read_s + self.cache.max_age.as_secs();
+        let expires_s = now_s().saturating_sub(age.as_secs()) + self.cache.max_age.as_secs();
         self.store
             .database
             .set_replica(Some(Replica::new(log.clone(), expires_s)));

@@ -8,7 +8,7 @@ use warren_core::trusted_clock::{ClockReading, TOLERANCE_S, TrustedClock};
 
 use crate::{
     Result, Store, StoreError,
-    clock::{format_timestamp, now_s},
+    clock::{format_timestamp, host_time},
 };
 
 /// The setting from which a gateway that starts learns the last trusted time, in Unix seconds.
@@ -53,7 +53,7 @@ impl Store {
         }
         Ok(ClockReading {
             // PostgreSQL runs on another host, whose clock may stay wrong.
-            trusted_s: reading.trusted_s.min(now_s()),
+            trusted_s: reading.trusted_s.min(host_time().as_secs()),
             ..reading
         })
     }

@@ -349,6 +349,8 @@ condition_kinds! {
             "raise the hard limit for open files, such as LimitNOFILE in a systemd unit";
         GatewayDiskUnwritable: Warning "gateway_disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
+        GatewayClockSkew: Warning "gateway_clock_skew", "clock differs from the store's",
+            "synchronize the clocks of the gateway and the database server with NTP";
     }
 }
 

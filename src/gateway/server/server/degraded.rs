@@ -1,4 +1,4 @@
-//! Raises and clears the conditions of the gateway's store and data directory.
+//! Raises and clears the conditions of the gateway's store, clock and data directory.
 
 use std::{
     path::{Path, PathBuf},
@@ -6,13 +6,14 @@ use std::{
 };
 
 use tokio::time::timeout;
-use warren_core::status::ConditionKind;
+use warren_core::{message_formatting::display_duration, status::ConditionKind};
 use warren_identity::owner_only_file::check_dir_writable;
 use warren_net::{descriptors, offload};
 use warren_proxy::registry::Registry;
-use warren_store::{Store, StoreHealth};
+use warren_store::{Store, StoreHealth, clock};
 
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// Keeps the conditions up to date. Runs until aborted.
 pub(super) async fn watch_conditions(registry: Registry, store: Store, data_dir: PathBuf) {
@@ -35,6 +36,11 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
     conditions.set(ConditionKind::StoreStalled, stalled);
     conditions.set(ConditionKind::StoreReadOnly, read_only.as_deref());
     conditions.set(ConditionKind::StoreUnreachable, unreachable.as_deref());
+    let offset_ms = clock::offset_ms();
+    let skew = Duration::from_millis(offset_ms.unsigned_abs());
+    let direction = if offset_ms > 0 { "behind" } else { "ahead" };
+    let detail = (skew > MAX_CLOCK_SKEW).then(|| format!("{} {direction}", display_duration(skew)));
+    conditions.set(ConditionKind::GatewayClockSkew, detail.as_deref());
     let data_dir = data_dir.to_owned();
     let error = match timeout(DISK_PROBE_INTERVAL, offload!(check_dir_writable(&data_dir))).await {
         Ok(Err(error)) if descriptors::is_exhausted(&error) => return,

@@ -5,9 +5,11 @@
 //! were still in progress, from the snapshot of its read (PostgreSQL manual, "Transaction ID and
 //! Snapshot Information Functions"). SQLite has one writer, so it numbers changes in commit order.
 
+use std::time::Instant;
+
 use super::{ChangedRows, MAX_CHANGES};
 use crate::{
-    Result, StoreError,
+    Result, StoreError, clock,
     db::{Database, sql},
 };
 
@@ -69,6 +71,7 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
         .bind(MAX_CHANGES as u64)
         .bind(in_progress.join(","));
     let mut connection = db.acquire(statement.operation()).await?;
+    let started = Instant::now();
     let rows = connection.fetch_rows(&statement).await?;
 
     let mut snapshot = String::new();
@@ -88,6 +91,9 @@ pub(super) async fn read(db: &Database, cursor: Option<&Cursor>) -> Result<(Curs
     }
     let snapshot = Snapshot::parse(&snapshot)
         .ok_or_else(|| StoreError::corrupt("the position of the change feed", snapshot))?;
+    if !db.is_sqlite() {
+        clock::record_store_time(snapshot.now_s, started.elapsed());
+    }
     let cursor = cursor.filter(|cursor| cursor.is_valid_in(&snapshot));
     changed.is_reset |= cursor.is_none() || rows.len() > MAX_CHANGES;
     Ok((snapshot.into_cursor(cursor), changed))
