@@ -29,6 +29,11 @@ impl PgBouncer {
     /// Starts a pooler for the database `postgres` of `server`, which must listen on loopback and
     /// trust its clients. `user` logs in to the pooler with SCRAM.
     pub fn start(server: &Postgres, user: &str, password: &str) -> Self {
+        Self::start_with(server, user, password, "")
+    }
+
+    /// Like [`Self::start`], with `extra` lines in the `[pgbouncer]` section.
+    pub fn start_with(server: &Postgres, user: &str, password: &str, extra: &str) -> Self {
         require(&[Requirement::Program("pgbouncer")]);
         let address = crate::ports::reserve();
         let [config, users, log] = ["ini", "users", "log"].map(|suffix| {
@@ -38,7 +43,7 @@ impl PgBouncer {
         });
         let settings = format!(
             "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-             listen_port = {}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n",
+             listen_port = {}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n{extra}\n",
             server.port(),
             address.port(),
             users.display()

@@ -204,19 +204,15 @@ impl Database {
 
     /// Checks that the database accepts connections. Creates a SQLite file if there is none.
     pub(crate) async fn connect(&self, location: &StoreLocation) -> Result<()> {
-        let connected = match location {
-            StoreLocation::Sqlite(path) => block_in_place!(sqlite::create_file(path)),
-            StoreLocation::Postgres(url) => postgres::check_connection(url).await,
-        };
-        connected.map_err(|error| open_error(location, error))?;
-        match &self.pool {
-            DatabasePool::Sqlite(pool, _) => pool
-                .acquire()
-                .await
-                .map(drop)
-                .map_err(|error| open_error(location, error)),
-            DatabasePool::Postgres(..) => Ok(()),
+        if let StoreLocation::Sqlite(path) = location {
+            let created = block_in_place!(sqlite::create_file(path));
+            created.map_err(|error| open_error(location, error))?;
         }
+        let connected = match &self.pool {
+            DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(drop),
+            DatabasePool::Postgres(pool) => pool.check_server().await,
+        };
+        connected.map_err(|error| open_error(location, error))
     }
 
     /// Connects, and applies the migrations that the database lacks. Writes nothing if there are
@@ -776,13 +772,13 @@ fn is_read_only(error: &sqlx::Error) -> bool {
 
 fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
     let path = location.to_string();
-    let error = reword_tls_error(error);
-    match is_unavailable(&error) {
-        true => StoreError::OpenUnavailable {
+    match reword_tls_error(error) {
+        sqlx::Error::Configuration(source) => StoreError::Open { path, source },
+        error if is_unavailable(&error) => StoreError::OpenUnavailable {
             path,
             source: error,
         },
-        false => StoreError::Open {
+        error => StoreError::Open {
             path,
             source: error.into(),
         },

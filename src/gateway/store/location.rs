@@ -7,7 +7,6 @@ use thiserror::Error;
 mod postgres_url;
 
 pub use postgres_url::PostgresUrl;
-pub(crate) use postgres_url::ResolvedPassword;
 
 /// An invalid store URL. No variant contains a password.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -1,11 +1,19 @@
 //! Connects to PostgreSQL.
 
-use std::{io, str::FromStr, sync::Arc, time::Duration};
+use std::{
+    io,
+    str::FromStr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use deadpool::managed::{self, Metrics, PoolError, QueueMode, RecycleError, RecycleResult};
 use parking_lot::Mutex;
 use sqlx::{
-    Connection, Executor, PgConnection, PgPool, Postgres,
+    Connection, Executor, PgConnection, PgPool, Postgres, Row,
     postgres::{PgConnectOptions, PgDatabaseError, PgSeverity, PgSslMode},
 };
 use tokio::{
@@ -15,8 +23,8 @@ use tokio::{
 use tracing::warn;
 use warren_net::offload;
 
-use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, pool_options};
-use crate::location::{PostgresUrl, ResolvedPassword};
+use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, is_unavailable, pool_options};
+use crate::location::PostgresUrl;
 
 /// The pool size. A request holds a connection for a few round trips.
 const MAX_CONNECTIONS: usize = 16;
@@ -28,6 +36,8 @@ const PING_AFTER_IDLE: Duration = Duration::from_millis(200);
 const STATEMENT_CACHE_CAPACITY: usize = 400;
 /// Timeout for the first connection, including DNS and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for each of several hosts. It is below [`ACQUIRE_TIMEOUT`], so that the next gets a turn.
+const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(1_800);
@@ -46,7 +56,10 @@ pub(super) struct ConnectionPool(managed::Pool<Connector>);
 #[derive(Debug)]
 pub(super) struct Connector {
     url: PostgresUrl,
-    options: Mutex<PgConnectOptions>,
+    /// One for each host, and never empty.
+    options: Mutex<Vec<PgConnectOptions>>,
+    /// The index of the host to try first.
+    current_host: AtomicUsize,
     writers: Arc<Semaphore>,
     /// The keys of the connections that have left the pool, whose backends may still be running.
     abandoned: Mutex<Vec<i64>>,
@@ -63,23 +76,12 @@ pub(super) struct KeyedConnection {
     key: i64,
 }
 
-/// Connects once without the pool, which would report any error as a timeout.
-pub(crate) async fn check_connection(url: &PostgresUrl) -> sqlx::Result<()> {
-    let options = reread_options(url).await?;
-    let connected = timeout(CONNECT_TIMEOUT, PgConnection::connect_with(&options)).await;
-    let timed_out = |_| {
-        let message = format!("connection timed out after {}s", CONNECT_TIMEOUT.as_secs());
-        sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
-    };
-    connected.map_err(timed_out)??.close().await
-}
-
 impl ConnectionPool {
     #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub(super) fn new(url: &PostgresUrl) -> sqlx::Result<Self> {
         let options = connect_options(url)?;
         let is_unverified = matches!(
-            options.get_ssl_mode(),
+            options[0].get_ssl_mode(),
             PgSslMode::Require | PgSslMode::Prefer
         );
         if is_unverified && url.is_remote() {
@@ -88,6 +90,7 @@ impl ConnectionPool {
         let connector = Connector {
             url: url.clone(),
             options: Mutex::new(options),
+            current_host: AtomicUsize::new(0),
             writers: Arc::new(Semaphore::new(MAX_WRITERS)),
             abandoned: Mutex::default(),
             replacing: tokio::sync::Mutex::default(),
@@ -99,6 +102,32 @@ impl ConnectionPool {
             .build()
             .map(Self)
             .map_err(|error| sqlx::Error::Configuration(error.into()))
+    }
+
+    /// Checks that the server accepts connections, and gives each a backend of its own. Bypasses
+    /// the pool, which would report any error as a timeout.
+    pub(super) async fn check_server(&self) -> sqlx::Result<()> {
+        let connector = self.0.manager();
+        let hosts = reread_options(&connector.url).await?;
+        let check = async {
+            let mut first = connect_to_primary(&hosts, &connector.current_host).await?;
+            let mut second = connect_to_primary(&hosts, &connector.current_host).await?;
+            // A pooler that rotates its backends fails the first comparison, and one that reuses
+            // the latest fails the second.
+            let query = "SELECT pg_backend_pid()::text";
+            let backend = fetch_text(&mut first, query).await?;
+            if fetch_text(&mut first, query).await? != backend
+                || fetch_text(&mut second, query).await? == backend
+            {
+                let message = "the connection pooler is in transaction or statement mode; use \
+                               session mode, or connect directly to PostgreSQL";
+                return Err(sqlx::Error::Configuration(message.into()));
+            }
+            first.close().await?;
+            second.close().await
+        };
+        let checked = timeout(CONNECT_TIMEOUT, Box::pin(check)).await;
+        checked.map_err(|_| timeout_error(CONNECT_TIMEOUT))?
     }
 
     pub(super) async fn acquire(&self) -> sqlx::Result<PooledConnection> {
@@ -144,7 +173,7 @@ impl Connector {
         let mut may_reread = self.url.password_file().is_some();
         loop {
             let options = self.options.lock().clone();
-            match PgConnection::connect_with(&options).await {
+            match connect_to_primary(&options, &self.current_host).await {
                 Err(error) if is_transient(&error) => sleep(CONNECT_RETRY_DELAY).await,
                 Err(sqlx::Error::Database(_)) if may_reread => {
                     may_reread = false;
@@ -227,6 +256,56 @@ impl managed::Manager for Connector {
     }
 }
 
+/// Connects to the only host, or to the first that accepts writes. Starts at the index `current`,
+/// and moves it past each host that fails. As in libpq, a rejected login ends the search.
+async fn connect_to_primary(
+    hosts: &[PgConnectOptions],
+    current: &AtomicUsize,
+) -> sqlx::Result<PgConnection> {
+    if let [host] = hosts {
+        return Box::pin(PgConnection::connect_with(host)).await;
+    }
+    let first = current.load(Relaxed);
+    let mut failures = Vec::new();
+    for offset in 0..hosts.len() {
+        let index = (first + offset) % hosts.len();
+        let host = &hosts[index];
+        let connected = timeout(HOST_TIMEOUT, Box::pin(connect_if_writable(host))).await;
+        let reason = match connected.unwrap_or_else(|_| Err(timeout_error(HOST_TIMEOUT))) {
+            Ok(Some(connection)) => return Ok(connection),
+            Ok(None) => "read-only".to_owned(),
+            Err(error) if is_unavailable(&error) => super::reword_tls_error(error).to_string(),
+            Err(error) => return Err(error),
+        };
+        failures.push(format!("{}:{}: {reason}", host.get_host(), host.get_port()));
+        current.store((index + 1) % hosts.len(), Relaxed);
+    }
+    let message = format!("no host accepts writes ({})", failures.join("; "));
+    Err(io::Error::other(message).into())
+}
+
+async fn connect_if_writable(host: &PgConnectOptions) -> sqlx::Result<Option<PgConnection>> {
+    let mut connection = Box::pin(PgConnection::connect_with(host)).await?;
+    if fetch_text(&mut connection, "SHOW transaction_read_only").await? == "off" {
+        return Ok(Some(connection));
+    }
+    connection.close().await?;
+    Ok(None)
+}
+
+/// Returns a query's only value. It prepares no statement, and so works through any pooler.
+async fn fetch_text(connection: &mut PgConnection, query: &'static str) -> sqlx::Result<String> {
+    let rows = connection.fetch_all(query).await?;
+    rows.first()
+        .ok_or(sqlx::Error::RowNotFound)?
+        .try_get(0_usize)
+}
+
+fn timeout_error(limit: Duration) -> sqlx::Error {
+    let message = format!("connection timed out after {}s", limit.as_secs());
+    sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
+}
+
 fn is_transient(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(cause) => cause.kind() == io::ErrorKind::ConnectionRefused,
@@ -246,7 +325,13 @@ pub(super) fn ends_session(error: &dyn sqlx::error::DatabaseError) -> bool {
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.
 pub(crate) async fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
-    let options = reread_options(url).await?;
+    let mut hosts = reread_options(url).await?;
+    let primary = AtomicUsize::new(0);
+    if hosts.len() > 1 {
+        let connection = connect_to_primary(&hosts, &primary).await?;
+        connection.close().await?;
+    }
+    let options = hosts.swap_remove(primary.load(Relaxed));
     let pool = pool_options::<Postgres>()
         .max_connections(1)
         .acquire_timeout(ACQUIRE_TIMEOUT);
@@ -256,27 +341,32 @@ pub(crate) async fn single_connection_pool(url: &PostgresUrl) -> sqlx::Result<Pg
         .connect_lazy_with(options))
 }
 
-async fn reread_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
+async fn reread_options(url: &PostgresUrl) -> sqlx::Result<Vec<PgConnectOptions>> {
     let url = url.clone();
     offload!(connect_options(&url)).await
 }
 
-fn connect_options(url: &PostgresUrl) -> sqlx::Result<PgConnectOptions> {
+fn connect_options(url: &PostgresUrl) -> sqlx::Result<Vec<PgConnectOptions>> {
     let wrong = |message: String| sqlx::Error::Configuration(message.into());
     let secret = url
         .resolve_password()
         .map_err(|error| wrong(format!("failed to read the store password: {error}")))?;
-    let text = match &secret {
-        ResolvedPassword::Encoded(password) => url.to_url_with_password(password),
-        ResolvedPassword::Text(_) | ResolvedPassword::None => url.redacted().to_owned(),
-    };
-    // The parser's error may quote the password.
-    let parsed = PgConnectOptions::from_str(&text);
-    let parsed = parsed.map_err(|_| wrong("invalid PostgreSQL URL".to_owned()))?;
-    let mut options = match secret {
-        ResolvedPassword::Text(password) => parsed.password(&password),
-        ResolvedPassword::Encoded(_) | ResolvedPassword::None => parsed,
-    };
+    let urls = url.host_urls();
+    urls.iter()
+        .map(|text| host_options(url, text, secret.as_deref()))
+        .collect()
+}
+
+fn host_options(
+    url: &PostgresUrl,
+    host_url: &str,
+    password: Option<&str>,
+) -> sqlx::Result<PgConnectOptions> {
+    // The parser's errors quote only parameters, and `PostgresUrl` allows no password among them.
+    let mut options = PgConnectOptions::from_str(host_url)?;
+    if let Some(password) = password {
+        options = options.password(password);
+    }
     if options.get_application_name().is_none() {
         options = options.application_name("warren-gateway");
     }

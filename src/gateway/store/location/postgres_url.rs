@@ -14,11 +14,15 @@ const SUPPORTED_PARAMETERS: [&str; 6] = [
     "sslkey",
 ];
 
+/// How one of several hosts is always chosen. A URL may say so, as it must for libpq.
+const READ_WRITE_PARAMETER: &str = "target_session_attrs=read-write";
+
 /// A URL of the form `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`. `Display` and `Debug`
-/// omit the password.
+/// omit the password. `HOST:PORT` may be a comma-separated list.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresUrl {
     redacted: String,
+    host_urls: Vec<String>,
     password: Option<PasswordSource>,
     remote: bool,
     has_sslmode: bool,
@@ -30,14 +34,6 @@ enum PasswordSource {
     Encoded(String),
     Text(String),
     File(PathBuf),
-}
-
-/// The password for a connection, after any password file was read.
-pub(crate) enum ResolvedPassword {
-    /// No password was given, so `PGPASSWORD` and `~/.pgpass` apply.
-    None,
-    Encoded(String),
-    Text(String),
 }
 
 impl PostgresUrl {
@@ -69,16 +65,15 @@ impl PostgresUrl {
         matches!(self.password, Some(PasswordSource::Encoded(_)))
     }
 
-    /// Returns the password, reading it from its file if necessary.
+    /// Returns a password that was given apart from the URL, reading its file if necessary.
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    pub(crate) fn resolve_password(&self) -> std::io::Result<ResolvedPassword> {
+    pub(crate) fn resolve_password(&self) -> std::io::Result<Option<String>> {
         Ok(match &self.password {
-            None => ResolvedPassword::None,
-            Some(PasswordSource::Encoded(text)) => ResolvedPassword::Encoded(text.clone()),
-            Some(PasswordSource::Text(text)) => ResolvedPassword::Text(text.clone()),
+            None | Some(PasswordSource::Encoded(_)) => None,
+            Some(PasswordSource::Text(text)) => Some(text.clone()),
             Some(PasswordSource::File(path)) => {
                 let text = warren_core::settings::text_file::decode(std::fs::read(path)?)?;
-                ResolvedPassword::Text(
+                Some(
                     text.strip_suffix('\n')
                         .unwrap_or(&text)
                         .trim_end_matches('\r')
@@ -88,17 +83,13 @@ impl PostgresUrl {
         })
     }
 
-    /// Returns the URL without the password.
-    pub(crate) fn redacted(&self) -> &str {
-        &self.redacted
-    }
-
-    /// Returns the URL with `encoded_password` inserted.
-    pub(crate) fn to_url_with_password(&self, encoded_password: &str) -> String {
-        match self.redacted.split_once('@') {
-            Some((user, rest)) => format!("{user}:{encoded_password}@{rest}"),
-            None => self.redacted.clone(),
-        }
+    /// Returns a URL for each host. They contain the password if this URL did.
+    pub(crate) fn host_urls(&self) -> Vec<String> {
+        let add_password = |url: &String| match &self.password {
+            Some(PasswordSource::Encoded(text)) => url.replacen('@', &format!(":{text}@"), 1),
+            _ => url.clone(),
+        };
+        self.host_urls.iter().map(add_password).collect()
     }
 
     /// Whether the database is on another host.
@@ -145,9 +136,9 @@ impl FromStr for PostgresUrl {
         let mut socket = false;
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            if !SUPPORTED_PARAMETERS.contains(&key) {
+            if !SUPPORTED_PARAMETERS.contains(&key) && parameter != READ_WRITE_PARAMETER {
                 return Err(invalid(
-                    "only the parameters host, application_name, sslmode, sslrootcert, sslcert and sslkey are supported",
+                    "only the parameters host, application_name, sslmode, sslrootcert, sslcert, sslkey and target_session_attrs=read-write are supported",
                 ));
             }
             has_sslmode |= key == "sslmode";
@@ -165,7 +156,7 @@ impl FromStr for PostgresUrl {
                 socket = true;
             }
         }
-        if host.is_empty() && !socket {
+        if host.split(',').any(str::is_empty) && !socket {
             return Err(invalid("missing host"));
         }
         let user_prefix = if userinfo.is_empty() {
@@ -178,10 +169,13 @@ impl FromStr for PostgresUrl {
         } else {
             format!("?{query}")
         };
+        let parameters = query_suffix.replace(READ_WRITE_PARAMETER, "");
+        let to_url = |host: &str| format!("postgres://{user_prefix}{host}/{database}{parameters}");
         Ok(Self {
+            host_urls: host.split(',').map(to_url).collect(),
             redacted: format!("postgres://{user_prefix}{host}/{database}{query_suffix}"),
             password: password.map(|password| PasswordSource::Encoded(password.to_owned())),
-            remote: !socket && !is_loopback(host),
+            remote: !socket && !host.split(',').all(is_loopback),
             has_sslmode,
         })
     }
@@ -228,9 +222,7 @@ mod tests {
         );
         assert!(!format!("{url:?}").contains("cret"));
         assert!(url.has_password());
-        assert!(
-            matches!(url.resolve_password().unwrap(), ResolvedPassword::Encoded(text) if text == "s%40cret")
-        );
+        assert!(url.host_urls()[0].contains("ann:s%40cret@db"));
         let given = url.with_password("other".into());
         assert!(!format!("{given:?}").contains("other") && !given.has_password());
     }
@@ -258,6 +250,8 @@ mod tests {
             ("postgres://db.example/w", true),
             ("postgres://10.0.0.1:5432/w", true),
             ("postgres://db.example/w?sslmode=disable", false),
+            ("postgres://localhost:1,db.example/w", true),
+            ("postgres://localhost,[::1]:1/w", false),
             ("postgres://localhost/w", false),
             ("postgres://[::1]:5432/w", false),
             ("postgres://127.0.0.1/w", false),
@@ -279,9 +273,7 @@ mod tests {
         let url = parse("postgres://ann@db/w")
             .unwrap()
             .with_password_file(file.clone());
-        assert!(
-            matches!(url.resolve_password().unwrap(), ResolvedPassword::Text(text) if text == "open sesame")
-        );
+        assert!(matches!(url.resolve_password().unwrap(), Some(text) if text == "open sesame"));
         std::fs::remove_file(file).unwrap();
         assert!(url.resolve_password().is_err());
     }

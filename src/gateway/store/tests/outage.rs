@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use sqlx::{Connection, Executor, PgConnection};
+use warren_core::message_formatting::error_chain;
+use warren_testkit::PgBouncer;
 
 use super::*;
 use crate::cache_file::{COPIED_TABLES, CopyLog};
@@ -79,6 +81,60 @@ async fn statement_timeout_is_reported_as_unavailable() {
     store.database.probe_write().await.unwrap_err();
     let late = store.settings().get("k").await.unwrap_err();
     assert!(matches!(late, StoreError::Unavailable { .. }), "{late:?}");
+}
+
+async fn open_url(url: &str) -> Result<Store> {
+    let location: StoreLocation = url.parse().unwrap();
+    Store::open(&location).await
+}
+
+#[tokio::test]
+async fn url_error_has_the_reason_but_not_the_password() {
+    let opened = open_url("postgres://ann:secret@one,two:port/warren").await;
+    let error = error_chain(&opened.unwrap_err());
+    assert!(
+        error.contains("invalid port number") && !error.contains("secret"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and PgBouncer"]
+async fn pooler_in_transaction_mode_is_refused() {
+    let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let settings = "pool_mode = transaction\nauth_type = trust";
+    let pooler = PgBouncer::start_with(&server, "warren", "", settings);
+    let url = format!("postgres://warren@{}/postgres", pooler.address());
+    let error = error_chain(&open_url(&url).await.unwrap_err());
+    assert!(error.contains("use session mode"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn url_with_several_hosts_follows_the_writable_one() {
+    let first = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let second = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    open_url(&first.create_database("w"))
+        .await
+        .unwrap()
+        .close()
+        .await;
+    first.sql("ALTER DATABASE w SET default_transaction_read_only = on");
+    second.create_database("w");
+    let url = format!(
+        "postgres://warren@127.0.0.1:{},127.0.0.1:{}/w?target_session_attrs=read-write",
+        first.port(),
+        second.port()
+    );
+    let store = open_url(&url).await.unwrap();
+    store.settings().set("k", "one").await.unwrap();
+
+    store.database.close_idle_connections().await;
+    second.stop();
+    let error = error_chain(&store.settings().get("k").await.unwrap_err());
+    assert!(error.contains("no host accepts writes"), "{error}");
+    first.sql("ALTER DATABASE w RESET default_transaction_read_only");
+    store.settings().set("k", "two").await.unwrap();
 }
 
 fn cache_in(dir: &tempfile::TempDir) -> StoreCacheConfig {
