@@ -60,7 +60,7 @@ impl PostgresFixture {
     fn with_few_connection_slots(members: usize) -> Self {
         let settings = [
             &SETTINGS[..],
-            &["max_connections=10", "superuser_reserved_connections=3"],
+            &["max_connections=15", "superuser_reserved_connections=8"],
         ]
         .concat();
         Self::with_database(Postgres::start(&settings), &vec![PASSWORD; members])
