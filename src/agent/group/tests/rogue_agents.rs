@@ -411,10 +411,14 @@ async fn returning_member_follows_leader_confirmed_by_voter() {
     cluster
         .wait_for_view(1, "four voters", |view| voter_count(view) == 4)
         .await;
-    while cluster.leader().await != 4 {
-        let leader = cluster.leader().await;
-        cluster.group(leader).transfer_leadership().await;
-    }
+    // A member that has resigned is never chosen again, so member 4 must not be asked to.
+    let elected = async {
+        while let leader @ (1 | 2) = cluster.leader().await {
+            cluster.group(leader).transfer_leadership().await;
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, elected).await.unwrap();
     assert!(cluster.put_resource(4, 1, "db").await.unwrap().is_ok());
     cluster.start_at(3, address).await;
     cluster
