@@ -251,12 +251,7 @@ fn gateways_work_through_pgbouncer_and_outlast_a_restart_of_the_store() {
         }
     };
     let second = &mut deployment.others[0].process;
-    let mut count_unconfirmed = || {
-        second.metric(
-            "warren_gateway_dedicated_port_events_total",
-            "peer_unconfirmed",
-        )
-    };
+    let mut count_unconfirmed = || second.metric("warren_gateway_unconfirmed_changes_total", "");
     let (before, _) = eventually("a peer opens a port before the response", TIMEOUT, || {
         let unconfirmed = count_unconfirmed();
         let port = lease();

@@ -22,12 +22,10 @@ use warren_core::{
     limits::quota::{Quota, QuotaExceeded},
 };
 use warren_identity::bearer_secret;
-use warren_proxy::{
-    callers::token_lookup::TokenOwner, client::info::ClientInfo, metrics::count_rejected_request,
-};
+use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_store::{
-    Scope, UserRecord, UserRole, UserToken, audit_writer::with_client_address, clock::now_s,
-    with_cached_reads,
+    Scope, TokenOwner, UserRecord, UserRole, UserToken, audit_writer::with_client_address,
+    clock::now_s, has_read_local_copy, with_cached_reads,
 };
 
 use crate::{
@@ -146,12 +144,35 @@ async fn authorize_and_serve(
             }
             let response = respond_with_timeout(REQUEST_TIMEOUT, next.run(request));
             match spec.is_some_and(|spec| !spec.is_mutating) {
-                true => with_cached_reads(response).await,
-                false => response.await,
+                true => with_cached_reads(serve_read(&state, response)).await,
+                false => serve_change(&state, response).await,
             }
         }
         Err(problem) => reject(problem),
     }
+}
+
+/// An object that the local copy of a shared store lacks may only be newer than the copy.
+async fn serve_read(state: &ApiState, response: impl Future<Output = Response>) -> Response {
+    let response = response.await;
+    let code = Status::from_header_map(response.headers()).map(|status| status.code());
+    if code == Some(Code::NotFound) && has_read_local_copy() && state.context.store.is_shared() {
+        let message =
+            "the gateway's database is unavailable, and its local copy does not have this object";
+        return reject(Problem::unavailable("store_unavailable", message));
+    }
+    response
+}
+
+/// Responds once the change is in effect here, and at each peer gateway that has the store.
+async fn serve_change(state: &ApiState, response: impl Future<Output = Response>) -> Response {
+    let response = response.await;
+    state
+        .context
+        .peers
+        .refresh_views(&state.context.store)
+        .await;
+    response
 }
 
 /// Charges the current request to the user's tenant, unless that has been done. Call this before
@@ -276,10 +297,8 @@ async fn authorize(
     let is_well_formed =
         bearer.len() <= MAX_TOKEN_BYTES && bearer.starts_with(bearer_secret::PREFIX);
     let owner = if is_well_formed {
-        state
-            .tokens
-            .find(&bearer_secret::hash_secret(bearer))
-            .await?
+        let hash = bearer_secret::hash_secret(bearer);
+        state.context.store.view().find_token(&hash).await?
     } else {
         None
     };
@@ -288,7 +307,7 @@ async fn authorize(
         // time.
         Some(TokenOwner::User(user)) => user
             .matching_token_expiry(|hash| bearer_secret::matches_hash(bearer, hash))
-            .zip(Some(user)),
+            .zip(Some(UserRecord::clone(&user))),
         Some(TokenOwner::Caller(_)) => {
             state
                 .audit_failed_sign_in("token", "caller token used with the admin API")

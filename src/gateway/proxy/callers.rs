@@ -65,7 +65,6 @@ mod sni;
 #[cfg(test)]
 mod tests;
 mod token_auth;
-pub mod token_lookup;
 
 pub(crate) use sni::SniRoute;
 

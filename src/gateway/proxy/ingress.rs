@@ -199,7 +199,7 @@ impl Ingress {
             host,
             range,
             dead_peer_timeout,
-            dedicated: dedicated::DedicatedPorts::new(config, &store),
+            dedicated: dedicated::DedicatedPorts::new(config),
             store,
             registry,
             dispatcher,
@@ -467,11 +467,7 @@ impl Ingress {
             drop(self.bind_listener(&key));
         }
         if has_released_dedicated_ports {
-            self.dispatcher
-                .peers
-                .port_sync()
-                .wait_until_fresh(Duration::ZERO)
-                .await;
+            self.store.view().try_refresh().await;
         }
     }
 

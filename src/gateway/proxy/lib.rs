@@ -28,7 +28,7 @@ pub mod peer_relay;
 pub mod peering;
 pub mod registry;
 pub mod sessions;
-pub mod store_sync;
+mod store_sync;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tunnels;

@@ -81,6 +81,8 @@ pub const UNAVAILABLE_LISTENERS: &str = "warren_gateway_unavailable_listeners";
 pub const DEDICATED_PORTS: &str = "warren_gateway_dedicated_ports";
 /// Leases of dedicated ports, and failures to provide them.
 pub const DEDICATED_PORT_EVENTS_TOTAL: &str = "warren_gateway_dedicated_port_events_total";
+/// Changes that a peer gateway did not confirm in time.
+pub const UNCONFIRMED_CHANGES_TOTAL: &str = "warren_gateway_unconfirmed_changes_total";
 /// The group's config revision.
 pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
 /// Configs that were restored to the store or to a group.
@@ -116,7 +118,13 @@ pub const CATALOG: &[MetricInfo] = &[
         DEDICATED_PORT_EVENTS_TOTAL,
         Counter,
         &["event"],
-        "Number of dedicated ports that this gateway has assigned (leased), and of failures (exhausted, conflict, bind_failed, peer_unconfirmed, outage_timeout or store_failed).",
+        "Number of dedicated ports that this gateway has assigned (leased), and of failures (exhausted, conflict, bind_failed, outage_timeout or store_failed).",
+    ),
+    metric(
+        UNCONFIRMED_CHANGES_TOTAL,
+        Counter,
+        &[],
+        "Number of times that the API responded before a peer gateway had read the change from the store.",
     ),
     metric(
         UNAVAILABLE_LISTENERS,
@@ -406,7 +414,7 @@ pub(crate) enum DedicatedPortEvent {
     /// A peer gateway claimed the chosen port first.
     Conflict,
     BindFailed,
-    PeerUnconfirmed,
+
     /// A lease's sessions were ended, because nothing had confirmed the lease for too long.
     OutageTimeout,
     StoreFailed,
@@ -414,6 +422,10 @@ pub(crate) enum DedicatedPortEvent {
 
 pub(crate) fn count_dedicated_port_event(event: DedicatedPortEvent) {
     counter!(DEDICATED_PORT_EVENTS_TOTAL, "event" => event.into_str()).increment(1);
+}
+
+pub(crate) fn count_unconfirmed_change() {
+    counter!(UNCONFIRMED_CHANGES_TOTAL).increment(1);
 }
 
 pub(crate) fn set_dedicated_ports(state: &'static str, count: usize) {

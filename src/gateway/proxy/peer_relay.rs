@@ -195,14 +195,15 @@ impl PeerRelay {
         if self.registry.get_or_create_group(group).is_member(agent) {
             return Ok(true);
         }
-        let record = self.store.agents().get(agent).await.map_err(|error| {
+        let found = self.store.view().find(|records| {
+            let record = records.agent(group, agent);
+            record.filter(AgentRecord::may_join_by_relay)
+        });
+        let record = found.await.map_err(|error| {
             sampled!(warn, %agent, %error, "failed to look up the agent of a relay request");
             RelayRejection::Store
         })?;
-        Ok(record
-            .filter(|record| record.group == group)
-            .as_ref()
-            .is_some_and(AgentRecord::may_join_by_relay))
+        Ok(record.is_some())
     }
 
     async fn connect_and_copy(&self, request: RelayRequest, source: SessionStream) {

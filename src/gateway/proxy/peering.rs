@@ -21,21 +21,14 @@ use std::{
             Ordering::{Relaxed, SeqCst},
         },
     },
-    time::Duration,
 };
 
-use futures_util::future::join_all;
 use parking_lot::RwLock;
 use rustls::ClientConfig;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit, watch},
-    time::timeout,
-};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use warren_core::id::{GatewayId, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
-use warren_tunnel::{
-    Bundles, Config, IncomingSession, Liveness, OpenResult, TunnelHandle, TunnelStatus,
-};
+use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
 use crate::{metrics, sessions::ResourceKey};
 use forward_throttle::ForwardThrottle;
@@ -48,9 +41,10 @@ mod forwarded_name;
 pub(crate) mod forwarded_tunnel;
 mod lost_peers;
 pub mod peer_listener;
-pub(crate) mod port_sync;
+
 mod predecessors;
 pub(crate) mod store_isolation;
+mod view_sync;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 pub(crate) use forwarded_name::ForwardedName;
@@ -58,7 +52,6 @@ pub(crate) use forwarded_name::ForwardedName;
 /// Name of the control session in which a peer gateway asks this one to take over. Accepting it
 /// means yes.
 pub(crate) const TAKE_OVER: &str = "take-over";
-const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The peer gateways that this gateway has a tunnel to. Cheap to clone, and empty by default.
 #[derive(Debug, Clone, Default)]
@@ -97,7 +90,7 @@ struct PeerGatewaysInner {
     is_shutting_down: AtomicBool,
     /// Limits concurrent API requests that fan out to all peers.
     fanout: FanoutLimit,
-    port_sync: port_sync::PortSync,
+
     isolation: watch::Sender<store_isolation::Isolation>,
 }
 
@@ -273,24 +266,11 @@ impl PeerGateways {
     /// other.
     pub async fn find_successor(&self) -> bool {
         self.inner.is_shutting_down.store(true, SeqCst);
-        let requests = self.available().into_iter().map(|peer| async move {
-            let request = control_session::open_request(TAKE_OVER);
-            matches!(
-                timeout(TAKE_OVER_TIMEOUT, peer.tunnel.open(request)).await,
-                Ok(Ok(_))
-            )
-        });
-        join_all(requests).await.contains(&true)
+        control_session::ask_any(&self.available(), TAKE_OVER).await
     }
 
-    pub(crate) async fn serve_take_over(self, incoming: IncomingSession) {
-        if self.inner.is_shutting_down.load(SeqCst) {
-            return incoming.reject(OpenResult::Busy, "that gateway is shutting down too");
-        }
-        if self.is_isolated() {
-            return incoming.reject(OpenResult::Busy, "that gateway has lost the store");
-        }
-        incoming.accept().close_gracefully().await;
+    fn can_take_over(&self) -> bool {
+        !self.inner.is_shutting_down.load(SeqCst) && !self.is_isolated()
     }
 }
 

@@ -26,7 +26,7 @@ use warren_core::{
 };
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
-use warren_store::{AgentRecord, Store, StoreError, clock::now_s, with_cached_reads};
+use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
@@ -263,8 +263,7 @@ impl AgentTunnels {
         Ok(response)
     }
 
-    /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While
-    /// the store is unavailable, its local copy decides.
+    /// Returns the record of an agent that may connect.
     async fn authorize_agent(
         &self,
         identity: &PeerIdentity,
@@ -272,19 +271,17 @@ impl AgentTunnels {
         if self.registry.is_revoked(identity.agent) {
             return Err(AgentTunnelRejection::Revoked(identity.agent));
         }
-        match with_cached_reads(self.store.agents().get(identity.agent)).await {
-            Ok(Some(record)) if record.is_revoked() => {
-                Err(AgentTunnelRejection::Revoked(identity.agent))
-            }
-            Ok(Some(record)) if record.group == identity.group && record.is_admitted() => {
-                Ok(record)
-            }
-            // The local copy may not have the agent yet, so only the database can call it unknown.
-            Ok(_) => match self.store.agents().get(identity.agent).await {
-                Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
-                Err(error) => Err(AgentTunnelRejection::Store(error)),
-            },
-            Err(error) => Err(AgentTunnelRejection::Store(error)),
+        let view = self.store.view();
+        // Clone detection needs what the agent's last tunnel has recorded, at any gateway.
+        view.try_refresh().await;
+        let found = view.find(|records| {
+            let record = records.agent(identity.group, identity.agent)?;
+            (record.is_revoked() || record.is_admitted()).then_some(record)
+        });
+        match found.await.map_err(AgentTunnelRejection::Store)? {
+            Some(record) if record.is_revoked() => Err(AgentTunnelRejection::Revoked(record.id)),
+            Some(record) => Ok(record),
+            None => Err(AgentTunnelRejection::Unknown(identity.agent)),
         }
     }
 
@@ -483,16 +480,15 @@ impl AgentTunnels {
         if identity.check_validity(SystemTime::now()).is_ok() {
             return None;
         }
-        match self.store.agents().get(identity.agent).await {
-            Ok(Some(record)) if now_s() > record.not_after_s + EXPIRY_GRACE_S => {
+        // During an outage, the view may lack a renewal.
+        let view = self.store.view();
+        view.refresh().await.ok()?;
+        match view.read(|records| records.agent(identity.group, identity.agent)) {
+            Some(record) if now_s() > record.not_after_s + EXPIRY_GRACE_S => {
                 Some("the agent's certificate has expired".to_owned())
             }
-            Ok(None) => Some("the agent is no longer enrolled".to_owned()),
-            Ok(Some(_)) => None,
-            Err(error) => {
-                warn!(agent = %identity.agent, error = &error as &dyn Error, "failed to check whether the agent's certificate has expired");
-                None
-            }
+            Some(_) => None,
+            None => Some("the agent is no longer enrolled".to_owned()),
         }
     }
 }

@@ -31,7 +31,7 @@ use warren_admin::{
     reconcilers::{apply_file, publish_ca},
 };
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
-use warren_control::runtime::{Control, RevokedMemberRemover, RolloutTask};
+use warren_control::runtime::{Control, RevocationRepair, RevokedMemberRemover, RolloutTask};
 use warren_core::{
     id::GatewayId,
     status::{ConditionKind, ConditionSet},
@@ -59,7 +59,6 @@ use warren_proxy::{
     peering::{PeerConnector, PeerGateways, peer_listener::PeerListener},
     registry::Registry,
     sessions::{AccessLog, SessionLog, SessionTracer},
-    store_sync::StoreSync,
     tunnels::{AgentTunnels, TunnelLimits, agent_monitor::AgentMonitor},
 };
 use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, with_cached_reads};
@@ -147,7 +146,6 @@ pub struct Gateway {
     advertisement: UrlAdvertisement,
     acme: AcmeTask,
     components: GatewayComponents,
-    store_sync: StoreSync,
     monitor: StoreMonitor,
     connector: PeerConnector,
     readiness: watch::Sender<bool>,
@@ -290,17 +288,19 @@ impl Gateway {
             api_threads,
         );
         let store = components.state.store.clone();
+        // Load the current state from the store before accepting any connection.
+        let repair = RevocationRepair(components.registry.clone());
+        store.view().set_repair(repair);
+        store.view().add_follower(components.registry.clone());
+        components.ingress.follow_view();
         let monitor =
-            StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
+            StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await?;
         degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
         if !is_hot_restart {
             with_cached_reads(components.check_id_is_unique()).await?;
         }
-        // Load the current state from the store before accepting any connection.
-        let mut store_sync = StoreSync::new(store.clone(), components.registry.clone());
-        with_cached_reads(Box::pin(store_sync.sync_once())).await?;
         with_cached_reads(Box::pin(components.control.load_all())).await?;
-        components.ingress.load_dedicated_ports().await;
+
         let acme = AcmeTask::new(&components);
         acme.load_at_startup().await;
         if store.is_shared() && !is_hot_restart {
@@ -322,7 +322,6 @@ impl Gateway {
             advertisement,
             acme,
             components,
-            store_sync,
             monitor,
             connector,
             readiness,
@@ -389,7 +388,6 @@ impl Gateway {
             advertisement,
             acme,
             components,
-            store_sync,
             monitor,
             connector,
             readiness,
@@ -446,7 +444,6 @@ impl Gateway {
             background::sample_traffic(components.clone()).boxed(),
             background::watch_ca(components.clone()).boxed(),
             background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
-            store_sync.run().boxed(),
             components
                 .peers
                 .clone()

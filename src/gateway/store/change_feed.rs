@@ -41,7 +41,18 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const MAX_CHANGES: usize = 50_000;
 
 /// A table whose changes are in the feed. Unless noted, its key is the ID of the row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumString, IntoStaticStr)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    EnumString,
+    IntoStaticStr,
+    strum::VariantArray,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum Table {
     /// By the key of the setting.
@@ -60,14 +71,15 @@ pub enum Table {
     Ports,
     /// By row number.
     RevokedCredentials,
-    /// On PostgreSQL only, like the following ones. Heartbeats are not changes.
+    /// Heartbeats are not changes.
     Gateways,
-    Tokens,
-    /// By group.
-    ConfigEntries,
     Users,
     /// By user.
     ConsoleSessions,
+    /// On PostgreSQL only, like the following one.
+    Tokens,
+    /// By group.
+    ConfigEntries,
 }
 
 /// The rows of one table that must be read again.
@@ -293,7 +305,7 @@ impl Drop for Changes {
     }
 }
 
-impl<K: Ord> Keys<K> {
+impl<K: Ord + Clone> Keys<K> {
     pub fn contains(&self, key: &K) -> bool {
         match self {
             Self::All => true,
@@ -301,12 +313,19 @@ impl<K: Ord> Keys<K> {
         }
     }
 
-    /// Removes the entries that have these keys.
-    pub fn remove_from<V>(&self, map: &mut BTreeMap<K, V>) {
+    /// Returns those of these keys that `map` has.
+    pub fn among<V>(&self, map: &BTreeMap<K, V>) -> Vec<K> {
+        let is_known = |key: &&K| map.contains_key(key);
         match self {
-            Self::All => map.clear(),
-            Self::Only(keys) => keys.iter().for_each(|key| drop(map.remove(key))),
+            Self::All => map.keys().cloned().collect(),
+            Self::Only(keys) => keys.iter().filter(is_known).cloned().collect(),
         }
+    }
+
+    /// Removes the entries that have these keys, and returns their values.
+    pub fn remove_from<V>(&self, map: &mut BTreeMap<K, V>) -> Vec<V> {
+        let keys = self.among(map);
+        keys.iter().filter_map(|key| map.remove(key)).collect()
     }
 
     /// Adds keys to read.

@@ -278,6 +278,12 @@ impl Database {
         self.fallback.is_replica_outdated.load(Relaxed)
     }
 
+    /// Returns the replica, unless it has expired or is known to lack changes.
+    pub(crate) fn usable_replica(&self) -> Option<Arc<Replica>> {
+        let replica = self.fallback.replica.lock().clone()?;
+        (!self.is_replica_outdated() && now_s() < replica.expires_s).then_some(replica)
+    }
+
     pub(crate) fn has_replica(&self) -> bool {
         self.fallback.replica.lock().is_some()
     }
@@ -301,9 +307,7 @@ impl Database {
                 }
                 result => return result,
             };
-            let replica = self.fallback.replica.lock().clone();
-            let replica = replica.filter(|_| !self.is_replica_outdated());
-            let Some(replica) = replica.filter(|replica| now_s() < replica.expires_s) else {
+            let Some(replica) = self.usable_replica() else {
                 return Err(error);
             };
             CACHED_READS.with(|has_read| has_read.set(true));

@@ -35,6 +35,7 @@ mod retention_clock;
 mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod view;
 
 pub use cache_file::StoreCacheConfig;
 pub use change_feed::{ChangeFeed, Changes, Keys, Subscription, Table};
@@ -54,16 +55,21 @@ pub use repository::usage::with_tenant_account;
 pub use retention::log_purge;
 use retention_clock::RetentionClock;
 pub use revocation_journal::RevocationJournal;
+use view::ViewState;
+pub use view::{Follower, Records, TokenOwner, View};
 
 /// A handle to the store. Clones share one connection pool.
 #[derive(Debug, Clone)]
 pub struct Store {
     database: Database,
     change_feed: ChangeFeed,
+    view: Arc<ViewState>,
     change_listener: ChangeListener,
     health: watch::Sender<StoreHealth>,
     audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     has_successor: Arc<AtomicBool>,
+    /// If a shared store was opened from its local copy, when that was last current. Unset also if
+    /// the host's clock has been set back to before then.
     copy_read_at: Arc<OnceLock<Instant>>,
     retention_clock: Arc<Mutex<RetentionClock>>,
 }
@@ -110,8 +116,10 @@ impl Store {
     }
 
     fn new(database: Database) -> Self {
+        let change_feed = ChangeFeed::new(database.clone());
         Self {
-            change_feed: ChangeFeed::new(database.clone()),
+            view: Arc::new(ViewState::new(&change_feed, database.journal().clone())),
+            change_feed,
             database,
             change_listener: ChangeListener::default(),
             health: watch::Sender::default(),
@@ -134,15 +142,18 @@ impl Store {
         &self.change_feed
     }
 
-    /// Sets whether the local copy is known to lack changes. It then answers no reads.
+    /// Sets whether the local copy is known to lack changes. Neither it nor a stale view then
+    /// answers any read.
     pub fn set_copy_outdated(&self, is_outdated: bool) {
         self.database.set_replica_outdated(is_outdated);
     }
 
-    /// If a shared store was opened from its local copy, returns when that was last current. `None`
-    /// also if the host's clock has been set back to before then.
-    pub fn copy_read_at(&self) -> Option<Instant> {
-        self.copy_read_at.get().copied()
+    /// Returns what this process knows of the store without reading it.
+    pub fn view(&self) -> View<'_> {
+        View {
+            store: self,
+            state: &self.view,
+        }
     }
 
     /// Leaves the revocation journal's file and the local copy's file to this process's successor.
@@ -155,6 +166,7 @@ impl Store {
     pub async fn close(&self) {
         self.change_listener.stop();
         self.database.close().await;
+        self.view.close();
     }
 
     /// Returns how many statements and rows this store and its clones have processed.

@@ -21,9 +21,7 @@ mod webhook;
 
 pub use audit_entry::{AuditFilter, AuditRecord};
 pub use caller::{CallerRecord, ResourceGrant};
-pub use dedicated_port::{
-    DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome,
-};
+pub use dedicated_port::{DedicatedPort, PortActivity, PortHolder, PortRecord, PortSaveOutcome};
 pub use idempotency::{IdempotencyState, IdempotentRequest};
 pub use lifecycle_event::{
     EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,

@@ -21,6 +21,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{
     sync::watch,
@@ -30,8 +31,8 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    Result, Store, StoreError, StoreLocation, Subscription,
-    cache_file::{COPIED_TABLES, CopyLog, StoreCacheConfig},
+    Changes, Follower, Result, Store, StoreError, StoreLocation,
+    cache_file::{CopyLog, StoreCacheConfig},
     clock::{host_time, now_s},
     db::{Database, Replica, sql, with_cached_reads},
 };
@@ -46,6 +47,8 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause after a refresh, so that the file is synced once for many changes.
 const REFRESH_PAUSE: Duration = Duration::from_millis(100);
+/// More changes than this, as on a stalled disk, are replaced by a new copy.
+const MAX_UNLOGGED_BYTES: usize = 8 << 20;
 
 /// What the database can do, according to the last probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,7 +103,7 @@ struct StoreProber {
 struct ReplicaRefresher {
     store: Store,
     cache: StoreCacheConfig,
-    changes: Subscription,
+    unlogged: Arc<Mutex<UnloggedRows>>,
     log: Option<Arc<CopyLog>>,
     /// When the file must be written even without changes.
     next_save: Instant,
@@ -108,6 +111,31 @@ struct ReplicaRefresher {
     is_unsaved: bool,
     /// The last refresh failed. Used to log that only once.
     failed: bool,
+}
+
+/// What the view has read, and the log lacks. The view never waits for the disk.
+#[derive(Debug, Default)]
+struct UnloggedRows {
+    /// Lines of the log, or `None` if all rows must be read again.
+    rows: Option<String>,
+    read_at: Option<Instant>,
+}
+
+impl Follower for Arc<Mutex<UnloggedRows>> {
+    fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let added = store.copy_rows(Some(changes)).await?;
+            let mut unlogged = self.lock();
+            match &mut unlogged.rows {
+                Some(rows) if !changes.is_reset() && rows.len() < MAX_UNLOGGED_BYTES => {
+                    *rows += &added
+                }
+                rows => *rows = None,
+            }
+            unlogged.read_at = changes.read_at();
+            Ok(())
+        })
+    }
 }
 
 impl Store {
@@ -228,14 +256,18 @@ impl Store {
 }
 
 impl StoreMonitor {
-    /// Probes the database and saves a first copy, so that both are done before the gateway is
-    /// ready.
+    /// Probes the database, loads the view and saves a first copy, so that all are done before the
+    /// gateway is ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`View::load`](crate::View::load).
     #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub fn start(
         store: Store,
         location: StoreLocation,
         cache: StoreCacheConfig,
-    ) -> BoxFuture<'static, Self> {
+    ) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             if cache.max_age.is_zero() {
                 // There is usually no such file.
@@ -246,7 +278,7 @@ impl StoreMonitor {
                 metrics::counter!(crate::STORE_ERRORS_TOTAL, "reason" => reason).increment(0);
             }
             let is_down = store.database.is_down();
-            let changes = store.changes().subscribe(COPIED_TABLES);
+
             let mut prober = StoreProber {
                 store: store.clone(),
                 location,
@@ -256,7 +288,7 @@ impl StoreMonitor {
             let mut refresher = ReplicaRefresher {
                 store,
                 cache,
-                changes,
+                unlogged: Arc::default(),
                 log: None,
                 next_save: Instant::now(),
                 is_unsaved: false,
@@ -266,9 +298,13 @@ impl StoreMonitor {
                 prober.probe().await;
                 // If this fails, subscribers get another reset with the first successful read.
                 drop(prober.store.changes().poll().await);
-                refresher.refresh().await;
             }
-            Self { prober, refresher }
+            if refresher.is_enabled() {
+                prober.store.view().add_follower(refresher.unlogged.clone());
+            }
+            prober.store.view().load().await?;
+            refresher.refresh().await;
+            Ok(Self { prober, refresher })
         })
     }
 
@@ -282,6 +318,7 @@ impl StoreMonitor {
                 self.refresher.run(),
                 feed.follow(&store.change_listener),
                 feed.prune(),
+                store.view().follow_feed(),
                 store.enforce_traffic_retention()
             );
         })
@@ -367,17 +404,19 @@ impl StoreProber {
 }
 
 impl ReplicaRefresher {
+    /// Saves what the view has read, in the revocation journal and the copy.
     async fn run(mut self) {
-        while self.is_enabled() {
-            drop(timeout(RENEWAL_INTERVAL, self.changes.changed()).await);
+        loop {
+            self.store.database.journal().save().await;
             if self.store.database.is_replica_outdated() && !self.store.has_successor.load(Relaxed)
             {
                 // Otherwise, a restart would serve from it again. It may already be gone.
                 let path = self.cache.path.clone();
                 drop(warren_net::offload!(fs::remove_file(path)).await);
-            } else if !self.store.database.is_down() {
+            } else {
                 self.refresh().await;
             }
+
             sleep(if self.failed {
                 PROBE_INTERVAL
             } else {
@@ -392,10 +431,10 @@ impl ReplicaRefresher {
     }
 
     async fn refresh(&mut self) {
-        if !self.is_enabled() {
+        let Some(read_at) = self.unlogged.lock().read_at.take() else {
             return;
-        }
-        let result = self.copy_store().await;
+        };
+        let result = self.copy_store(read_at.elapsed()).await;
         if let Some(error) = result.as_ref().err().filter(|_| !self.failed) {
             warn!(
                 error = error as &dyn Error,
@@ -405,19 +444,17 @@ impl ReplicaRefresher {
         self.failed = result.is_err() || self.is_unsaved;
     }
 
-    async fn copy_store(&mut self) -> Result<(), CopyError> {
-        let changes = self.changes.take();
-        let age = changes.read_at().map(|at| at.elapsed()).unwrap_or_default();
+    async fn copy_store(&mut self, age: Duration) -> Result<(), CopyError> {
         // A process that starts during an outage has only the host's clock.
         let read_s = host_time().saturating_sub(age).as_secs();
-        let current = self
-            .log
-            .clone()
-            .filter(|log| !changes.is_reset() && !log.is_overgrown());
-        let copying = self.store.copy_rows(current.is_some().then_some(&changes));
-        let rows = timeout(REFRESH_TIMEOUT, copying).await??;
-        changes.finish();
-
+        let rows = self.unlogged.lock().rows.replace(String::new());
+        // If the read below fails, the next round has no log and starts over.
+        self.log.take_if(|log| rows.is_none() || log.is_overgrown());
+        let current = self.log.clone();
+        let rows = match rows.filter(|_| current.is_some()) {
+            Some(rows) => rows,
+            None => timeout(REFRESH_TIMEOUT, self.store.copy_rows(None)).await??,
+        };
         let has_rows = current.is_none() || !rows.is_empty();
         let is_due = Instant::now() >= self.next_save;
         let log = match current {

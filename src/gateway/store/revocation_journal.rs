@@ -29,7 +29,7 @@ use warren_core::id::{LockId, Tenant};
 use warren_identity::owner_only_file::{KeyFileError, write_private};
 use warren_net::sampled;
 
-use crate::{Credential, LockRecord, Revocation};
+use crate::{AgentRecord, AgentState, Credential, LockRecord, Revocation, clock::now_s};
 
 /// How long a change waits for the file. The database already has the revocation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,6 +113,14 @@ impl RevocationJournal {
     /// Returns whether the credential has a revocation, even one that takes effect later.
     pub fn contains(&self, credential: &Credential) -> bool {
         self.is_revoked(credential, u64::MAX)
+    }
+
+    /// Marks an agent as revoked if only the journal knows that.
+    pub(crate) fn correct_agent(&self, mut agent: AgentRecord) -> AgentRecord {
+        if !agent.is_revoked() && self.contains(&Credential::Agent(agent.id)) {
+            agent.state = AgentState::Revoked { at_s: now_s() };
+        }
+        agent
     }
 
     /// Corrects a list of locks that may be out of date. It has those of `tenant`, or all locks.

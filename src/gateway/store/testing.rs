@@ -48,6 +48,38 @@ pub fn test_agent_record(id: AgentId) -> AgentRecord {
     }
 }
 
+/// Returns a caller without grants, whose token hash repeats `number`.
+pub fn test_caller_record(number: u8) -> crate::CallerRecord {
+    crate::CallerRecord {
+        id: warren_core::id::CallerId::from_random(number.into()),
+        name: name(&format!("caller-{number}")),
+        scope: crate::Scope::All,
+        allow: Vec::new(),
+        created_s: 1,
+        token_hash: [number; 32],
+        is_token_declared: false,
+        scram_verifier: None,
+        expires_s: None,
+        creator: None,
+        dedicated_port: None,
+    }
+}
+
+/// Returns the user that has this token, by the latest rows.
+pub async fn find_user(store: &Store, hash: &[u8; 32]) -> Option<crate::UserRecord> {
+    let mut users = store.users().list().await.unwrap();
+    users.extend(
+        store
+            .console_sessions()
+            .list_of_users(&crate::Keys::All)
+            .await
+            .unwrap(),
+    );
+    users
+        .into_iter()
+        .find(|user| user.matching_token_expiry(|own| own == hash).is_some())
+}
+
 /// Opens a SQLite store in `dir` that contains the test group.
 pub async fn open_test_store(dir: &tempfile::TempDir) -> Store {
     let location = StoreLocation::Sqlite(dir.path().join("gateway.db"));

@@ -26,6 +26,7 @@ mod retention;
 mod revocations;
 mod selection;
 mod tls;
+mod view;
 mod webhooks;
 
 use change_feed::{deleted_revocation_is_a_reset, feed_names_the_rows_that_changed};
@@ -203,12 +204,12 @@ on_each_store![
 ];
 
 /// Returns every token hash that the tests use.
-fn all_hashes() -> std::collections::BTreeSet<[u8; 32]> {
-    (0..=u8::MAX).map(|byte| [byte; 32]).collect()
-}
-
 async fn count_sso_sessions(store: &Store) -> usize {
-    let users = store.users().list_by_tokens(&all_hashes()).await.unwrap();
+    let users = store
+        .console_sessions()
+        .list_of_users(&Keys::All)
+        .await
+        .unwrap();
     users.iter().filter(|user| user.sso_name.is_some()).count()
 }
 
@@ -782,11 +783,8 @@ async fn last_admin_cannot_be_deleted(fixture: TestStore) {
             .await,
         Err(StoreError::AlreadyExists { .. })
     ));
-    assert_eq!(
-        store.users().get_by_token(&[2; 32]).await.unwrap(),
-        Some(viewer.clone())
-    );
-    assert_eq!(store.users().get_by_token(&[3; 32]).await.unwrap(), None);
+    assert_eq!(view::user(store, &[2; 32]).await, Some(viewer.clone()));
+    assert_eq!(view::user(store, &[3; 32]).await, None);
     assert!(matches!(
         store.users().delete(admin.id, NOW).await,
         Err(StoreError::LastAdmin { .. })
@@ -834,7 +832,7 @@ async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
             "{scope:?}"
         );
         assert_eq!(
-            store.users().get_by_token(&[number; 32]).await.unwrap(),
+            view::user(store, &[number; 32]).await,
             Some(user(number, scope))
         );
     }
@@ -859,13 +857,7 @@ async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
     );
     store.users().upsert(&user(9, &Scope::All)).await.unwrap();
     assert_eq!(
-        store
-            .users()
-            .get_by_token(&[9; 32])
-            .await
-            .unwrap()
-            .unwrap()
-            .id,
+        view::user(store, &[9; 32]).await.unwrap().id,
         UserId::from_random(1)
     );
 
@@ -914,12 +906,7 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
     for caller in [&lease, &lasting] {
         store.callers().create(caller).await.unwrap();
         assert_eq!(
-            store
-                .callers()
-                .get_by_token(&caller.token_hash)
-                .await
-                .unwrap()
-                .as_ref(),
+            view::caller(store, &caller.token_hash).await.as_ref(),
             Some(caller)
         );
     }
@@ -938,11 +925,8 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         .take(1_100)
         .collect();
     let good = async |now_s| {
-        store
-            .callers()
-            .filter_valid_tokens(&hashes, now_s)
+        view::valid_tokens(store, &hashes, now_s)
             .await
-            .unwrap()
             .into_keys()
             .map(|hash| hash[0])
             .collect::<Vec<_>>()
@@ -955,20 +939,8 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         ..lasting.clone()
     };
     store.callers().update(&less).await.unwrap();
-    assert_eq!(
-        store
-            .callers()
-            .get_by_token(&[2; 32])
-            .await
-            .unwrap()
-            .as_ref(),
-        Some(&less)
-    );
-    let good_now = store
-        .callers()
-        .filter_valid_tokens(&hashes, NOW)
-        .await
-        .unwrap();
+    assert_eq!(view::caller(store, &[2; 32]).await.as_ref(), Some(&less));
+    let good_now = view::valid_tokens(store, &hashes, NOW).await;
     assert_eq!(
         (&good_now[&[2; 32]], good_now[&[9; 32]].0.len()),
         (&(less.allow, less.expires_s), 0)
@@ -993,7 +965,7 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         .unwrap();
     let named = store
         .callers()
-        .list_by_names(&[name("etl")].into())
+        .list_by_id_or_name(&name("etl"))
         .await
         .unwrap();
     assert_eq!(
@@ -1049,17 +1021,9 @@ async fn previous_token_is_found_after_renewal(fixture: TestStore) {
         store.users().update_token(&admin).await.unwrap();
     }
     for byte in [2, 3] {
-        assert_eq!(
-            store
-                .users()
-                .get_by_token(&[byte; 32])
-                .await
-                .unwrap()
-                .as_ref(),
-            Some(&admin)
-        );
+        assert_eq!(view::user(store, &[byte; 32]).await.as_ref(), Some(&admin));
     }
-    assert_eq!(store.users().get_by_token(&[1; 32]).await.unwrap(), None);
+    assert_eq!(view::user(store, &[1; 32]).await, None);
     let unknown = store
         .users()
         .update_token(&user_record(7, UserRole::Admin))
@@ -1094,14 +1058,7 @@ async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore)
         },
         ..user_record(2, UserRole::Admin)
     };
-    let has_session = async |byte: u8| {
-        store
-            .users()
-            .get_by_token(&[byte; 32])
-            .await
-            .unwrap()
-            .is_some()
-    };
+    let has_session = async |byte: u8| view::user(store, &[byte; 32]).await.is_some();
     let names = async || {
         store
             .users()
@@ -1179,19 +1136,13 @@ async fn console_session_ends_with_its_api_token(fixture: TestStore) {
         expires_s: Some(NOW + 60),
     };
     let expiry = async || {
-        store
-            .users()
-            .get_by_token(&[2; 32])
+        view::user(store, &[2; 32])
             .await
-            .unwrap()
             .and_then(|user| user.token.expires_s)
     };
     let is_valid = async |now_s: u64| {
-        !store
-            .callers()
-            .filter_valid_tokens(&[[2; 32]], now_s)
+        !view::valid_tokens(store, &[[2; 32]], now_s)
             .await
-            .unwrap()
             .is_empty()
     };
     assert!(

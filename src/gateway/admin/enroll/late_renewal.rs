@@ -221,7 +221,7 @@ impl EnrollmentService {
             self.store.groups().create(group).await
         };
         match create.await {
-            Ok(()) => self.registry.directory().set_group_record(group),
+            Ok(()) => self.store.view().refresh().await?,
             // Another agent of the group was faster.
             Err(_) if self.store.groups().get(group.id).await?.is_some() => {}
             Err(StoreError::AlreadyExists { what, name }) => {

@@ -454,7 +454,7 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         Operation::CreateGroup(group) => {
             api.check_quota(Quota::Groups, 1).await?;
             store.groups().create(group).await?;
-            api.context.registry.directory().set_group_record(group);
+            store.view().refresh().await?;
         }
         Operation::UpdateCustomer(customer, update) => {
             drop(store.customers().update(customer.id, update).await?)
@@ -464,7 +464,6 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
                 .groups()
                 .update(group.id, update, Some(group.expected_agents))
                 .await?;
-            api.context.registry.directory().set_group_record(group);
         }
         Operation::UpdateResourceMetadata(group, updates) => {
             for (name, update) in updates {

@@ -230,10 +230,7 @@ async fn delete_caller(
 ) -> Result<DeleteCallerResponse, Problem> {
     let caller = api.find_caller(&params.caller).await?;
     let store = api.store.checked_for_scope(&caller.scope)?;
-    match caller.dedicated_port {
-        Some(_) => api.context.ingress.release_ports(caller.id).await?,
-        None => store.callers().delete(caller.id).await?,
-    }
+    store.callers().delete(caller.id).await?;
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
     if caller.is_lease() {

@@ -17,7 +17,7 @@ use warren_core::{
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
 };
 use warren_store::{
-    CustomerRecord, Keys, Scope, Updated,
+    CustomerRecord, Scope, Updated,
     clock::now_s,
     repository::daily_usage::{RETENTION_DAYS, SECONDS_PER_DAY},
 };
@@ -150,12 +150,6 @@ async fn update_customer(
                 });
             api.audit.record_lines(lines.collect());
         }
-        let changed = Keys::Only([new.id].into());
-        api.context
-            .registry
-            .quotas()
-            .reload(store, &changed)
-            .await?;
     }
     Ok(customer_to_proto(&api, new, &groups))
 }

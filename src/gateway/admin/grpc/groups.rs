@@ -14,7 +14,6 @@ use warren_core::{
     status::MAX_EXPECTED_AGENTS,
 };
 use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
-use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult, resources};
 use crate::{api::ScopedApi, error::Problem, validate};
@@ -152,7 +151,7 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
     api.audit
         .record_new_value(format_args!("group {}", group.id));
     api.audit.record_lines(diff_settings(None, &group));
-    api.context.registry.directory().set_group_record(&group);
+    api.context.store.view().refresh().await?;
     Ok(api.build_overview(group, Vec::new()).to_summary())
 }
 
@@ -194,18 +193,11 @@ pub(super) async fn delete_group(
     }
     // Update the store first. From then on the group's agents are rejected, even if this process
     // dies.
-    let revoked = store.groups().delete(group.id, now_s()).await?;
+    store.groups().delete(group.id, now_s()).await?;
     api.audit
         .record_old_value(format_args!("group {}, agents {active_agents}", group.id));
-    for agent in revoked {
-        api.context
-            .registry
-            .disconnect_agent(group.id, agent, CloseReason::Revoked);
-    }
+    store.view().refresh().await?;
     api.context.control.remove_group(group.id);
-    api.context
-        .registry
-        .remove_group(group.id, CloseReason::Revoked);
     api.context
         .ingress
         .wait_for_port_changes(group.id, false)

@@ -100,7 +100,7 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
             lock
         }
     };
-    api.context.registry.reload_locks(store).await?;
+    store.view().refresh().await?;
     lock_to_proto(&api, lock).await
 }
 
@@ -145,7 +145,7 @@ async fn delete_locks(
     locks
         .iter()
         .for_each(|lock| api.audit.record_old_value(describe(lock)));
-    api.context.registry.reload_locks(store).await?;
+    store.view().refresh().await?;
     Ok(DeleteLockResponse {})
 }
 

@@ -108,12 +108,9 @@ impl Users for AdminServices {
             .store
             .checked_for_scope(&api.user.scope)?
             .console_sessions();
-        if sessions
-            .list_by_tokens(&[hash].into())
-            .await
-            .map_err(Problem::from)?
-            .is_empty()
-        {
+        let user = warren_store::Keys::Only([api.user.id].into());
+        let own = sessions.list_of_users(&user).await.map_err(Problem::from)?;
+        if !own.iter().any(|session| session.token.hash == hash) {
             return Ok(Response::new(SignOutResponse {}));
         }
         let apply = |api: ScopedApi, _| async move {

@@ -15,7 +15,6 @@ use warren_core::{
     limits::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address},
 };
 use warren_net::preauth_pool::Pool;
-use warren_proxy::callers::token_lookup::TokenLookup;
 
 use crate::{
     context::AdminContext,
@@ -36,7 +35,6 @@ const SIGN_IN_BURST: u32 = 30;
 #[derive(Debug, Clone)]
 pub(crate) struct ApiState {
     pub(crate) context: AdminContext,
-    pub(crate) tokens: TokenLookup,
     pub(crate) anonymous_requests: Pool,
     pub(crate) documents: DocumentWorkers,
     pub(crate) quotas: ApiQuotas,
@@ -60,7 +58,6 @@ impl ApiState {
             all_sign_in_failures: RateLimit::new(Duration::from_secs(10), 50),
         };
         Self {
-            tokens: TokenLookup::new(context.store.clone()),
             anonymous_requests: Pool::new(MAX_ANONYMOUS_REQUESTS),
             documents: DocumentWorkers::new(),
             quotas: ApiQuotas::new(context.registry.clone()),

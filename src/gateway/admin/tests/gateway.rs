@@ -108,6 +108,8 @@ impl TestGateway {
             dispatcher,
             stop.clone(),
         );
+        store.view().add_follower(registry.clone());
+        ingress.follow_view();
         let limits = TunnelLimits {
             gateway,
             tunnel_config: warren_tunnel::Config::default(),
@@ -167,19 +169,7 @@ impl TestGateway {
 
     /// Loads the stored groups and agents into the registry, as a running gateway does by itself.
     pub(crate) async fn sync_registry(&self) {
-        let AdminContext {
-            store, registry, ..
-        } = &self.context;
-        for group in store.select_groups(&Scope::All).all().await.unwrap() {
-            registry.directory().set_group_record(&group);
-        }
-        let mut agents = store.agents().list().await.unwrap();
-        agents.sort_by_key(|agent| agent.group);
-        for of_group in agents.chunk_by(|one, other| one.group == other.group) {
-            registry
-                .health()
-                .set_enrolled_agents(of_group[0].group, of_group);
-        }
+        self.context.store.view().refresh().await.unwrap();
     }
 
     /// Returns the number of resources that the store has, in all groups.

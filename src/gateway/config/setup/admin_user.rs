@@ -66,7 +66,8 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
         });
     }
     let hash = bearer_secret::hash_secret(token);
-    if store.users().get_by_token(&hash).await?.is_some() {
+    let has_token = |user: &UserRecord| user.matching_token_expiry(|own| *own == hash).is_some();
+    if store.users().list().await?.iter().any(has_token) {
         return Ok(());
     }
     match store.users().upsert(&new_admin_record(hash)).await {

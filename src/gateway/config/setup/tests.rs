@@ -34,13 +34,10 @@ async fn second_start_reuses_id_keys_and_admin() {
     assert_eq!(roots(&first), roots(&second));
     assert_eq!(first.token_key.public_key(), second.token_key.public_key());
     assert_eq!(fs::read_to_string(&second.ca_path).unwrap(), roots(&second));
-    let user = second
-        .store
-        .users()
-        .get_by_token(&bearer_secret::hash_secret(token.trim()))
-        .await
-        .unwrap()
-        .unwrap();
+    let user =
+        warren_store::testing::find_user(&second.store, &bearer_secret::hash_secret(token.trim()))
+            .await
+            .unwrap();
     assert_eq!((user.name.as_str(), user.role), ("admin", UserRole::Admin));
     assert_eq!(second.store.users().list().await.unwrap().len(), 1);
     for (name, expected) in [
@@ -76,12 +73,9 @@ async fn admin_token_follows_its_file() {
             .unwrap();
         assert_eq!(state.token_path, path);
         for (token, is_valid) in [(current, true), (other, false)] {
-            let user = state
-                .store
-                .users()
-                .get_by_token(&bearer_secret::hash_secret(token))
-                .await
-                .unwrap();
+            let user =
+                warren_store::testing::find_user(&state.store, &bearer_secret::hash_secret(token))
+                    .await;
             assert_eq!(user.is_some(), is_valid);
         }
     }
@@ -115,12 +109,7 @@ async fn admin_token_can_be_reset_while_gateway_runs() {
             .to_owned()
     };
     let user_for_token = async |token: &str| {
-        running
-            .store
-            .users()
-            .get_by_token(&bearer_secret::hash_secret(token))
-            .await
-            .unwrap()
+        warren_store::testing::find_user(&running.store, &bearer_secret::hash_secret(token)).await
     };
     let old_token = read();
     let users_before = running.store.users().list().await.unwrap();

@@ -2,19 +2,18 @@
 //! records change.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    error::Error,
+    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use tracing::{debug, info};
-use warren_core::id::Name;
-use warren_store::{ResourceGrant, Store, StoreError, Subscription, Table, clock::now_s};
+use tokio::time::{Instant, sleep};
+use tracing::info;
+use warren_store::{Records, Store};
 
-use crate::access::{CallerPermissions, CallerState, Credential, Denial, Principal};
+use super::{error::CallerError, token_auth::to_principal};
+use crate::access::{CallerState, Credential, Denial, Principal};
 
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a caller tunnel outlives a rotated token. The new token does not exist before the old
@@ -22,14 +21,9 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// revalidation after the one that starts it.
 const ROTATION_GRACE: Duration = Duration::from_millis(900);
 
-/// The grants and expiration time of each valid token.
-type ValidTokens = BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)>;
-
 #[derive(Debug, Default)]
 pub(super) struct RevocationTracker {
     connected: Mutex<BTreeMap<[u8; 32], Weak<Credential>>>,
-    /// The tokens that have not been revalidated since they were looked up.
-    unchecked: Mutex<BTreeSet<[u8; 32]>>,
     renewable: Mutex<Vec<Renewable>>,
     /// The rotated tokens, and until when the credentials that follow them do not end.
     grace_until: Mutex<BTreeMap<[u8; 32], Instant>>,
@@ -49,7 +43,6 @@ impl RevocationTracker {
         let mut connected = self.connected.lock();
         let tracked = connected.entry(principal.token_hash).or_default();
         tracked.upgrade().unwrap_or_else(|| {
-            self.unchecked.lock().insert(principal.token_hash);
             let credential = Credential::new(principal);
             *tracked = Arc::downgrade(&credential);
             credential
@@ -92,116 +85,42 @@ impl RevocationTracker {
 
     /// Revalidates tokens. Never returns.
     pub(super) async fn run(&self, store: &Store) {
-        let changes = store.changes().subscribe(&[Table::Callers]);
-        let mut revalidations = interval(REVALIDATE_INTERVAL);
-        revalidations.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            revalidations.tick().await;
-            self.revalidate(store, &changes).await;
+            sleep(REVALIDATE_INTERVAL).await;
+            self.revalidate(store).await;
         }
     }
 
-    /// Revalidates the tokens that may have changed. During a store outage, only expiry and the
-    /// revocation journal count.
-    async fn revalidate(&self, store: &Store, changes: &Subscription) {
-        // Take these first, so that a token that is tracked from now on is checked in the next round.
-        let mut unchecked = std::mem::take(&mut *self.unchecked.lock());
+    async fn revalidate(&self, store: &Store) {
+        let view = store.view();
         self.connected
             .lock()
             .retain(|_, token| token.strong_count() > 0);
-        let mut tokens: Vec<_> = self
-            .connected
-            .lock()
-            .values()
-            .filter_map(Weak::upgrade)
-            .collect();
-        let now_s = now_s();
-        // Expiry is known without the store.
-        for token in tokens.extract_if(.., |token| {
-            token
-                .principal()
-                .expires_s
-                .is_some_and(|at_s| at_s <= now_s)
-        }) {
-            self.revoke(&token, Denial::TokenExpired);
-        }
-        self.update_renewable(Instant::now());
-        let (tokens, valid) = match self
-            .read_changed(store, changes, &tokens, &unchecked, now_s)
-            .await
-        {
-            Ok(changed) => changed,
-            Err(error) => {
-                debug!(
-                    error = &error as &dyn Error,
-                    "failed to revalidate caller tokens"
-                );
-                unchecked.retain(|hash| self.connected_principal(hash).is_some());
-                self.unchecked.lock().extend(unchecked);
-                let journal = store.revocations().journal();
-                for token in tokens {
-                    let hash = token.principal().token_hash;
-                    if journal.is_revoked(&warren_store::Credential::Token(hash), now_s) {
-                        self.revoke(&token, Denial::TokenRevoked);
-                    }
+        let tokens: Vec<_> = self.connected.lock().values().cloned().collect();
+        let mut revoked = Vec::new();
+        for token in tokens.iter().filter_map(Weak::upgrade) {
+            let hash = token.principal().token_hash;
+            let owner = view.read(|records| records.token_owner(&hash));
+            match owner.map(|owner| to_principal(hash, &owner)) {
+                Some(Ok(principal)) => token.update(CallerState {
+                    principal: principal.into(),
+                    ended: None,
+                }),
+                Some(Err(CallerError::TokenExpired { .. })) => {
+                    self.revoke(&token, Denial::TokenExpired)
                 }
-                return self.update_renewable(Instant::now());
-            }
-        };
-        let mut invalid = Vec::new();
-        for token in tokens {
-            match valid.get(&token.principal().token_hash) {
-                Some((grants, expires_s)) => update_caller(&token, grants, *expires_s),
-                None => {
+                Some(Err(_)) | None => {
                     self.revoke(&token, Denial::TokenRevoked);
-                    invalid.push(token.principal());
+                    revoked.push(token.principal());
                 }
             }
         }
-        // If the store is slow, the remaining tokens get no grace period.
-        let _ = timeout(
-            REVALIDATE_INTERVAL,
-            self.start_grace_of_rotated(store, &invalid),
-        )
-        .await;
-        self.update_renewable(Instant::now());
-    }
-
-    /// Returns those of `tokens` that may have changed, and which of these are valid.
-    async fn read_changed(
-        &self,
-        store: &Store,
-        changes: &Subscription,
-        tokens: &[Arc<Credential>],
-        unchecked: &BTreeSet<[u8; 32]>,
-        now_s: u64,
-    ) -> Result<(Vec<Arc<Credential>>, ValidTokens), StoreError> {
-        if !tokens.is_empty() {
-            store.changes().poll().await?;
+        if !revoked.is_empty() {
+            // The journal learns of a rotation before the view has the new token.
+            view.try_refresh().await;
+            view.read(|records| self.start_grace_of_rotated(records, &revoked));
         }
-        let changes = changes.take();
-        let callers = changes.keys(Table::Callers);
-        let journal = store.revocations().journal();
-        let may_have_changed = |token: &&Arc<Credential>| {
-            let principal = token.principal();
-            // A user's token has no single row that says when it ends.
-            principal
-                .caller
-                .is_none_or(|caller| callers.contains(&caller))
-                || unchecked.contains(&principal.token_hash)
-                || journal.is_revoked(
-                    &warren_store::Credential::Token(principal.token_hash),
-                    now_s,
-                )
-        };
-        let changed: Vec<_> = tokens.iter().filter(may_have_changed).cloned().collect();
-        let hashes: Vec<_> = changed
-            .iter()
-            .map(|token| token.principal().token_hash)
-            .collect();
-        let valid = store.callers().filter_valid_tokens(&hashes, now_s).await?;
-        changes.finish();
-        Ok((changed, valid))
+        self.update_renewable(Instant::now());
     }
 
     /// Copies the state of each token to the credentials that follow it, and forgets those that
@@ -229,46 +148,15 @@ impl RevocationTracker {
     }
 
     /// Starts the grace period of each of the `invalid` tokens whose caller now has another one.
-    async fn start_grace_of_rotated(&self, store: &Store, invalid: &[Arc<Principal>]) {
+    fn start_grace_of_rotated(&self, records: &Records, invalid: &[Arc<Principal>]) {
         for principal in invalid {
-            let Some(id) = principal
-                .caller
-                .and_then(|id| id.to_string().parse::<Name>().ok())
-            else {
-                continue;
-            };
-            let callers = store
-                .callers()
-                .list_by_id_or_name(&id)
-                .await
-                .unwrap_or_default();
-            let current = callers
-                .iter()
-                .find(|caller| Some(caller.id) == principal.caller);
+            let current = principal.caller.and_then(|id| records.caller(id));
             if current.is_some_and(|caller| caller.token_hash != principal.token_hash) {
                 self.grace_until
                     .lock()
                     .insert(principal.token_hash, Instant::now() + ROTATION_GRACE);
             }
         }
-    }
-}
-
-/// Applies a caller's current grants and lifetime. Those of a user's token never change.
-fn update_caller(token: &Credential, grants: &[ResourceGrant], expires_s: Option<u64>) {
-    let principal = token.principal();
-    if matches!(&principal.permissions, CallerPermissions::Explicit(known) if **known != *grants || principal.expires_s != expires_s)
-    {
-        let permissions = CallerPermissions::Explicit(grants.into());
-        let principal = Arc::new(Principal {
-            permissions,
-            expires_s,
-            ..Principal::clone(&principal)
-        });
-        token.update(CallerState {
-            principal,
-            ended: None,
-        });
     }
 }
 
@@ -280,25 +168,22 @@ mod tests {
         testing::{name, test_group_id},
     };
 
-    #[test]
-    fn open_sessions_follow_a_changed_lifetime() {
-        let key = ResourceKey {
-            group: test_group_id(),
-            resource: name("db"),
-        };
-        let token = Credential::new(Principal {
-            expires_s: Some(5),
-            ..Principal::for_resource("etl".into(), &key)
-        });
-        update_caller(
-            &token,
-            &[ResourceGrant {
-                group: key.group,
-                resource: Some(key.resource),
-            }],
-            Some(9),
-        );
-        assert_eq!(token.principal().expires_s, Some(9));
+    #[tokio::test]
+    async fn open_sessions_follow_a_changed_lifetime() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = warren_store::testing::open_test_store(&dir).await;
+        let mut caller = warren_store::testing::test_caller_record(1);
+        store.callers().create(&caller).await.unwrap();
+        let tracker = RevocationTracker::default();
+        let token = tracker.track((&caller).into());
+        for (expires_s, ended) in [(1 << 40, None), (5, Some(Denial::TokenExpired))] {
+            caller.expires_s = Some(expires_s);
+            store.callers().update(&caller).await.unwrap();
+            store.view().refresh().await.unwrap();
+            tracker.revalidate(&store).await;
+            assert_eq!(token.state().ended, ended);
+            assert_eq!(token.principal().expires_s, Some(1 << 40));
+        }
     }
 
     #[test]

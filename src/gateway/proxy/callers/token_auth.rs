@@ -6,13 +6,10 @@ use axum::http::{HeaderMap, header};
 use warren_core::{config::SourceAcl, id::Name};
 use warren_identity::{AccessKeys, bearer_secret};
 use warren_protocols::{frontend::TokenProof, http::parse_token};
-use warren_store::{CallerRecord, Store, UserRole, clock::now_s};
+use warren_store::{CallerRecord, Store, TokenOwner, UserRole, clock::now_s};
 
 use super::{error::CallerError, revocation::RevocationTracker};
-use crate::{
-    access::{CallerPermissions, Principal},
-    callers::token_lookup::{TokenLookup, TokenOwner},
-};
+use crate::access::{CallerPermissions, Principal};
 
 /// Maximum length of a token, in bytes. Longer ones are rejected without a lookup.
 pub(super) const MAX_TOKEN_LEN: usize = 256;
@@ -21,7 +18,7 @@ pub(super) const MAX_TOKEN_LEN: usize = 256;
 #[derive(Debug)]
 pub(super) struct Authenticator {
     store: Store,
-    tokens: TokenLookup,
+
     pub(super) revocations: Arc<RevocationTracker>,
     /// Derives S3 secret keys from token hashes.
     pub(super) access_keys: AccessKeys,
@@ -30,7 +27,6 @@ pub(super) struct Authenticator {
 impl Authenticator {
     pub(super) fn new(store: Store, access_keys: AccessKeys) -> Self {
         Self {
-            tokens: TokenLookup::new(store.clone()),
             store,
             revocations: Arc::default(),
             access_keys,
@@ -64,8 +60,7 @@ impl Authenticator {
         if token.len() > MAX_TOKEN_LEN || !token.starts_with(bearer_secret::PREFIX) {
             return Err(CallerError::UnknownToken);
         }
-        let is_match = |stored: &[u8; 32]| bearer_secret::matches_hash(token, stored);
-        self.find_principal(bearer_secret::hash_secret(token), is_match, now_s())
+        self.authenticate_token_hash(bearer_secret::hash_secret(token))
             .await
     }
 
@@ -76,19 +71,15 @@ impl Authenticator {
         proof: &dyn TokenProof,
     ) -> Result<Principal, CallerError> {
         let name: Name = name.parse().map_err(|_| CallerError::InvalidProof)?;
-        let is_proven = |caller: &CallerRecord| {
+        let is_proven = |caller: &Arc<CallerRecord>| {
             let verifier = caller.scram_verifier.as_deref();
             verifier.is_some_and(|verifier| proof.verify(&caller.token_hash, verifier))
         };
-        let caller = self
-            .tokens
-            .find_caller(&name, is_proven)
-            .await
-            .map_err(CallerError::Store)?;
-        principal_from_caller_record(
-            &caller.filter(is_proven).ok_or(CallerError::InvalidProof)?,
-            now_s(),
-        )
+        let view = self.store.view();
+        let found = view.find(|records| records.callers_named(&name).find(is_proven));
+        let caller = found.await.map_err(CallerError::Store)?;
+        let caller = caller.ok_or(CallerError::InvalidProof)?;
+        to_principal(caller.token_hash, &TokenOwner::Caller(caller))
     }
 
     /// Authenticates a caller by a token hash from a verified S3 signature or session cookie.
@@ -96,68 +87,37 @@ impl Authenticator {
         &self,
         hash: [u8; 32],
     ) -> Result<Principal, CallerError> {
-        self.find_principal(hash, |stored| *stored == hash, now_s())
-            .await
+        let found = self.store.view().find_token(&hash).await;
+        let owner = found.map_err(CallerError::Store)?;
+        to_principal(hash, &owner.ok_or(CallerError::UnknownToken)?)
     }
+}
 
-    async fn find_principal(
-        &self,
-        hash: [u8; 32],
-        is_match: impl Fn(&[u8; 32]) -> bool,
-        now_s: u64,
-    ) -> Result<Principal, CallerError> {
-        // The timing of a lookup by hash reveals nothing about the token, and `is_match` takes
-        // constant time.
-        let user = match self.tokens.find(&hash).await {
-            Ok(Some(TokenOwner::Caller(caller))) if is_match(&caller.token_hash) => {
-                return principal_from_caller_record(&caller, now_s);
-            }
-            Ok(Some(TokenOwner::User(user))) => user,
-            Ok(_) => return Err(CallerError::UnknownToken),
-            // A caller that is already connected may open more connections during a store outage.
-            Err(error) => {
-                return self
-                    .revocations
-                    .connected_principal(&hash)
-                    .map(Arc::unwrap_or_clone)
-                    .ok_or(CallerError::Store(error));
-            }
-        };
-        let expires_s = user
-            .matching_token_expiry(&is_match)
-            .ok_or(CallerError::UnknownToken)?;
-        if now_s >= expires_s {
-            return Err(CallerError::TokenExpired {
-                caller: user.label(),
-                grants: Box::default(),
-            });
-        }
-        if user.role < UserRole::Operator {
-            return Err(CallerError::ViewerRole {
-                caller: user.label(),
-            });
-        }
-        Ok(Principal {
+/// Returns what the token with this hash allows now, for new and open sessions alike.
+pub(super) fn to_principal(hash: [u8; 32], owner: &TokenOwner) -> Result<Principal, CallerError> {
+    let expires_s = owner.expires_s(&hash);
+    let is_expired = expires_s <= now_s();
+    match owner {
+        TokenOwner::Caller(caller) if is_expired => Err(CallerError::TokenExpired {
+            caller: caller.label(),
+            grants: caller.allow.as_slice().into(),
+        }),
+        TokenOwner::Caller(caller) => Ok(caller.as_ref().into()),
+        TokenOwner::User(user) if is_expired => Err(CallerError::TokenExpired {
+            caller: user.label(),
+            grants: Box::default(),
+        }),
+        TokenOwner::User(user) if user.role < UserRole::Operator => Err(CallerError::ViewerRole {
+            caller: user.label(),
+        }),
+        TokenOwner::User(user) => Ok(Principal {
             name: user.label().into(),
             caller: None,
             tenant: user.scope.tenant(),
             token_hash: hash,
             networks: SourceAcl::Open,
-            permissions: CallerPermissions::Scoped(user.scope),
+            permissions: CallerPermissions::Scoped(user.scope.clone()),
             expires_s: Some(expires_s),
-        })
+        }),
     }
-}
-
-fn principal_from_caller_record(
-    caller: &CallerRecord,
-    now_s: u64,
-) -> Result<Principal, CallerError> {
-    if caller.is_expired(now_s) {
-        return Err(CallerError::TokenExpired {
-            caller: caller.label(),
-            grants: caller.allow.as_slice().into(),
-        });
-    }
-    Ok(caller.into())
 }

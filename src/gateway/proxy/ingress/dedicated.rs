@@ -22,16 +22,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::net::TcpStream;
 use tokio_util::sync::DropGuard;
 use warren_core::config::{Protocol, ResourceType};
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::listener::Listener;
 use warren_net::sampled;
-use warren_store::{
-    DedicatedPort, PortHolder, PortOwner, PortRecord, Store, StoreError, StoreHealth, Subscription,
-    Table, clock::now_s,
-};
+use warren_store::{DedicatedPort, PortHolder, PortOwner, PortRecord, StoreError, clock::now_s};
 
 use super::{
     Ingress,
@@ -53,10 +50,6 @@ mod sync;
 pub use lease::LeaseError;
 use restore::LeaseSuspension;
 
-/// If a gateway's copy of the table is older when a connection arrives, it tries to update it first.
-const MAX_STALENESS: Duration = Duration::from_millis(900);
-/// How long the connection waits for that.
-const UPDATE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A quarantine counts from the start of the transaction that releases the port, not from its
 /// commit. Leases close this much before it can end, or after half of a short one.
 const QUARANTINE_MARGIN: Duration = Duration::from_secs(60);
@@ -68,7 +61,7 @@ pub(super) struct DedicatedPorts {
     outage_timeout: Duration,
     /// Set before the first stored lease is served.
     suspension: Mutex<Option<LeaseSuspension>>,
-    changes: Subscription,
+
     state: Mutex<DedicatedState>,
 }
 
@@ -78,8 +71,6 @@ struct DedicatedState {
     host: IpAddr,
     /// Has the ports in the range. Its clock is the store's at the last read.
     allocator: PortAllocator,
-    /// How far the store's clock is ahead of this host's, modulo 2⁶⁴.
-    clock_offset_s: u64,
     /// The latest known change of each port, including those outside the range.
     versions: BTreeMap<u16, u64>,
     /// The ports that the store has assigned to a caller, who may have expired.
@@ -98,13 +89,13 @@ struct LeasedPort {
 }
 
 impl DedicatedPorts {
-    pub(super) fn new(config: &IngressConfig, store: &Store) -> Self {
+    pub(super) fn new(config: &IngressConfig) -> Self {
         Self {
             range: config.dedicated_ports,
             quarantine: config.dedicated_port_quarantine,
             outage_timeout: config.dedicated_port_outage_timeout,
             suspension: Mutex::default(),
-            changes: store.changes().subscribe(&[Table::Ports]),
+
             state: Mutex::new(DedicatedState::new(config)),
         }
     }
@@ -145,7 +136,7 @@ impl DedicatedState {
             range,
             host: config.host,
             allocator: PortAllocator::new(range, config.dedicated_port_quarantine.as_secs(), 0),
-            clock_offset_s: 0,
+
             versions: BTreeMap::new(),
             leased: BTreeMap::new(),
         }
@@ -285,7 +276,7 @@ impl Ingress {
         // If the protocol differs, only a later read shows whether the lease is from before or
         // after the change.
         let is_same_protocol = protocol == *lease.protocol.lock();
-        if is_same_protocol && self.is_port_table_fresh(MAX_STALENESS) {
+        if is_same_protocol && !self.store.view().is_stale() {
             return self.accept_for_lease(socket, from, lease.clone(), protocol);
         }
         let Some(callers) = self.logins.get() else {
@@ -313,16 +304,12 @@ impl Ingress {
 
     /// Tries to update the copy of the table. Returns whether a connection can be served.
     async fn verify_leases(&self, is_same_protocol: bool) -> bool {
-        let port_sync = self.dispatcher.peers.port_sync();
-        let max_age = self.dedicated.max_unverified_age();
+        let view = self.store.view();
         if !is_same_protocol {
-            return port_sync.wait_until_fresh(Duration::ZERO).await;
+            return view.refresh().await.is_ok();
         }
-        // The lease may have been released, so a store that is only slow is worth a short wait.
-        if !matches!(self.store.health(), StoreHealth::Unreachable { .. }) {
-            let _ = timeout(UPDATE_TIMEOUT, port_sync.wait_until_fresh(MAX_STALENESS)).await;
-        }
-        self.is_port_table_fresh(max_age)
+        view.wait_if_stale().await;
+        !view.is_older_than(self.dedicated.max_unverified_age())
     }
 
     fn accept_for_lease(
@@ -341,12 +328,6 @@ impl Ingress {
             };
             self.accept_caller(socket, from, port);
         }
-    }
-
-    /// Returns whether the copy of the table is at most `max_age` old. A store that no other
-    /// gateway uses cannot reassign a port behind this one's back.
-    fn is_port_table_fresh(&self, max_age: Duration) -> bool {
-        !self.store.is_shared() || self.dispatcher.peers.port_sync().is_fresh(max_age)
     }
 }
 
@@ -432,12 +413,7 @@ mod tests {
         for restored in [vec![record(3, Some(1))], vec![record(4, None)], Vec::new()] {
             let mut state = empty_state();
             state.apply(&record(5, Some(2)));
-            state.replace(&restored, &[(PORT, 4)].into());
-            assert!(
-                state.leased.contains_key(&PORT),
-                "the port was leased during the read"
-            );
-            state.replace(&restored, &[(PORT, 5)].into());
+            state.replace(&restored, &warren_store::Keys::All);
             assert!(
                 state.leased.is_empty(),
                 "the previous caller does not get the port back either"

@@ -83,14 +83,6 @@ impl Reservation {
         }
     }
 
-    pub(super) fn into_socket(self) -> Option<Listener> {
-        self.ingress
-            .reserved
-            .lock()
-            .remove(&self.address)
-            .map(|(_, socket)| socket)
-    }
-
     pub const fn address(&self) -> SocketAddr {
         self.address
     }

@@ -1,10 +1,16 @@
 //! Requests between gateways. Each has a control session of its own, which carries one message in
 //! each direction.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use tokio::io::AsyncReadExt;
-use warren_tunnel::{OpenRequest, SessionStream, TunnelHandle};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use tokio::{io::AsyncReadExt, time::timeout};
+use warren_tunnel::{IncomingSession, OpenRequest, OpenResult, SessionStream, TunnelHandle};
+
+use super::PeerGateway;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the request that opens the control session `name`.
 pub(super) fn open_request(name: &str) -> OpenRequest {
@@ -44,5 +50,25 @@ pub(crate) async fn first_response<T>(
         if let Some(response) = requests.next().await? {
             return Some(response);
         }
+    }
+}
+
+/// Asks a peer the yes-or-no question with this name. No answer within a second means no.
+pub(super) async fn ask(tunnel: &TunnelHandle, question: &str) -> bool {
+    let request = tunnel.open(open_request(question));
+    matches!(timeout(ANSWER_TIMEOUT, request).await, Ok(Ok(_)))
+}
+
+/// Returns whether any of `peers` answers yes.
+pub(super) async fn ask_any(peers: &[PeerGateway], question: &str) -> bool {
+    let answers = join_all(peers.iter().map(|peer| ask(&peer.tunnel, question)));
+    answers.await.contains(&true)
+}
+
+/// Answers [`ask`].
+pub(super) async fn answer(incoming: IncomingSession, is_yes: bool) {
+    match is_yes {
+        true => incoming.accept().close_gracefully().await,
+        false => incoming.reject(OpenResult::Busy, "no"),
     }
 }

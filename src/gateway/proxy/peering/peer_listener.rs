@@ -2,7 +2,6 @@
 //! forward.
 
 use std::{
-    collections::BTreeSet,
     error::Error,
     sync::{
         Arc,
@@ -16,14 +15,13 @@ use axum::{
     body::Body,
     http::{Request, Response, StatusCode},
 };
-use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info};
 use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
-use warren_store::{Store, StoreError, with_cached_reads};
+use warren_store::{Store, StoreError};
 use warren_tunnel::{
     Budget, Bundles, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
     TunnelRole,
@@ -38,9 +36,11 @@ use crate::{
     metrics::count_rejected_request,
     peer_relay::PeerRelay,
     peering::{
-        ForwardedName, PeerGateways, TAKE_OVER, forwarded_api,
-        port_sync::PORT_SYNC,
-        store_isolation::{HAS_STORE, serve_has_store},
+        ForwardedName, PeerGateways, TAKE_OVER,
+        control_session::answer,
+        forwarded_api,
+        store_isolation::{HAS_STORE, has_store},
+        view_sync::REFRESH_VIEW,
     },
     registry::Registry,
     tunnels::{SHUTDOWN_DETAIL, handshake},
@@ -76,8 +76,6 @@ enum PeerTunnelRejection {
 pub struct PeerListener {
     pub(crate) own: GatewayId,
     store: Store,
-    /// The peers that the store has confirmed.
-    confirmed_peers: Mutex<BTreeSet<GatewayId>>,
     pub(crate) registry: Registry,
     pub(crate) dispatcher: Arc<Dispatcher>,
     relay: PeerRelay,
@@ -103,7 +101,7 @@ impl PeerListener {
             // A forwarded stream is not forwarded again, so this relay needs no peer gateways.
             relay: PeerRelay::new(registry.clone(), store.clone(), PeerGateways::default()),
             store,
-            confirmed_peers: Mutex::default(),
+
             registry,
             dispatcher,
             bundles: Bundles::with_side(
@@ -195,8 +193,7 @@ impl PeerListener {
     }
 
     /// Checks that the peer is registered in the store, since a certificate can outlive its
-    /// gateway. While the store is unavailable, previously admitted peers are accepted, so that
-    /// forwarding survives a reconnect.
+    /// gateway.
     async fn authorize_peer(&self, identity: &GatewayIdentity) -> Result<(), PeerTunnelRejection> {
         let GatewayIdentity { gateway, validity } = *identity;
         if gateway == self.own {
@@ -209,25 +206,10 @@ impl PeerListener {
         if !validity.contains(SystemTime::now()) {
             return Err(PeerTunnelRejection::Expired(gateway));
         }
-        let known = || self.confirmed_peers.lock();
-        match with_cached_reads(self.store.gateways().list()).await {
-            Ok(all) if all.iter().any(|record| record.id == gateway) => {
-                let mut known = known();
-                known.retain(|known| all.iter().any(|record| record.id == *known));
-                known.insert(gateway);
-                Ok(())
-            }
-            Ok(_) => {
-                known().remove(&gateway);
-                Err(PeerTunnelRejection::Unknown(gateway))
-            }
-            Err(StoreError::Unavailable { .. } | StoreError::Database { .. })
-                if known().contains(&gateway) =>
-            {
-                Ok(())
-            }
-            Err(error) => Err(PeerTunnelRejection::Store(error)),
-        }
+        let view = self.store.view();
+        let found = view.find(|records| records.has_gateway(gateway).then_some(()));
+        let found = found.await.map_err(PeerTunnelRejection::Store)?;
+        found.ok_or(PeerTunnelRejection::Unknown(gateway))
     }
 
     async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
@@ -291,12 +273,15 @@ impl PeerListener {
 
     fn spawn_control_session(&self, incoming: IncomingSession, api: &Router) {
         let tasks = &self.tasks;
-        let peers = self.dispatcher.peers.clone();
+        let peers = &self.dispatcher.peers;
+        let store = self.store.clone();
         match incoming.request().name.as_str() {
             CANCEL_LOOKUP => tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming)),
-            PORT_SYNC => tasks.spawn(peers.serve_port_sync(incoming)),
-            HAS_STORE => tasks.spawn(serve_has_store(incoming, self.store.clone())),
-            TAKE_OVER => tasks.spawn(peers.serve_take_over(incoming)),
+            REFRESH_VIEW => tasks.spawn(async move {
+                answer(incoming, store.view().try_refresh().await).await;
+            }),
+            HAS_STORE => tasks.spawn(answer(incoming, has_store(&store))),
+            TAKE_OVER => tasks.spawn(answer(incoming, peers.can_take_over())),
             _ => tasks.spawn(forwarded_api::serve_request(incoming, api.clone())),
         };
     }

@@ -1,7 +1,7 @@
 //! Decides what a gateway does when it cannot read a shared store.
 //!
 //! ```text
-//! its feed   a peer's feed   state           what it does
+//! its view   a peer's view   state           what it does
 //! fresh                      current         everything
 //! stale      stale           shared outage   serves from its copy, since access cannot change
 //! stale      fresh           isolated        drains, since it would miss every change
@@ -9,33 +9,31 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 use warren_core::status::ConditionKind;
 use warren_store::Store;
-use warren_tunnel::{CloseReason, IncomingSession, OpenResult};
+use warren_tunnel::CloseReason;
 
-use super::{PeerGateways, control_session};
+use super::{PeerGateways, control_session::ask_any};
 use crate::registry::Registry;
 
-/// Name of the control session that asks whether a gateway's feed is fresh. Accepting it means yes.
+/// Name of the control session that asks whether a gateway's view is fresh. Accepting it means yes.
 pub(super) const HAS_STORE: &str = "has-store";
 pub(crate) const ISOLATION_DETAIL: &str =
     "this gateway has lost its store; connect to another gateway";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A feed is fresh for this long after a read has begun.
-const MAX_FEED_AGE: Duration = Duration::from_secs(2);
+/// A view is fresh for this long after a read has begun.
+const MAX_VIEW_AGE: Duration = Duration::from_secs(2);
 /// How long a peer must be ahead. Gateways notice the start and the end of an outage at different
 /// times.
 const ISOLATION_DELAY: Duration = Duration::from_secs(10);
 /// Readiness fails sooner, so that load balancers send no caller that would be refused.
 const UNREADY_DELAY: Duration = Duration::from_secs(5);
 /// How long an isolated gateway has to apply the changes that it has missed. A single read
-/// does not keep its feed fresh for that long.
+/// does not keep its view fresh for that long.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 
 /// Which sessions a gateway serves.
@@ -143,14 +141,10 @@ impl PeerGateways {
     }
 
     async fn find_store_reader(&self, store: &Store) -> StoreReader {
-        if is_feed_fresh(store) {
+        if has_store(store) {
             return StoreReader::ThisGateway;
         }
-        let requests = self.reachable().into_iter().map(|peer| async move {
-            let request = peer.tunnel.open(control_session::open_request(HAS_STORE));
-            matches!(timeout(PEER_TIMEOUT, request).await, Ok(Ok(_)))
-        });
-        match join_all(requests).await.contains(&true) {
+        match ask_any(&self.reachable(), HAS_STORE).await {
             true => StoreReader::OnlyPeer,
             false => StoreReader::Nobody,
         }
@@ -174,21 +168,8 @@ impl PeerGateways {
     }
 }
 
-pub(super) async fn serve_has_store(incoming: IncomingSession, store: Store) {
-    if !is_feed_fresh(&store) {
-        return incoming.reject(
-            OpenResult::Unreachable,
-            "that gateway has lost the store too",
-        );
-    }
-    incoming.accept().close_gracefully().await;
-}
-
-fn is_feed_fresh(store: &Store) -> bool {
-    store
-        .changes()
-        .read_at()
-        .is_some_and(|at| at.elapsed() <= MAX_FEED_AGE)
+pub(super) fn has_store(store: &Store) -> bool {
+    !store.view().is_older_than(MAX_VIEW_AGE)
 }
 
 #[cfg(test)]

@@ -23,21 +23,6 @@ impl GroupDirectory<'_> {
         entry.set_expected_agents(group.expected_agents);
     }
 
-    /// Like [`Self::set_group_record`], but does not bring back a group that has been removed.
-    pub(crate) fn refresh_group_record(self, group: &GroupRecord) {
-        if let Some(entry) = self
-            .registry
-            .get_group(group.id)
-            .filter(|entry| entry.exists_in_store())
-        {
-            entry.set_label_and_customer(
-                &group.label(),
-                group.customer.as_ref().map(|customer| customer.id),
-            );
-            entry.set_expected_agents(group.expected_agents);
-        }
-    }
-
     /// Returns the IDs of the groups that have been loaded from the store.
     pub fn stored_group_ids(self) -> Vec<GroupId> {
         let groups = self.registry.inner.groups.read();

@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 use warren_core::id::{GroupId, Name, Tenant};
-use warren_store::{LockTarget, Store, StoreError};
+use warren_store::{LockRecord, LockTarget};
 
 use super::{GroupEntry, Registry};
 
@@ -18,8 +18,6 @@ type LockSet = Arc<BTreeSet<LockTarget>>;
 pub(super) struct LockTable {
     /// The key is `None` for the locks of callers with global scope.
     by_tenant: Mutex<BTreeMap<Option<Tenant>, LockSet>>,
-    /// Held during a read, so that an earlier read cannot replace a later one.
-    reading: tokio::sync::Mutex<()>,
 }
 
 /// The locks that can affect one group. Only a change to these wakes the group's sessions.
@@ -53,16 +51,12 @@ impl GroupLocks {
 }
 
 impl Registry {
-    /// Reads the locks, and applies them to new and open sessions.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read, in which case the known locks stay in effect.
-    pub async fn reload_locks(&self, store: &Store) -> Result<(), StoreError> {
+    /// Replaces the locks, and applies them to new and open sessions.
+    pub(crate) fn set_locks(&self, locks: Vec<LockRecord>) {
         let table = &self.inner.locks;
-        let _reading = table.reading.lock().await;
+
         let mut by_tenant = BTreeMap::<_, LockSet>::new();
-        for lock in store.locks().list_in_effect(None).await? {
+        for lock in locks {
             Arc::make_mut(by_tenant.entry(lock.tenant()).or_default()).insert(lock.target);
         }
         if *table.by_tenant.lock() != by_tenant {
@@ -71,7 +65,6 @@ impl Registry {
                 .iter()
                 .for_each(|group| self.apply_locks(group));
         }
-        Ok(())
     }
 
     /// Call this whenever the group's customer may have changed.

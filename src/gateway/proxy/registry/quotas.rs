@@ -32,7 +32,7 @@ impl QuotaTable {
     /// # Errors
     ///
     /// Fails if the store cannot be read, in which case the known limits stay in effect.
-    pub async fn reload(
+    pub(crate) async fn reload(
         &self,
         store: &Store,
         customers: &Keys<CustomerId>,

@@ -61,7 +61,7 @@ const MAX_PURGES: u32 = 100;
 /// One tunnel of each agent that is connected to this gateway.
 type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
 /// The records of one group. They are boxed, because even a map of one allocates room for eleven.
-type GroupAgents = BTreeMap<AgentId, Box<AgentRecord>>;
+type GroupAgents = BTreeMap<AgentId, Arc<AgentRecord>>;
 
 /// The background task. Every gateway runs one.
 #[derive(Debug)]
@@ -185,9 +185,9 @@ impl AgentMonitor {
             .into_iter()
             .map(|it| (it.agent, it))
             .collect();
-        // Agents may be unable to connect while the store fails, so this must fail too.
-        self.store.changes().poll().await?;
         let changes = self.changes.take();
+        // Agents may be unable to connect while the store fails, so this must fail too.
+        self.store.view().refresh().await?;
         let unknown = local
             .values()
             .filter(|tunnel| self.admitted(tunnel).is_none());
@@ -272,18 +272,18 @@ impl AgentMonitor {
         self.groups
             .get(&tunnel.group)?
             .get(&tunnel.agent)
-            .map(Box::as_ref)
+            .map(Arc::as_ref)
             .filter(|agent| agent.is_admitted())
     }
 
     async fn reload(&mut self, groups: &Keys<GroupId>) -> Result<()> {
-        let agents = self.store.agents().list_changed(groups).await?;
+        let agents = self.store.view().read(|records| records.agents_in(groups));
         groups.remove_from(&mut self.groups);
         for agent in agents.iter().filter(|agent| !agent.is_revoked()) {
             self.groups
                 .entry(agent.group)
                 .or_default()
-                .insert(agent.id, Box::new(agent.clone()));
+                .insert(agent.id, agent.clone());
         }
         for group in agents
             .iter()
@@ -462,7 +462,7 @@ impl AgentMonitor {
             };
             let candidates: Vec<_> = agents
                 .values()
-                .map(Box::as_ref)
+                .map(Arc::as_ref)
                 .filter(is_offline)
                 .collect();
             if !candidates.is_empty() {
@@ -497,7 +497,7 @@ impl AgentMonitor {
             agents.extend(
                 group
                     .values()
-                    .map(Box::as_ref)
+                    .map(Arc::as_ref)
                     .filter(|agent| agent.is_admitted()),
             );
         }
@@ -659,7 +659,7 @@ mod tests {
             .groups
             .entry(agent.group)
             .or_default()
-            .insert(agent.id, Box::new(agent));
+            .insert(agent.id, Arc::new(agent));
         monitor
             .watched
             .insert(warren_store::testing::test_group_id());

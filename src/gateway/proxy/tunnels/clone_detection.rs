@@ -66,7 +66,8 @@ impl IdentityEvent {
         Self::VARIANTS.iter().for_each(|event| event.count(0));
     }
 
-    pub(crate) fn count(self, times: u64) {
+    /// Adds to the event's metric.
+    pub fn count(self, times: u64) {
         metrics::count_identity_events(self.names().0, times);
     }
 

@@ -183,6 +183,21 @@ impl Statement {
         self.fetch_by_keys(db, keys, read).await
     }
 
+    /// Like [`Self::fetch_changed`], but leaves out an invalid row, so that it affects no other.
+    pub(crate) async fn fetch_valid<K: Clone + Into<SqlValue>, T>(
+        self,
+        db: &Database,
+        column: &str,
+        keys: &Keys<K>,
+        read: impl Fn(&DbRow) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let operation = self.operation;
+        let report = |error: &_| tracing::error!(operation, %error, "ignoring an invalid row");
+        let read = |row: &DbRow| Ok(read(row).inspect_err(report).ok());
+        let rows = self.fetch_changed(db, column, keys, read).await?;
+        Ok(rows.into_iter().flatten().collect())
+    }
+
     /// Repeats keys up to a power of four, so that few variants of the statement are prepared.
     fn with_keys(&self, keys: &[SqlValue]) -> Self {
         let count = 4_usize.pow(keys.len().next_power_of_two().ilog2().div_ceil(2));

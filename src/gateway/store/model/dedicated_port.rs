@@ -31,14 +31,6 @@ pub enum PortHolder {
     Released { at_s: u64 },
 }
 
-/// The result of reading ports.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PortChanges {
-    pub records: Vec<PortRecord>,
-    /// The database's clock. `None` if there are no records.
-    pub now_s: Option<u64>,
-}
-
 /// The result of saving a caller together with its ports. Unless it is `Saved`, nothing was
 /// changed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     AgentHistory, AgentRecord, AgentState, Approval, Credential, Keys, Result, Revocation, Updated,
-    clock::{now_ms, now_s},
+    clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, not_found, sql},
 };
 
@@ -25,13 +25,8 @@ impl AgentRepository<'_> {
     /// Returns an agent, even a revoked one. A revocation that only the journal has counts too.
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
         let query = sql("read an agent record", "SELECT * FROM agents WHERE id = $1").bind(id);
-        let Some(mut agent) = query.fetch_optional(self.db, agent_from_row).await? else {
-            return Ok(None);
-        };
-        if !agent.is_revoked() && self.db.journal().contains(&Credential::Agent(id)) {
-            agent.state = AgentState::Revoked { at_s: now_s() };
-        }
-        Ok(Some(agent))
+        let agent = query.fetch_optional(self.db, agent_from_row).await?;
+        Ok(agent.map(|agent| self.db.journal().correct_agent(agent)))
     }
 
     /// Lists the agents of all existing groups in order of enrollment, including revoked agents.

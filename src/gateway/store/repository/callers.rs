@@ -1,12 +1,10 @@
 //! Callers and their access grants.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use warren_core::id::{CallerId, Name};
 
 use super::{CallerRepository, DedicatedPortRepository, revocations, users};
 use crate::{
-    CallerRecord, Credential, PortRecord, ResourceGrant, Result, Revocation, StoreError,
+    CallerRecord, Credential, Keys, PortRecord, ResourceGrant, Result, Revocation, StoreError,
     clock::now_ms,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found, sql},
     retention::DELETE_BATCH_SIZE,
@@ -37,15 +35,6 @@ impl CallerRepository<'_> {
         tx.commit().await
     }
 
-    /// Returns the caller whose token has this hash, even if it has expired.
-    pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>> {
-        let query = format!("{SELECT} WHERE u.token_hash = $1");
-        sql("find a caller", query)
-            .bind(token_hash)
-            .fetch_optional(self.db, caller_from_row)
-            .await
-    }
-
     /// Lists the callers, in all scopes, whose ID or unqualified name is `text`.
     pub async fn list_by_id_or_name(self, text: &Name) -> Result<Vec<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.id = $1 OR u.name = $1 ORDER BY u.id");
@@ -55,19 +44,12 @@ impl CallerRepository<'_> {
             .await
     }
 
-    /// Lists the callers with any of these names, in all scopes.
-    pub async fn list_by_names(self, names: &BTreeSet<Name>) -> Result<Vec<CallerRecord>> {
-        let query = sql("find callers", format!("{SELECT} WHERE u.name IN (?)"));
-        query.fetch_by_keys(self.db, names, caller_from_row).await
-    }
-
-    /// Like [`Self::get_by_token`], for many hashes.
-    pub async fn list_by_tokens(self, hashes: &BTreeSet<[u8; 32]>) -> Result<Vec<CallerRecord>> {
-        let query = sql(
-            "find callers",
-            format!("{SELECT} WHERE u.token_hash IN (?)"),
-        );
-        query.fetch_by_keys(self.db, hashes, caller_from_row).await
+    /// Lists those of `callers` that exist, in no order.
+    pub(crate) async fn list_changed(self, callers: &Keys<CallerId>) -> Result<Vec<CallerRecord>> {
+        let query = sql("read callers", format!("{SELECT} WHERE true"));
+        query
+            .fetch_valid(self.db, "u.id", callers, caller_from_row)
+            .await
     }
 
     /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time and
@@ -167,39 +149,6 @@ impl CallerRepository<'_> {
             .bind(leases_before_s)
             .execute(self.db)
             .await
-    }
-
-    /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of
-    /// which a user has none, and to its expiration time in Unix seconds.
-    pub async fn filter_valid_tokens(
-        self,
-        hashes: &[[u8; 32]],
-        now_s: u64,
-    ) -> Result<BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)>> {
-        let text = "SELECT token_hash, allowed_resources, expires_s FROM callers WHERE token_hash IN (?) \
-             AND (expires_s IS NULL OR expires_s > $1) \
-             UNION ALL SELECT token_hash, '', expires_s FROM users WHERE token_hash IN (?) \
-             AND (expires_s IS NULL OR expires_s > $1) \
-             UNION ALL SELECT previous_token_hash, '', previous_expires_s FROM users WHERE previous_token_hash IN (?) \
-             AND previous_expires_s > $1 \
-             UNION ALL SELECT s.token_hash, '', s.expires_s FROM console_sessions s JOIN users u ON u.id = s.user_id \
-             WHERE s.token_hash IN (?) AND s.expires_s > $1 AND (u.sso_subject IS NOT NULL \
-             OR s.parent_hash = u.token_hash OR (s.parent_hash = u.previous_token_hash AND u.previous_expires_s > $1))";
-        let read = |row: &DbRow| {
-            let access = (grants_from_row(row)?, row.number_optional("expires_s")?);
-            Ok((row.hash("token_hash")?, access))
-        };
-        let rows = sql("check tokens", text)
-            .bind(now_s)
-            .fetch_by_keys(self.db, hashes, read);
-        let mut valid: BTreeMap<_, _> = rows.await?.into_iter().collect();
-        valid.retain(|hash, _| {
-            !self
-                .db
-                .journal()
-                .is_revoked(&Credential::Token(*hash), now_s)
-        });
-        Ok(valid)
     }
 }
 

@@ -39,7 +39,7 @@ impl<'a> RevocationRepository<'a> {
     }
 
     /// Copies the new revocations in `changes` to the journal.
-    pub async fn read_changes(self, changes: &Changes) -> Result<()> {
+    pub(crate) async fn read_changes(self, changes: &Changes) -> Result<()> {
         if changes.is_reset() {
             self.journal().mark_unconfirmed();
         }
@@ -52,12 +52,12 @@ impl<'a> RevocationRepository<'a> {
             .fetch_changed(self.db, "number", &numbers, revocation_from_row)
             .await?;
         self.journal().add_stored(rows.into_iter().flatten());
-        self.journal().save().await;
+
         Ok(())
     }
 
-    /// Applies some of the revocations that the database lacks. Call this after
-    /// [`Self::read_changes`] with the [`Changes::read_at`] of its batch, and again while it finds any.
+    /// Applies some of the revocations that the database lacks. Call this in the view's repair
+    /// step with [`Changes::read_at`], and again while it finds any.
     pub async fn reapply_missing(self, read_at: Option<Instant>) -> Result<ReappliedRevocations> {
         let missing = self.journal().list_missing(read_at, now_s(), MAX_REAPPLIED);
         if missing.is_empty() {

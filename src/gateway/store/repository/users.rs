@@ -1,12 +1,10 @@
 //! Users of the admin API.
 
-use std::collections::BTreeSet;
-
 use warren_core::id::UserId;
 
-use super::{ConsoleSessionRepository, UserRepository, revocations};
+use super::{UserRepository, revocations};
 use crate::{
-    Creator, CustomerRef, GroupRef, PreviousToken, Result, Revocation, Scope, StoreError,
+    Creator, CustomerRef, GroupRef, Keys, PreviousToken, Result, Revocation, Scope, StoreError,
     UserRecord, UserToken,
     clock::now_ms,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, map_unique_violation, not_found, sql},
@@ -112,32 +110,11 @@ impl UserRepository<'_> {
         .await
     }
 
-    /// Returns the user whose current token, previous token or console session has this hash, even
-    /// if it has expired.
-    pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-        Ok(Box::pin(self.list_by_tokens(&[*token_hash].into()))
-            .await?
-            .pop())
-    }
-
-    /// Like [`Self::get_by_token`], for many hashes. A user is listed with its own tokens, and again
-    /// for each session, with that as its only token.
-    pub async fn list_by_tokens(self, hashes: &BTreeSet<[u8; 32]>) -> Result<Vec<UserRecord>> {
-        let query = select(
-            "find a user",
-            "u.token_hash IN (?) OR u.previous_token_hash IN (?)",
-        );
-        let mut users = query.fetch_by_keys(self.db, hashes, user_from_row).await?;
-        let mut others = hashes.clone();
-        for user in &users {
-            others.retain(|hash| user.matching_token_expiry(|own| own == hash).is_none());
-        }
-        users.extend(
-            ConsoleSessionRepository { db: self.db }
-                .list_by_tokens(&others)
-                .await?,
-        );
-        Ok(users)
+    /// Lists those of `users` that exist, in no order.
+    pub(crate) async fn list_changed(self, users: &Keys<UserId>) -> Result<Vec<UserRecord>> {
+        select("read users", "true")
+            .fetch_valid(self.db, "u.id", users, user_from_row)
+            .await
     }
 
     /// Deletes a user.

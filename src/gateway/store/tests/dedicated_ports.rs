@@ -49,7 +49,7 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
     let PortSaveOutcome::Saved(saved) = claim(1, &acme, QUARANTINE_S).await else {
         panic!("the port is free")
     };
-    assert_eq!(ports.list_changed(&Keys::All).await.unwrap().records, saved);
+    assert_eq!(ports.list_changed(&Keys::All).await.unwrap(), saved);
     assert_eq!(claim(2, &acme, 0).await, PortSaveOutcome::PortTaken(1));
     assert_eq!(
         store.select_callers(&Scope::All).all().await.unwrap().len(),
@@ -62,7 +62,7 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
         .delete(CallerId::from_random(1))
         .await
         .unwrap();
-    let released = ports.list_changed(&Keys::All).await.unwrap().records;
+    let released = ports.list_changed(&Keys::All).await.unwrap();
     assert!(
         matches!(
             released[..],
@@ -197,10 +197,7 @@ pub(super) async fn resources_and_callers_cannot_take_each_others_ports(fixture:
         2,
         "it is in the resources' range"
     );
-    assert_eq!(
-        ports.list_changed(&Keys::All).await.unwrap().records.len(),
-        1
-    );
+    assert_eq!(ports.list_changed(&Keys::All).await.unwrap().len(), 1);
 }
 
 pub(super) async fn longest_quarantine_of_any_gateway_applies(fixture: TestStore) {

@@ -105,7 +105,11 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
     );
     let mut enrolled = store.agents().list_changed(&Keys::All).await.unwrap();
     enrolled.sort_by_key(|agent| agent.id);
-    let mut by_token = store.users().list_by_tokens(&all_hashes()).await.unwrap();
+    let mut by_token = store
+        .console_sessions()
+        .list_of_users(&Keys::All)
+        .await
+        .unwrap();
     by_token.sort_by_key(|user| user.token.hash);
     let rest = store.select_tokens(&Scope::All).all().await.unwrap();
     (
@@ -129,8 +133,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
             .dedicated_ports()
             .list_changed(&Keys::All)
             .await
-            .unwrap()
-            .records,
+            .unwrap(),
         store.lifecycle_events().load_states().await.unwrap(),
         (
             store.select_webhooks(&Scope::All).all().await.unwrap(),

@@ -137,7 +137,7 @@ async fn url_with_several_hosts_follows_the_writable_one() {
     store.settings().set("k", "two").await.unwrap();
 }
 
-fn cache_in(dir: &tempfile::TempDir) -> StoreCacheConfig {
+pub(super) fn cache_in(dir: &tempfile::TempDir) -> StoreCacheConfig {
     StoreCacheConfig {
         path: dir.path().join("cache"),
         max_age: Duration::from_secs(1_000),
@@ -153,8 +153,12 @@ async fn cached_copy_answers_only_permitted_reads() {
     let cache = cache_in(&dir);
     let first = Store::open_with_cache(&location, &cache).await.unwrap();
     first.settings().get_or_insert("k", "one").await.unwrap();
-    assert_eq!(first.copy_read_at(), None);
-    drop(StoreMonitor::start(first, location.clone(), cache.clone()).await);
+    assert_eq!(first.copy_read_at.get(), None);
+    drop(
+        StoreMonitor::start(first, location.clone(), cache.clone())
+            .await
+            .unwrap(),
+    );
 
     server.stop();
     let stopped_at = std::time::Instant::now();
@@ -171,7 +175,7 @@ async fn cached_copy_answers_only_permitted_reads() {
     );
     let store = Store::open_with_cache(&location, &cache).await.unwrap();
     assert!(matches!(store.health(), StoreHealth::Unreachable { .. }));
-    assert!(store.copy_read_at().unwrap().into_std() < stopped_at);
+    assert!(store.copy_read_at.get().unwrap().into_std() < stopped_at);
     store.settings().get("k").await.unwrap_err();
     with_cached_reads(async {
         assert_eq!(
@@ -196,6 +200,7 @@ async fn cached_copy_answers_only_permitted_reads() {
     let monitor = tokio::spawn(
         StoreMonitor::start(store.clone(), location, cache)
             .await
+            .unwrap()
             .run(),
     );
     wait_for_health(&store, StoreHealth::Available).await;
@@ -236,7 +241,9 @@ async fn lost_standby_fails_only_writes_and_leaks_no_backends() {
     let location = create_database(&server);
     let mut observer = PgConnection::connect(&location.to_string()).await.unwrap();
     let store = Store::open(&location).await.unwrap();
-    let monitor = StoreMonitor::start(store.clone(), location, cache_in(&dir)).await;
+    let monitor = StoreMonitor::start(store.clone(), location, cache_in(&dir))
+        .await
+        .unwrap();
     let monitor = tokio::spawn(monitor.run());
 
     set_standby("lost");

@@ -93,12 +93,7 @@ async fn list_access(fixture: &TestStore, now_s: u64) -> Vec<String> {
     // Later tokens have higher numbers, and a restore loses them.
     let hashes: Vec<_> = (1..100).map(|byte| [byte; 32]).collect();
     let mut access = Vec::new();
-    for (hash, (grants, _)) in store
-        .callers()
-        .filter_valid_tokens(&hashes, now_s)
-        .await
-        .unwrap()
-    {
+    for (hash, (grants, _)) in view::valid_tokens(&store, &hashes, now_s).await {
         access.push(format!("token {} {grants:?}", hash[0]));
     }
     for port in held_ports(&store).await {
@@ -409,7 +404,7 @@ pub(super) async fn every_revocation_is_applied_again_after_a_restore(fixture: T
         .unwrap();
     assert_eq!(sync(&restarted).await, ReappliedRevocations::default());
     assert_eq!(
-        restarted.callers().get_by_token(&[4; 32]).await.unwrap(),
+        view::caller(&restarted, &[4; 32]).await,
         Some(caller(4, Scope::All))
     );
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use thiserror::Error;
-use warren_core::{config::ResourceType, id::CallerId, settings::config_reader::format_duration};
+use warren_core::{config::ResourceType, settings::config_reader::format_duration};
 use warren_gateway_config::config::PortRange;
 use warren_net::sampled;
 use warren_store::{
@@ -53,8 +53,7 @@ impl Ingress {
     /// Creates `caller`, or replaces `previous` with it, and gives it a port for each resource that
     /// it names. It keeps the ports that it has, unless its token has changed.
     ///
-    /// Returns all of its ports, which by then accept connections here and at every peer gateway
-    /// that responds.
+    /// Returns all of its ports, which by then accept connections here.
     ///
     /// # Errors
     ///
@@ -93,25 +92,10 @@ impl Ingress {
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
             }
         })?;
-        let changed: Vec<_> = records.iter().map(|record| record.port.port).collect();
-        self.dispatcher.peers.sync_ports_at_peers(&changed).await;
         let held = records
             .into_iter()
             .filter(|record| matches!(record.holder, PortHolder::Caller(_)));
         Ok(held.map(|record| record.port).collect())
-    }
-
-    /// Deletes a caller, closes its dedicated ports and ends their sessions. Peer gateways follow
-    /// through the change feed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the caller does not exist or the store cannot be written.
-    pub async fn release_ports(&self, caller: CallerId) -> Result<(), StoreError> {
-        let released = self.store.dedicated_ports().delete_caller(caller).await?;
-        let mut state = self.dedicated.state.lock();
-        released.iter().for_each(|record| state.apply(record));
-        Ok(())
     }
 
     async fn claim_ports(
@@ -122,10 +106,10 @@ impl Ingress {
     ) -> Result<Vec<PortRecord>, LeaseError> {
         let mut skipped = BTreeSet::new();
         let quarantine_s = self.dedicated.quarantine.as_secs();
-        let sync = self.dispatcher.peers.port_sync();
+
         for attempt in 0..MAX_CLAIM_ATTEMPTS {
             if attempt > 0 {
-                sync.wait_until_fresh(Duration::ZERO).await;
+                self.store.view().refresh().await?;
             }
             let reserved = resources
                 .iter()
@@ -146,7 +130,11 @@ impl Ingress {
                 .await?
             {
                 PortSaveOutcome::Saved(records) => {
-                    self.open_claimed_ports(reservations, &records, caller);
+                    // The view opens the ports, with the sockets that are reserved until then.
+                    self.store.view().refresh().await?;
+                    for _ in reservations {
+                        count_dedicated_port_event(DedicatedPortEvent::Leased);
+                    }
                     return Ok(records);
                 }
                 PortSaveOutcome::PortTaken(port) => {
@@ -217,26 +205,6 @@ impl Ingress {
                     );
                     return Err(LeaseError::Bind(error));
                 }
-            }
-        }
-    }
-
-    fn open_claimed_ports(
-        self: &Arc<Self>,
-        reservations: Vec<Reservation>,
-        records: &[PortRecord],
-        caller: &CallerRecord,
-    ) {
-        let mut state = self.dedicated.state.lock();
-        records.iter().for_each(|record| state.apply(record));
-        for reservation in reservations {
-            count_dedicated_port_event(DedicatedPortEvent::Leased);
-            // The caller may already have been deleted again, or its port opened by the change feed.
-            if let Some(leased) = state.leased.get_mut(&reservation.address().port())
-                && leased.lease.token_hash() == caller.token_hash
-                && let Some(socket) = reservation.into_socket()
-            {
-                self.listen_for_lease(leased, socket);
             }
         }
     }

@@ -408,6 +408,14 @@ CREATE TRIGGER resource_metadata_deleted AFTER DELETE ON resource_metadata BEGIN
 CREATE TRIGGER locks_inserted AFTER INSERT ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', NEW.id); END;
 CREATE TRIGGER locks_updated AFTER UPDATE ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', NEW.id); END;
 CREATE TRIGGER locks_deleted AFTER DELETE ON locks BEGIN INSERT INTO changes (source, key) VALUES ('locks', OLD.id); END;
+CREATE TRIGGER users_inserted AFTER INSERT ON users BEGIN INSERT INTO changes (source, key) VALUES ('users', NEW.id); END;
+CREATE TRIGGER users_updated AFTER UPDATE ON users BEGIN INSERT INTO changes (source, key) VALUES ('users', NEW.id); END;
+CREATE TRIGGER users_deleted AFTER DELETE ON users BEGIN INSERT INTO changes (source, key) VALUES ('users', OLD.id); END;
+CREATE TRIGGER console_sessions_inserted AFTER INSERT ON console_sessions BEGIN INSERT INTO changes (source, key) VALUES ('console_sessions', NEW.user_id); END;
+CREATE TRIGGER console_sessions_updated AFTER UPDATE ON console_sessions BEGIN INSERT INTO changes (source, key) VALUES ('console_sessions', NEW.user_id); END;
+CREATE TRIGGER console_sessions_deleted AFTER DELETE ON console_sessions BEGIN INSERT INTO changes (source, key) VALUES ('console_sessions', OLD.user_id); END;
+CREATE TRIGGER gateways_inserted AFTER INSERT ON gateways BEGIN INSERT INTO changes (source, key) VALUES ('gateways', NEW.id); END;
+CREATE TRIGGER gateways_deleted AFTER DELETE ON gateways BEGIN INSERT INTO changes (source, key) VALUES ('gateways', OLD.id); END;
 CREATE TRIGGER callers_inserted AFTER INSERT ON callers BEGIN INSERT INTO changes (source, key) VALUES ('callers', NEW.id); END;
 CREATE TRIGGER callers_updated AFTER UPDATE ON callers BEGIN INSERT INTO changes (source, key) VALUES ('callers', NEW.id); END;
 CREATE TRIGGER callers_deleted AFTER DELETE ON callers BEGIN INSERT INTO changes (source, key) VALUES ('callers', OLD.id); END;

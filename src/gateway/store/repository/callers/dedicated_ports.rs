@@ -13,8 +13,8 @@ use warren_core::{
 
 use super::{caller_from_row, encode_grants, insert, revocations};
 use crate::{
-    CallerRecord, DedicatedPort, Keys, PortActivity, PortChanges, PortHolder, PortRecord,
-    PortSaveOutcome, QUARANTINE_S, Result, Revocation, Scope, StoreError,
+    CallerRecord, DedicatedPort, Keys, PortActivity, PortHolder, PortRecord, PortSaveOutcome,
+    QUARANTINE_S, Result, Revocation, Scope, StoreError,
     clock::now_ms,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
     repository::DedicatedPortRepository,
@@ -185,29 +185,19 @@ impl DedicatedPortRepository<'_> {
     }
 
     /// Lists those of `ports` that have ever been dedicated ports.
-    pub async fn list_changed(self, ports: &Keys<u16>) -> Result<PortChanges> {
-        let query = format!(
-            "SELECT p.port, p.group_id AS port_group, p.resource, p.tenant, p.version, p.released_s, {} AS now_s, u.*, \
+    pub async fn list_changed(self, ports: &Keys<u16>) -> Result<Vec<PortRecord>> {
+        let query = "SELECT p.port, p.group_id AS port_group, p.resource, p.tenant, p.version, p.released_s, u.*, \
              c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
              FROM ports p LEFT JOIN callers u ON u.id = p.caller LEFT JOIN customers c ON c.id = u.customer \
              LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer \
-             WHERE p.version IS NOT NULL",
-            self.db.unix_time_sql(),
-        );
-        let read = |row: &DbRow| {
-            let record = match row.get::<Option<String>>("id")? {
-                Some(_) => held_from_row(row, caller_from_row(row)?)?,
-                None => released_from_row(row)?,
-            };
-            Ok((record, row.number("now_s")?))
+             WHERE p.version IS NOT NULL";
+        let read = |row: &DbRow| match row.get::<Option<String>>("id")? {
+            Some(_) => held_from_row(row, caller_from_row(row)?),
+            None => released_from_row(row),
         };
-        let rows = sql("read dedicated ports", query)
-            .fetch_changed(self.db, "p.port", ports, read)
-            .await?;
-        Ok(PortChanges {
-            now_s: rows.last().map(|(_, now_s)| *now_s),
-            records: rows.into_iter().map(|(record, _)| record).collect(),
-        })
+        sql("read dedicated ports", query)
+            .fetch_valid(self.db, "p.port", ports, read)
+            .await
     }
 }
 

@@ -1,8 +1,6 @@
 //! Console sessions: short-lived tokens that a browser holds for a user who signed in with SSO or
 //! with an API token.
 
-use std::collections::BTreeSet;
-
 use warren_core::id::UserId;
 
 use super::{
@@ -10,7 +8,7 @@ use super::{
     user_from_row,
 };
 use crate::{
-    Credential, Result, Revocation, UserRecord, UserToken,
+    Credential, Keys, Result, Revocation, UserRecord, UserToken,
     clock::now_ms,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
     repository::ConsoleSessionRepository,
@@ -110,16 +108,20 @@ impl ConsoleSessionRepository<'_> {
         Ok(true)
     }
 
-    /// Returns the user of each session with one of these hashes, with the session as its only
-    /// token. The sessions may have expired.
-    pub async fn list_by_tokens(self, hashes: &BTreeSet<[u8; 32]>) -> Result<Vec<UserRecord>> {
+    /// Returns each of `users` once for each of its sessions, with that as its only token. The
+    /// sessions may have expired.
+    pub async fn list_of_users(self, users: &Keys<UserId>) -> Result<Vec<UserRecord>> {
         let text = format!(
             "SELECT {USER_COLUMNS}, s.token_hash AS session_hash, s.parent_hash, s.created_s AS session_created_s, \
              s.expires_s AS session_expires_s FROM {USER_TABLES} JOIN console_sessions s ON s.user_id = u.id \
-             WHERE s.token_hash IN (?)"
+             WHERE true"
         );
-        let sessions =
-            sql("find a console session", text).fetch_by_keys(self.db, hashes, session_from_row);
+        let sessions = sql("read console sessions", text).fetch_valid(
+            self.db,
+            "u.id",
+            users,
+            session_from_row,
+        );
         Ok(sessions.await?.into_iter().flatten().collect())
     }
 
