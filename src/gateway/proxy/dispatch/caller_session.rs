@@ -90,7 +90,7 @@ pub(crate) struct RequestSession {
     pub(crate) recorder: SessionRecorder,
     /// What a later request needs to reuse this session.
     pub(crate) reusable: ReusableSession,
-    pub(super) _permit: SessionPermit,
+    pub(super) permit: Arc<SessionPermit>,
     pub(super) _task: TaskTrackerToken,
 }
 
@@ -166,7 +166,7 @@ impl Dispatcher {
         let CallerSession {
             opened: OpenedSession { session, slot },
             recorder,
-            _permit,
+            _permit: permit,
             _task,
             ..
         } = session;
@@ -181,7 +181,7 @@ impl Dispatcher {
             slot,
             recorder,
             reusable,
-            _permit,
+            permit: Arc::new(permit),
             _task,
         })
     }
@@ -462,6 +462,12 @@ impl RequestSession {
     pub(crate) fn end(self, outcome: SessionOutcome, detail: String) {
         self.recorder.end(outcome, detail);
         drop(self.slot);
+    }
+
+    /// Returns a value that keeps the session counted toward the limits, for an upload that outlasts
+    /// its response.
+    pub(crate) fn share_permit(&self) -> impl Send + use<> {
+        self.permit.clone()
     }
 }
 

@@ -158,7 +158,7 @@ impl Dispatcher {
                 slot,
                 recorder,
                 reusable,
-                _permit: permit,
+                permit: permit.into(),
                 _task: self.tasks.token(),
             },
         ))

@@ -365,7 +365,7 @@ impl HttpConnection {
                 }
                 result => RequestProgress::from_result(result),
             };
-            self.buffer_or_stream_response(result, session, access)
+            self.buffer_or_stream_response(result, session, access, &guard)
                 .await
         };
         let read = tokio::select! {
@@ -421,7 +421,7 @@ impl HttpConnection {
                         client,
                         reuse_info,
                     };
-                    self.buffer_or_stream_response(result, session, access)
+                    self.buffer_or_stream_response(result, session, access, &guard)
                         .await
                 }
                 None => result
@@ -483,6 +483,7 @@ impl HttpConnection {
         result: hyper::Result<Response<Incoming>>,
         session: PooledSession,
         access: &Access,
+        guard: &RequestSession,
     ) -> hyper::Result<Response<UpstreamBody>> {
         let (head, body) = result?.into_parts();
         let is_short = body
@@ -495,7 +496,9 @@ impl HttpConnection {
             return Ok(Response::from_parts(head, body));
         }
         let bytes = body.collect().await?.to_bytes();
-        self.frontend.session_pool.put(access, session, &self.busy);
+        self.frontend
+            .session_pool
+            .put(access, session, &self.busy, guard.share_permit());
         Ok(Response::from_parts(head, UpstreamBody::Buffered(bytes)))
     }
 }

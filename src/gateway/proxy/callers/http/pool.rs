@@ -47,13 +47,13 @@ impl PooledSession {
     /// Dropping the session would discard what is still on its way to the agent.
     fn close(self, access: Access) {
         if self.reuse_info.resetter.unacknowledged() > 0 {
-            tokio::spawn(self.finish(access));
+            tokio::spawn(self.finish(access, ()));
         }
     }
 
-    async fn finish(self, access: Access) {
+    async fn finish(self, access: Access, permit: impl Send) {
         drop(self.sender);
-        finish_upload(self.client, &self.reuse_info, &access).await;
+        finish_upload(self.client, &self.reuse_info, &access, permit).await;
     }
 }
 
@@ -107,7 +107,13 @@ impl HttpSessionPool {
 
     /// Adds a session whose response has been read. A request body that is still being sent is
     /// finished instead, for as long as it makes progress.
-    pub(super) fn put(&self, access: &Access, mut session: PooledSession, busy: &Arc<()>) {
+    pub(super) fn put(
+        &self,
+        access: &Access,
+        mut session: PooledSession,
+        busy: &Arc<()>,
+        permit: impl Send + 'static,
+    ) {
         if session.sender.is_ready() {
             return self.put_idle(access, session);
         }
@@ -117,7 +123,7 @@ impl HttpSessionPool {
         tokio::spawn(async move {
             match timeout(READY_TIMEOUT, session.sender.ready()).await {
                 Ok(Ok(())) => pool.put_idle(&access, session),
-                _ => session.finish(access).await,
+                _ => session.finish(access, permit).await,
             }
             drop(busy);
         });

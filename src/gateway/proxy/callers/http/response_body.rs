@@ -70,12 +70,13 @@ impl StreamedBody {
     ) -> Self {
         let reader = client.abort_handle();
         let finish = {
+            let permit = session.share_permit();
             let session = session.reusable.clone();
             let access = access.clone();
             let busy = Arc::downgrade(&connection.busy);
             async move {
                 let _busy = busy.upgrade();
-                finish_upload(client, &session, &access).await;
+                finish_upload(client, &session, &access, permit).await;
             }
         };
         let session = Arc::new(Mutex::new(StreamedSession {

@@ -12,17 +12,19 @@ use crate::{access::Access, dispatch::ReusableSession};
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits until the HTTP `client` has ended and the agent has read everything. Resets the session if
-/// the caller loses access or the upload stalls.
+/// the caller loses access or the upload stalls. Holds `permit` for as long as the caller sends.
 pub(super) async fn finish_upload(
     client: AbortOnDropHandle<()>,
     session: &ReusableSession,
     access: &Access,
+    permit: impl Send,
 ) {
     let ReusableSession {
         meter, resetter, ..
     } = session;
     let delivered = async {
         drop(client.await);
+        drop(permit);
         while resetter.unacknowledged() > 0 {
             sleep(DELIVERY_POLL_INTERVAL).await;
         }
