@@ -191,6 +191,10 @@ impl GatewayState {
             .unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
         let tokens = load_or_create_token_key(&store, &operator_key).await?;
         known.confirm(&deployment_id(&tokens), &config.data_dir)?;
+        store
+            .settings()
+            .pin_deployment(&deployment_id(&tokens))
+            .await?;
         let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
         let gateway_id =
             load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;

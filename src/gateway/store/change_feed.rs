@@ -165,6 +165,9 @@ impl ChangeFeed {
             }
             let started = Instant::now();
             let (next, rows) = cursor::read(&self.0.db, cursor.as_ref()).await?;
+            if rows.is_reset {
+                crate::repository::settings::check_deployment(&self.0.db).await?;
+            }
             *cursor = Some(next);
             self.0.inboxes.lock().retain(|inbox| {
                 let inbox = inbox.upgrade();

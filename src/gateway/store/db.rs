@@ -10,7 +10,7 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -110,6 +110,8 @@ pub(crate) struct Database {
     journal: RevocationJournal,
     /// Notified after each write of this process.
     written: Arc<Notify>,
+    /// The deployment that the database must belong to.
+    pub(crate) deployment: Arc<OnceLock<String>>,
     pub(crate) work: WorkCounter,
 }
 
@@ -198,6 +200,7 @@ impl Database {
             fallback: Arc::default(),
             journal: RevocationJournal::default(),
             written: Arc::default(),
+            deployment: Arc::default(),
             work: WorkCounter::default(),
         }
     }

@@ -34,7 +34,8 @@ use crate::{
     Changes, Follower, Result, Store, StoreError, StoreLocation,
     cache_file::{CopyLog, StoreCacheConfig},
     clock::{host_time, now_s},
-    db::{Database, Replica, sql, with_cached_reads},
+    db::{Database, Replica, with_cached_reads},
+    repository::settings::check_deployment,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -386,10 +387,7 @@ impl StoreProber {
         if read_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL / 2) {
             return Ok(());
         }
-        sql("probe the store", "SELECT key FROM settings LIMIT 1")
-            .fetch_rows(database)
-            .await
-            .map(drop)
+        check_deployment(database).await
     }
 
     /// Loads the replica, so that the first caller does not have to wait for that.

@@ -3,8 +3,10 @@
 use super::SettingRepository;
 use crate::{
     Result, StoreError,
-    db::{SqlExecutor, WriteLock, sql},
+    db::{Database, SqlExecutor, WriteLock, sql},
 };
+
+const DEPLOYMENT_KEY: &str = "deployment_id";
 
 impl SettingRepository<'_> {
     /// Returns the value of `key`.
@@ -30,6 +32,17 @@ impl SettingRepository<'_> {
         stored.ok_or_else(|| StoreError::corrupt("settings", format!("`{key}` is missing")))
     }
 
+    /// Marks the database as that of deployment `id`. From now on, this process treats one without
+    /// that mark as unavailable, such as an empty one that has taken over its address.
+    pub async fn pin_deployment(self, id: &str) -> Result<()> {
+        let stored = match self.get(DEPLOYMENT_KEY).await? {
+            Some(stored) => stored,
+            None => self.get_or_insert(DEPLOYMENT_KEY, id).await?,
+        };
+        self.db.deployment.get_or_init(|| stored);
+        Ok(())
+    }
+
     /// Stores `value`, whatever the key's current value is.
     pub(crate) async fn set(self, key: &str, value: &str) -> Result<()> {
         let text = "INSERT INTO settings (key, value) VALUES ($1, $2) \
@@ -52,6 +65,18 @@ impl SettingRepository<'_> {
             .execute(self.db)
             .await?;
         Ok(replaced > 0)
+    }
+}
+
+/// Fails if the database cannot be read, or is not the one that was pinned.
+pub(crate) async fn check_deployment(db: &Database) -> Result<()> {
+    let stored = fetch(db, DEPLOYMENT_KEY).await?;
+    match db.deployment.get() {
+        Some(pinned) if stored.as_ref() != Some(pinned) => Err(StoreError::Unavailable {
+            operation: "identify the store",
+            source: "it is empty or belongs to another deployment; restore a backup".into(),
+        }),
+        _ => Ok(()),
     }
 }
 

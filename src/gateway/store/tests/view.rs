@@ -155,3 +155,25 @@ async fn successor_in_an_outage_has_all_that_the_view_had() {
         assert!(is_found(store, 2).await.is_err(), "not read is not missing");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn store_that_becomes_empty_is_an_outage() {
+    let TestStore {
+        store, location, ..
+    } = &TestStore::postgres().await;
+    store.settings().pin_deployment("ours").await.unwrap();
+    create_caller(store, 1).await;
+    store.view().refresh().await.unwrap();
+    let mut other = PgConnection::connect(&location.to_string()).await.unwrap();
+    other
+        .execute("TRUNCATE settings, callers CASCADE")
+        .await
+        .unwrap();
+    let error = store.view().refresh().await.unwrap_err();
+    assert!(format!("{error:?}").contains("is empty"), "{error:?}");
+    assert!(store.view().read(|it| it.token_owner(&[1; 32])).is_some());
+
+    store.settings().pin_deployment("ours").await.unwrap();
+    assert_eq!(caller(store, &[1; 32]).await, None);
+}
