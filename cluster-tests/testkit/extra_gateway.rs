@@ -19,6 +19,11 @@ impl ExtraGateway {
     /// Starts a gateway whose resource ports are on `127.0.0.<number>`. `shared_args` are the flags
     /// common to all gateways of the store.
     pub fn start(site: &Site, number: u8, shared_args: &[&str]) -> Self {
+        Self::start_in(site, number, shared_args, &LaunchEnv::default())
+    }
+
+    /// Like [`Self::start`], in another environment.
+    pub fn start_in(site: &Site, number: u8, shared_args: &[&str], env: &LaunchEnv) -> Self {
         let name = format!("gateway-{number}");
         let dir = site.path(&name);
         let data = dir.join("data").display().to_string();
@@ -37,7 +42,7 @@ impl ExtraGateway {
         let data_args = ["--data-dir", &data];
         let own = own.iter().chain(shared_args).chain(&data_args);
         let args: Vec<String> = own.map(ToString::to_string).collect();
-        let mut process = Process::start(&name, &dir, &args, &LaunchEnv::default());
+        let mut process = Process::start(&name, &dir, &args, env);
         let ready = process.wait_ready();
         let url = ready["url"]
             .as_str()

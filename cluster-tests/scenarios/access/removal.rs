@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use warren_testkit::{GROUP, Site, caller, eventually, target};
+use warren_testkit::{GROUP, Site, caller, eventually, faults::relay::CloseMode, target};
 
 mod clients;
 
@@ -21,6 +21,15 @@ struct Removal {
     reason: &'static str,
     remove: fn(&Fixture),
     restore: fn(&mut Fixture),
+}
+
+/// The state of the second gateway when access is removed at the first.
+#[derive(Debug, Clone, Copy)]
+struct SecondGateway {
+    /// Its open sessions are in an old process.
+    is_lingering: bool,
+    /// It has lost the store, so all of its sessions end.
+    is_isolated: bool,
 }
 
 const fn always(_: &Cell) -> bool {
@@ -160,6 +169,44 @@ fn removals() -> Vec<Removal> {
 #[test(heavy)]
 #[ignore = "needs curl, PostgreSQL, MariaDB, FreeTDS and OpenLDAP"]
 fn removed_access_ends_open_sessions_and_refuses_new_ones() {
+    run_matrix(|name| SecondGateway {
+        is_lingering: name == "delete the callers",
+        is_isolated: name == "remove the grants",
+    });
+}
+
+mod manual {
+    use super::{SecondGateway, run_matrix};
+
+    #[test(heavy)]
+    #[ignore = "takes several minutes"]
+    fn access_is_removed_at_a_lingering_gateway() {
+        run_matrix(|_| SecondGateway {
+            is_lingering: true,
+            is_isolated: false,
+        });
+    }
+
+    #[test(heavy)]
+    #[ignore = "takes several minutes"]
+    fn access_is_removed_at_an_isolated_gateway() {
+        run_matrix(|_| SecondGateway {
+            is_lingering: false,
+            is_isolated: true,
+        });
+    }
+
+    #[test(heavy)]
+    #[ignore = "takes several minutes"]
+    fn access_is_removed_at_a_lingering_isolated_gateway() {
+        run_matrix(|_| SecondGateway {
+            is_lingering: true,
+            is_isolated: true,
+        });
+    }
+}
+
+fn run_matrix(state_during: fn(&str) -> SecondGateway) {
     let mut fixture = Fixture::start();
     let other_customers = fixture.site().create_resource("echo", target::echo());
     let (mut bystander, _) = caller::open_echo(other_customers).unwrap();
@@ -167,11 +214,20 @@ fn removed_access_ends_open_sessions_and_refuses_new_ones() {
     let mut unexplained = Vec::new();
     for removal in removals() {
         fixture.fill_with_open_sessions(&mut open);
+        let second = state_during(removal.name);
+        if second.is_lingering {
+            fixture.hot_restart_second();
+        }
+        if second.is_isolated {
+            fixture.store_relay.refuse_connections();
+            fixture.store_relay.cut(CloseMode::Reset);
+        }
+        let is_isolated = |cell: &Cell| second.is_isolated && cell.gateway == 1;
         (removal.remove)(&fixture);
         let removed_at = Instant::now();
         for (cell, client) in Cell::all()
             .zip(&mut open)
-            .filter(|(cell, _)| (removal.affects)(cell))
+            .filter(|(cell, _)| (removal.affects)(cell) || is_isolated(cell))
         {
             let mut client = client.take().unwrap();
             eventually(&format!("{}: {cell:?} ends", removal.name), TIMEOUT, || {
@@ -188,11 +244,16 @@ fn removed_access_ends_open_sessions_and_refuses_new_ones() {
             fixture.has_sessions(remaining).then_some(())
         });
 
+        if second.is_isolated {
+            eventually("it has drained", TIMEOUT, || {
+                (!fixture.is_second_serving()).then_some(())
+            });
+        }
         for cell in Cell::all().filter(removal.affects) {
             let error = fixture
                 .try_once(cell)
                 .expect_err(&format!("{}: {cell:?} is refused", removal.name));
-            if cell.can_carry_reason() && !error.contains(removal.reason) {
+            if cell.can_carry_reason() && !is_isolated(&cell) && !error.contains(removal.reason) {
                 unexplained.push(format!("{}: {cell:?}: {error}", removal.name));
             }
         }
@@ -204,6 +265,10 @@ fn removed_access_ends_open_sessions_and_refuses_new_ones() {
             );
         }
         caller::round_trip(&mut bystander, removal.name.as_bytes()).unwrap();
+        fixture.store_relay.heal();
+        eventually("it is back", TIMEOUT, || {
+            fixture.is_second_serving().then_some(())
+        });
         (removal.restore)(&mut fixture);
     }
     assert!(unexplained.is_empty(), "{}", unexplained.join("\n"));

@@ -3,8 +3,8 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use warren_testkit::{
-    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, faults::relay::CloseMode,
-    http, target,
+    ExtraGateway, FakeClock, Postgres, Process, Relay, Site, caller, eventually,
+    faults::relay::CloseMode, http, target,
 };
 
 use crate::access::connect::ConnectJob;
@@ -245,6 +245,36 @@ fn gateway_that_alone_has_lost_the_store_drains_and_returns() {
         can_open_session(&site, &peer.url, &late.caller).then_some(())
     });
     assert!(!can_open_session(&site, &peer.url, &locked.caller));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and libfaketime"]
+fn gateway_with_a_wrong_clock_drains_unless_it_is_the_only_one() {
+    let postgres = Postgres::start(&[]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let shared = [
+        "--operator-key-file",
+        key.to_str().unwrap(),
+        "--store",
+        &store,
+    ];
+    let mut site = start_site(&shared);
+    let tokens = Tokens::create(&site, "kept");
+    let clock = FakeClock::new();
+    let mut peer = ExtraGateway::start_in(&site, 2, &shared, &clock.launch_env());
+    clock.set_offset(120);
+    wait_for_condition(&mut peer.process, "clock_isolated");
+    eventually("it refuses callers", TIMEOUT, || {
+        (!is_caller_accepted(&site, &peer.url, &tokens.caller)).then_some(())
+    });
+    assert!(can_open_session(&site, &site.url(), &tokens.caller));
+
+    site.kill_gateway();
+    eventually("it accepts callers", TIMEOUT, || {
+        is_caller_accepted(&site, &peer.url, &tokens.caller).then_some(())
+    });
+    wait_for_condition(&mut peer.process, "gateway_clock_skew");
 }
 
 #[test(quick)]

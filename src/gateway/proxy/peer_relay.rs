@@ -54,7 +54,7 @@ const OFFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct PeerRelay {
     registry: Registry,
     store: Store,
-    gateways: PeerGateways,
+    pub(crate) gateways: PeerGateways,
     tenant_limiter: KeyedLimiter<Tenant>,
     agent_limiter: KeyedLimiter<AgentId>,
 }

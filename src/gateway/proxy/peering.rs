@@ -92,6 +92,8 @@ struct PeerGatewaysInner {
     fanout: FanoutLimit,
 
     isolation: watch::Sender<store_isolation::Isolation>,
+    /// Whether the successor has said so since the last check for isolation.
+    has_current_successor: AtomicBool,
 }
 
 /// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.

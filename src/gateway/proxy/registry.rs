@@ -333,6 +333,11 @@ impl Registry {
             // need this tunnel.
             self.inner.lingering.cancelled().await;
         }
+        self.keep_for_open_sessions(tunnel);
+    }
+
+    /// Routes nothing more to the tunnel.
+    pub(crate) fn keep_for_open_sessions(&self, tunnel: &Arc<AgentTunnel>) {
         if let Some(Err(error)) = self
             .get_group(tunnel.group)
             .map(|group| group.add_lingering_tunnel(tunnel))
@@ -487,14 +492,6 @@ impl Registry {
         self.connected_groups()
             .iter()
             .flat_map(|group| group.tunnels())
-            .collect()
-    }
-
-    /// Like [`Self::tunnels`], but includes the lingering ones.
-    pub(crate) fn all_tunnels(&self) -> Vec<Arc<AgentTunnel>> {
-        self.connected_groups()
-            .iter()
-            .flat_map(|group| group.all_tunnels())
             .collect()
     }
 

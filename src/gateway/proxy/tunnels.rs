@@ -25,6 +25,7 @@ use warren_core::{
     id::{AgentId, GatewayId, GroupId, Tenant},
 };
 use warren_identity::{IdentityError, PeerIdentity};
+use warren_net::handover::MAX_LINGER_TIME;
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s};
 use warren_tunnel::{
@@ -39,6 +40,7 @@ use crate::{
     client::{error_response::text_response, info::ClientInfo},
     metrics::count_rejected_request,
     peer_relay::PeerRelay,
+    peering::store_isolation::ISOLATION_DETAIL,
     registry::{AgentLiveness, AgentTunnel, Registry},
 };
 use clone_detection::{IdentityAccess, IdentityTracker};
@@ -194,6 +196,7 @@ impl AgentTunnels {
     /// A process that has handed over still accepts the tunnels on which its sessions resume.
     fn is_stopping(&self) -> bool {
         self.draining.is_cancelled() && !self.bundles.has_handed_over()
+            || self.relay.gateways.is_isolated()
     }
 
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to
@@ -372,6 +375,7 @@ impl AgentTunnels {
             tokio::select! {
                 biased;
                 () = self.registry.linger_after_handover(&tunnel, &self.bundles) => {}
+                () = self.linger_once_isolated(&tunnel) => {}
                 () = self.relay.serve_tunnel(&tunnel) => return,
                 () = agent_control_client::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => return,
             }
@@ -392,6 +396,16 @@ impl AgentTunnels {
             by_peer,
         } = closed;
         info!(group = %identity.group, %agent, tunnel = tunnel.id, %reason, detail, by_peer, "tunnel closed");
+    }
+
+    /// Waits until this gateway is isolated, and then sends the agent to another one. The sessions
+    /// end by their own access checks, so they survive if the gateway returns in time.
+    async fn linger_once_isolated(&self, tunnel: &Arc<AgentTunnel>) {
+        self.relay.gateways.isolated().await;
+        self.registry.keep_for_open_sessions(tunnel);
+        tunnel
+            .handle
+            .request_replacement(MAX_LINGER_TIME, ISOLATION_DETAIL);
     }
 
     /// Resets a disconnected agent's sessions as soon as its peers have lost it too. Until

@@ -14,6 +14,7 @@ const RESOLUTION_MS: u64 = 1_000;
 /// A larger offset is not applied, so that a database with a wrong date does not expire or revive
 /// credentials on all gateways at once.
 const MAX_CORRECTION_MS: u64 = 86_400_000;
+const MAX_SKEW_MS: u64 = 30_000;
 
 static OFFSET_MS: AtomicI64 = AtomicI64::new(0);
 
@@ -40,6 +41,11 @@ pub fn now_ms() -> u64 {
 /// they differ.
 pub fn offset_ms() -> i64 {
     OFFSET_MS.load(Relaxed)
+}
+
+/// Returns whether this host's clock differs from the store's by more than 30 seconds.
+pub fn is_skewed() -> bool {
+    offset_ms().unsigned_abs() > MAX_SKEW_MS
 }
 
 /// Formats a Unix time in seconds as an RFC 3339 timestamp.

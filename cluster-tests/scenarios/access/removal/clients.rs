@@ -10,8 +10,8 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    AgentProcess, ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Site, SqlServer, eventually,
-    http, mysql_client, poll_until,
+    AgentProcess, ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Relay, Site, SqlServer,
+    eventually, http, mysql_client, poll_until,
     requirements::{Requirement, require},
     servers::http_app,
 };
@@ -50,7 +50,7 @@ enum EntryPoint {
 pub(super) struct Cell {
     pub(super) kind: ResourceType,
     entry: EntryPoint,
-    gateway: usize,
+    pub(super) gateway: usize,
 }
 
 /// A client that waits for a response which never comes. It is killed when dropped.
@@ -64,6 +64,8 @@ pub(super) struct Fixture {
     connects: Vec<Process>,
     connect_addresses: Vec<[SocketAddr; ResourceType::ALL.len()]>,
     second: ExtraGateway,
+    /// The second gateway's path to the store.
+    pub(super) store_relay: Relay,
     site: Site,
     postgres: Postgres,
     mariadb: MariaDb,
@@ -208,7 +210,13 @@ impl Fixture {
             &config,
         ];
         let mut site = Site::builder().gateway_args(&shared).start();
-        let second = ExtraGateway::start(&site, 2, &shared);
+        let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+        let relayed = format!(
+            "postgres://warren@{}/warren?sslmode=disable",
+            store_relay.address()
+        );
+        let own = ["--store", &relayed, "--drain-timeout", "2s"];
+        let second = ExtraGateway::start(&site, 2, &[&own, &shared[2..]].concat());
         site.add_agent("bystander", &[]);
         site.wait_for_members(1);
         site.run_json(&["customers", "create", "acme"]);
@@ -225,6 +233,7 @@ impl Fixture {
             connects: Vec::new(),
             connect_addresses: Vec::new(),
             second,
+            store_relay,
             site,
             postgres,
             mariadb,
@@ -245,6 +254,19 @@ impl Fixture {
 
     pub(super) const fn site(&self) -> &Site {
         &self.site
+    }
+
+    pub(super) fn hot_restart_second(&self) {
+        self.second.process.upgrade().unwrap();
+    }
+
+    /// Returns whether the second gateway accepts a valid token from a caller.
+    pub(super) fn is_second_serving(&self) -> bool {
+        let url = format!("{}/endpoints", self.second.url);
+        let mut curl = Command::new("curl");
+        curl.args(["-sfk", "-m20", "--noproxy", "*", &url]);
+        curl.args(["--oauth2-bearer", &self.site.admin_token()]);
+        curl.output().unwrap().status.success()
     }
 
     pub(super) fn run(&self, args: &[&str]) {

@@ -306,6 +306,9 @@ condition_kinds! {
         StoreIsolated: Warning + Stops "store_isolated", "is draining because it has lost the store",
             "restore its connection to the database, and it serves again; the load balancer should send callers \
              to the other gateways meanwhile";
+        ClockIsolated: Warning + Stops "clock_isolated", "is draining because its clock is wrong",
+            "synchronize its clock with NTP, and it serves again; the load balancer should send callers to the \
+             other gateways meanwhile";
         Isolated: Warning + Stops "isolated", "has no route to any agent",
             "repair the network between this gateway and the other gateways, and check their `internal_url`; the \
              load balancer should send callers to them meanwhile";

@@ -239,6 +239,17 @@ impl TunnelHandle {
         self.drained().await
     }
 
+    /// Drains only this tunnel, so that the peer opens another. Unlike [`Self::drain`], this retires no
+    /// session and has no effect on later tunnels of the bundle. Sessions are reset after `deadline`.
+    pub fn request_replacement(&self, deadline: Duration, detail: &str) {
+        let key = self.signals.key;
+        self.shared.with_tunnel(key, |state| {
+            state
+                .bundle
+                .with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
+        });
+    }
+
     pub(super) fn start_drain(&self, deadline: Duration, detail: &str) {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {

@@ -39,7 +39,7 @@ use crate::{
         ForwardedName, PeerGateways, TAKE_OVER,
         control_session::answer,
         forwarded_api,
-        store_isolation::{HAS_STORE, has_store},
+        store_isolation::{HAS_STORE, HAS_TIME, SUCCESSOR_HAS_STORE, has_store},
         view_sync::REFRESH_VIEW,
     },
     registry::Registry,
@@ -281,6 +281,11 @@ impl PeerListener {
                 answer(incoming, store.view().try_refresh().await).await;
             }),
             HAS_STORE => tasks.spawn(answer(incoming, has_store(&store))),
+            HAS_TIME => tasks.spawn(answer(incoming, peers.has_time(&store))),
+            SUCCESSOR_HAS_STORE => {
+                peers.inner.has_current_successor.store(true, Relaxed);
+                tasks.spawn(answer(incoming, true))
+            }
             TAKE_OVER => tasks.spawn(answer(incoming, peers.can_take_over())),
             _ => tasks.spawn(forwarded_api::serve_request(incoming, api.clone())),
         };

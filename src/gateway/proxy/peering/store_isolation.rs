@@ -3,27 +3,32 @@
 //! ```text
 //! its view   a peer's view   state           what it does
 //! fresh                      current         everything
-//! stale      stale           shared outage   serves from its copy, since access cannot change
+//! stale      stale           shared outage   serves from its view, since access cannot change
 //! stale      fresh           isolated        drains, since it would miss every change
 //! ```
+//! A gateway whose clock is far from the store's misjudges certificates. It drains in the same way,
+//! but only while a peer with the right time can take over.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 use warren_core::status::ConditionKind;
-use warren_store::Store;
-use warren_tunnel::CloseReason;
+use warren_store::{Store, clock};
 
 use super::{PeerGateways, control_session::ask_any};
 use crate::registry::Registry;
 
-/// Name of the control session that asks whether a gateway's view is fresh. Accepting it means yes.
+/// Name of the question whether a gateway's view is fresh.
 pub(super) const HAS_STORE: &str = "has-store";
+/// Name of the question whether a gateway is current, has the store's time and can take over.
+pub(super) const HAS_TIME: &str = "has-time";
+/// Name of the notice that a successor's view is fresh. Its predecessors have no tunnel to ask on.
+pub(super) const SUCCESSOR_HAS_STORE: &str = "successor-has-store";
 pub(crate) const ISOLATION_DETAIL: &str =
-    "this gateway has lost its store; connect to another gateway";
+    "this gateway is out of sync with its store; connect to another gateway";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A view is fresh for this long after a read has begun.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(2);
@@ -115,39 +120,40 @@ impl PeerGateways {
                 Some(time) if time < drain_timeout => Isolation::Draining,
                 Some(_) => Isolation::Drained,
             };
-            let is_isolated = isolation != Isolation::None;
             if isolation != *self.inner.isolation.borrow() {
-                store.set_copy_outdated(is_isolated);
                 self.inner.isolation.send_replace(isolation);
             }
-            let detail = rule.is_unready().then_some("another gateway can read it");
-            registry
-                .health()
-                .gateway_conditions()
-                .set(ConditionKind::StoreIsolated, detail);
-            if !is_isolated {
-                continue;
-            }
-            // The agents reconnect to other gateways.
-            for tunnel in registry.all_tunnels() {
-                match isolation {
-                    Isolation::Drained => {
-                        tunnel.handle.close(CloseReason::Shutdown, ISOLATION_DETAIL)
-                    }
-                    _ => tunnel.handle.close_if_idle(),
-                }
-            }
+            let is_only_skewed = has_store(&store) && clock::is_skewed();
+            store.set_copy_outdated(self.is_isolated() && !is_only_skewed);
+            let (store_detail, clock_detail) = match (rule.is_unready(), is_only_skewed) {
+                (false, _) => (None, None),
+                (true, false) => (Some("another gateway can read it"), None),
+                (true, true) => (None, Some("another gateway has the store's time")),
+            };
+            let conditions = registry.health().gateway_conditions();
+            conditions.set(ConditionKind::StoreIsolated, store_detail);
+            conditions.set(ConditionKind::ClockIsolated, clock_detail);
         }
     }
 
     async fn find_store_reader(&self, store: &Store) -> StoreReader {
-        if has_store(store) {
-            return StoreReader::ThisGateway;
+        let has_current_successor = self.inner.has_current_successor.swap(false, Relaxed);
+        if !has_store(store) {
+            return match has_current_successor || ask_any(&self.reachable(), HAS_STORE).await {
+                true => StoreReader::OnlyPeer,
+                false => StoreReader::Nobody,
+            };
         }
-        match ask_any(&self.reachable(), HAS_STORE).await {
+        ask_any(&self.predecessors(), SUCCESSOR_HAS_STORE).await;
+        match clock::is_skewed() && ask_any(&self.available(), HAS_TIME).await {
             true => StoreReader::OnlyPeer,
-            false => StoreReader::Nobody,
+            false => StoreReader::ThisGateway,
         }
+    }
+
+    /// Answers [`HAS_TIME`].
+    pub(super) fn has_time(&self, store: &Store) -> bool {
+        has_store(store) && !clock::is_skewed() && self.can_take_over()
     }
 
     pub(crate) fn is_isolated(&self) -> bool {

@@ -13,7 +13,8 @@ use warren_proxy::registry::Registry;
 use warren_store::{Store, StoreHealth, clock};
 
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
+/// An older view counts as an outage, whatever the probes of the database find.
+const MAX_VIEW_AGE: Duration = Duration::from_secs(15);
 
 /// Keeps the conditions up to date. Runs until aborted.
 pub(super) async fn watch_conditions(registry: Registry, store: Store, data_dir: PathBuf) {
@@ -32,6 +33,9 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
         StoreHealth::ReadOnly { error } => (Some(error), None),
         StoreHealth::Unreachable { error } => (None, Some(error)),
     };
+    let is_behind = store.view().is_older_than(MAX_VIEW_AGE);
+    let unreachable = unreachable
+        .or_else(|| is_behind.then(|| "its changes cannot be read; see the log".to_owned()));
     let conditions = registry.health().gateway_conditions();
     conditions.set(ConditionKind::StoreStalled, stalled);
     conditions.set(ConditionKind::StoreReadOnly, read_only.as_deref());
@@ -39,7 +43,7 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
     let offset_ms = clock::offset_ms();
     let skew = Duration::from_millis(offset_ms.unsigned_abs());
     let direction = if offset_ms > 0 { "behind" } else { "ahead" };
-    let detail = (skew > MAX_CLOCK_SKEW).then(|| format!("{} {direction}", display_duration(skew)));
+    let detail = clock::is_skewed().then(|| format!("{} {direction}", display_duration(skew)));
     conditions.set(ConditionKind::GatewayClockSkew, detail.as_deref());
     let data_dir = data_dir.to_owned();
     let error = match timeout(DISK_PROBE_INTERVAL, offload!(check_dir_writable(&data_dir))).await {
