@@ -108,14 +108,14 @@ fn change_survives_a_power_loss_right_after_it_is_acknowledged_and_a_restore_of_
 #[test]
 fn merge_has_no_window_and_reports_its_conflicts() {
     let mut site = Site::with_agents(1);
-    site.create_resource("shared", target::echo());
+    let shared = site.create_resource("shared", target::echo());
     site.create_resource("deleted", target::echo());
     let store = back_up_store(&mut site);
     let agent = back_up_agent(&site, 0);
     site.run(&["resources", "delete", "deleted", "--group", GROUP])
         .assert_success();
     let admin = site.admin_client();
-    // More revisions than the history or the head of a config lists.
+    // More revisions than the history lists.
     for number in 0..120 {
         let request = v1::Resource {
             group: GROUP.into(),
@@ -131,6 +131,9 @@ fn merge_has_no_window_and_reports_its_conflicts() {
     let newest = go_back_in_time(&mut site, &store, &agent);
     site.wait_for_members(1);
     let port = site.create_resource("new", target::echo());
+    for edit in 0..10 {
+        describe(&site, "shared", &format!("edit {edit}"));
+    }
     describe(&site, "shared", "after the restore");
 
     restore_agents(&mut site, &[(0, &newest)]);
@@ -153,12 +156,22 @@ fn merge_has_no_window_and_reports_its_conflicts() {
         .run_list(&["audit", "list", "--action", "config.conflict"])
         .to_string();
     assert!(audit.contains("before the restore"), "{audit}");
+    assert!(caller::open_echo(shared).is_err());
+    eventually("the resource's status has the cause", TIMEOUT, || {
+        site.resource("shared")
+            .to_string()
+            .contains("config_conflict")
+            .then_some(())
+    });
     describe(&site, "shared", "after the restore");
     eventually(
         "setting the value again resolves the conflict",
         TIMEOUT,
         || (!has_conflict()).then_some(()),
     );
+    eventually("the resource serves again", TIMEOUT, || {
+        caller::open_echo(shared).ok()
+    });
 }
 
 #[test]

@@ -16,7 +16,7 @@
 //! point.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::Arc,
 };
@@ -29,7 +29,7 @@ use warren_core::{
         membership::{VoterSet, VoterStatement},
         signed::{Signed, SigningKey, VerifyingKey},
         signed_config::{
-            ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig,
+            ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SettingKey, SignedConfig,
         },
         state::{Declarations, FeatureLevel, Revision},
     },
@@ -63,13 +63,9 @@ const GRANT_LIFETIME_MS: u64 = 30_000;
 const PEER_REPORT_LIFETIME_MS: u64 = 3_000;
 /// How long the store or the group may lack the config before that is a condition.
 const CONDITION_DELAY_MS: u64 = 2_000;
-/// How long the conflicts of a merge are a condition, unless they are resolved.
-const CONFLICT_LIFETIME_MS: u64 = 24 * 3_600_000;
 /// How long a resource waits for its port after a restore of the store. The store may only seem to
 /// have given it to a resource of a group whose agents have not reconnected yet.
 const PORT_WAIT_MS: u64 = 60_000;
-/// How many fetched configs are remembered as included.
-const MAX_INCLUDED: usize = 32;
 
 /// The key that all gateways of a store share.
 pub trait GatewayKey: SigningKey + VerifyingKey + fmt::Debug + Send + Sync {}
@@ -113,7 +109,7 @@ pub struct StoredState {
 pub struct ConfigWrite {
     pub base: Arc<SignedConfig>,
     pub next: Arc<SignedConfig>,
-    /// The conflicts of the merge that made `next`.
+    /// The conflicts that `next` adds.
     pub conflicts: Vec<Conflict>,
 }
 
@@ -166,7 +162,7 @@ pub enum Task {
     ListReplacements,
 }
 
-/// An edit that no user asked for. It loses every conflict.
+/// An edit that no user asked for.
 #[derive(Debug, Clone)]
 pub struct AutomaticEdit {
     pub author: String,
@@ -189,8 +185,11 @@ pub struct GroupController {
     group: GroupId,
     key: Arc<dyn GatewayKey>,
     config: Arc<SignedConfig>,
-    /// Earlier configs that `config` includes, although its head does not list them.
-    included: VecDeque<ConfigVersion>,
+    /// The entries of `config` that are in conflict.
+    conflicts: Vec<SettingKey>,
+    /// The last revision on this controller's branch. An edit takes it until the store has
+    /// responded, so that a commit with an unknown outcome ends the branch.
+    pub(crate) branch_tip: Option<ConfigVersion>,
     /// An agent's config that has to be merged with `config`.
     diverged: Option<Arc<SignedConfig>>,
     /// The latest revision in the history of `config` that a majority of the voters has had.
@@ -229,7 +228,8 @@ impl GroupController {
             group,
             key,
             config: Arc::default(),
-            included: VecDeque::new(),
+            conflicts: Vec::new(),
+            branch_tip: None,
             diverged: None,
             installed: 0,
             site: SiteRecord::default(),
@@ -352,7 +352,7 @@ impl GroupController {
         };
         let config = config
             .filter(is_genuine)
-            .filter(|config| !self.includes(config.version()))
+            .filter(|config| !self.config.follows(config.version()))
             .map(Arc::new);
         if let Some(link) = self.links.get_mut(&agent) {
             if config.is_some() {
@@ -362,15 +362,11 @@ impl GroupController {
             }
         }
         let Some(config) = config else { return };
-        if self.config.includes(&config) {
-            self.remember_included(config.version());
-        } else {
-            self.adopt_if_later(&config);
-            // The store may have it already.
-            self.is_stored_stale = true;
-            if !self.includes(config.version()) {
-                self.diverged = Some(config);
-            }
+        self.adopt_if_later(&config);
+        // The store may have it already.
+        self.is_stored_stale = true;
+        if !self.config.includes(&config) {
+            self.diverged = Some(config);
         }
     }
 
@@ -415,18 +411,10 @@ impl GroupController {
         if config.version() == self.config.version() || !config.includes(&self.config) {
             return;
         }
-        let previous = std::mem::replace(&mut self.config, config.clone()).version();
-        self.remember_included(previous);
-        if let Some(merged) = self.diverged.take_if(|diverged| config.includes(diverged)) {
-            self.remember_included(merged.version());
-        }
-    }
-
-    fn remember_included(&mut self, version: ConfigVersion) {
-        if !self.includes(version) {
-            self.included.truncate(MAX_INCLUDED - 1);
-            self.included.push_front(version);
-        }
+        self.config = config.clone();
+        self.diverged.take_if(|diverged| config.includes(diverged));
+        let conflicts = config.entries().filter(|entry| entry.is_in_conflict);
+        self.conflicts = conflicts.map(|entry| entry.setting.key()).collect();
     }
 
     fn update_proven_voters(&mut self) {
@@ -572,7 +560,10 @@ impl GroupController {
                 .get(agent)
                 .map(|contact| contact.arrival)
         };
+        let had_links = !links.is_empty();
         links.retain(|agent, link| arrival_of(agent) == Some(link.arrival));
+        // A VM that is reverted with its memory loses its tunnels, and has an outdated tip.
+        self.branch_tip.take_if(|_| had_links && links.is_empty());
         for (agent, report) in reports(&self.surroundings.local) {
             let link = links.entry(agent).or_default();
             link.arrival = arrival_of(&agent).unwrap_or(0);
@@ -630,11 +621,7 @@ impl GroupController {
             || self.needs_peer_contacts()
             || self.peers.is_some()
             || self.automatic_edit().is_some();
-        if is_unsettled {
-            Some(TICK_MS)
-        } else {
-            self.conflicts(now).map(|_| CONFLICT_LIFETIME_MS / 100)
-        }
+        is_unsettled.then_some(TICK_MS)
     }
 
     pub fn decision(&self, now: Now) -> RoutingInputs {
@@ -645,11 +632,15 @@ impl GroupController {
             .iter()
             .map(|stored| &stored.config)
             .filter(|_| !self.is_saved());
-        let suspended = stored
+        let outdated = stored
             .chain(&self.diverged)
-            .flat_map(|other| self.config.access_outdated_by(other));
+            .flat_map(|other| self.config.outdated_by(other));
+        let in_conflict = self.conflicts.iter().filter_map(|key| match key {
+            SettingKey::Resource(name) => Some(name),
+            _ => None,
+        });
         RoutingInputs {
-            suspended: suspended.cloned().collect(),
+            suspended: outdated.chain(in_conflict).cloned().collect(),
             config: self.config.clone(),
             installed_revision: self.installed,
             members: routed.members.clone(),
@@ -692,7 +683,7 @@ impl GroupController {
                 is_pending.then(|| self.rejection.clone()),
             ),
             (ConditionKind::ConfigRolledBack, rolled_back),
-            (ConditionKind::ConfigConflict, self.conflicts(now)),
+            (ConditionKind::ConfigConflict, self.describe_conflicts()),
             (ConditionKind::LogHoldersOffline, self.offline_log_holders()),
         ]
     }
@@ -820,7 +811,8 @@ impl GroupController {
             })
         });
         declared.or_else(|| {
-            let settings = self.config.entries().map(|entry| &entry.setting);
+            let entries = self.config.entries().filter(|entry| !entry.is_in_conflict);
+            let settings = entries.map(|entry| &entry.setting);
             let portless = settings.filter(|setting| {
                 setting.as_resource().is_some_and(|(_, known)| {
                     known.listen.port == 0 && !known.resource.is_port_closed()
@@ -841,7 +833,6 @@ impl GroupController {
             author,
             now_ms: now.unix_ms,
             id: now.random,
-            is_low_priority: false,
             key,
         }
     }
@@ -972,7 +963,7 @@ impl GroupController {
             next: stored.clone(),
             conflicts: Vec::new(),
         };
-        let mut input = self.revision_input(GATEWAY_AUTHOR, now);
+        let input = self.revision_input(GATEWAY_AUTHOR, now);
         for other in self.diverged.iter().chain([&self.config]) {
             if other.includes(&write.next) {
                 write.next = other.clone();
@@ -982,8 +973,8 @@ impl GroupController {
                 write.conflicts.extend(conflicts);
             }
         }
-        // The resource that has the port in the store keeps it. The other one gets a new port on
-        // the same host.
+        // The resource that has the port in the store keeps it. The other one's clients still
+        // dial it, which an operator has to know.
         let has_waited = self
             .unsaved_since_ms
             .is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
@@ -995,23 +986,24 @@ impl GroupController {
                 .count()
                 > 1
         };
-        let moves = self.taken_addresses.iter().filter_map(|name| {
-            let known = write
-                .next
-                .resource(name)
-                .filter(|known| has_waited || is_taken_in_group(known.listen))?;
-            Some(Setting::resource(
-                name.clone(),
-                known.resource.clone(),
-                ListenAddress {
-                    port: 0,
+        let lost_ports = self.taken_addresses.iter().filter_map(|name| {
+            let known = write.next.resource(name)?;
+            let with_port = |port| {
+                let listen = ListenAddress {
+                    port,
                     ..known.listen
-                },
-            ))
+                };
+                Setting::resource(name.clone(), known.resource.clone(), listen)
+            };
+            (has_waited || is_taken_in_group(known.listen)).then(|| Conflict {
+                kept: with_port(0),
+                discarded: with_port(known.listen.port),
+            })
         });
-        input.is_low_priority = true;
-        if let Some(moved) = write.next.edit(moves.collect(), input) {
-            write.next = Arc::new(moved);
+        let lost_ports: Vec<_> = lost_ports.collect();
+        if let Some(closed) = write.next.with_conflicts(&lost_ports, input) {
+            write.next = Arc::new(closed);
+            write.conflicts.extend(lost_ports);
         }
         write
     }
@@ -1042,7 +1034,7 @@ impl GroupController {
         };
         let lagging = self.working_members().filter(|(agent, report)| {
             report.replicated_config != version
-                && self.includes(report.replicated_config)
+                && self.config.follows(report.replicated_config)
                 && self
                     .links
                     .get(agent)
@@ -1067,7 +1059,7 @@ impl GroupController {
                 && self.installed == version.revision
                 && report.config != version
                 && self.is_member(*agent)
-                && self.includes(report.config)
+                && self.config.follows(report.config)
                 && self
                     .links
                     .get(agent)
@@ -1117,12 +1109,11 @@ impl GroupController {
             .then(|| grant.clone())
     }
 
-    fn conflicts(&self, now: Now) -> Option<String> {
-        let merge = self
-            .config
-            .last_merge()
-            .filter(|merge| now.unix_ms < merge.at_ms + CONFLICT_LIFETIME_MS)?;
-        (!merge.conflicts.is_empty()).then(|| join(&merge.conflicts, ", "))
+    fn describe_conflicts(&self) -> Option<String> {
+        let mut keys = self.conflicts.clone();
+        // The settings of a former member have no effect, and cannot be saved.
+        keys.retain(|key| !matches!(key, SettingKey::Agent(agent) if !self.is_member(*agent)));
+        (!keys.is_empty()).then(|| join(&keys, ", "))
     }
 
     /// Names the members if none of them is connected, while new agents wait to join.
@@ -1163,15 +1154,10 @@ impl GroupController {
             })
     }
 
-    /// Returns whether the config is known to include `version`.
-    fn includes(&self, version: ConfigVersion) -> bool {
-        self.config.follows(version) || self.included.contains(&version)
-    }
-
     fn unknown_config(&self, report: &AgentReport) -> Option<ConfigVersion> {
         [report.config, report.replicated_config]
             .into_iter()
-            .find(|version| !self.includes(*version))
+            .find(|version| !self.config.follows(*version))
     }
 
     /// Returns whether the store had every config that this gateway has seen, when it was last read

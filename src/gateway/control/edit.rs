@@ -16,7 +16,9 @@ use thiserror::Error;
 use warren_core::{
     config::MAX_RESOURCES,
     group::{
-        signed_config::{MAX_CONFIG_BYTES, MAX_SECRETS, RevisionInput, Setting, SignedConfig},
+        signed_config::{
+            ConfigVersion, MAX_CONFIG_BYTES, MAX_SECRETS, Setting, SettingKey, SignedConfig,
+        },
         state::{FeatureLevel, Revision},
     },
 };
@@ -35,10 +37,8 @@ pub enum EditMode {
     /// It is refused without quorum, and succeeds once it is installed. Before the group's first
     /// agent, it is deferred.
     Direct,
-    /// It succeeds once it is committed.
+    /// It succeeds once it is committed. Nobody may be watching, so it cannot resolve a conflict.
     Deferred,
-    /// Like [`Self::Deferred`], for an [`AutomaticEdit`](crate::AutomaticEdit).
-    Automatic,
 }
 
 /// What to do next for an edit.
@@ -85,6 +85,9 @@ pub enum EditError {
     )]
     #[strum(serialize = "config_rolled_back")]
     Restoring,
+    #[error("{0} is in conflict after a restore; save it directly with the value that you want")]
+    #[strum(serialize = "config_conflict")]
+    InConflict(SettingKey),
     #[error("the group's config keeps changing; try again")]
     #[strum(serialize = "busy")]
     Contended,
@@ -121,6 +124,8 @@ pub struct Edit {
     /// The feature level that the changes needed when they were last proposed.
     needs: FeatureLevel,
     is_pending: bool,
+    /// The controller's, while a commit is in progress.
+    branch_tip: Option<ConfigVersion>,
 }
 
 #[derive(Debug)]
@@ -149,6 +154,7 @@ impl Edit {
             stuck_since_ms: None,
             needs,
             is_pending: false,
+            branch_tip: None,
         }
     }
 
@@ -192,22 +198,21 @@ impl Edit {
         };
     }
 
-    /// Makes the revision after `base`. Returns the write that commits it, whose result goes to the
-    /// controller and to [`Self::on_saved`]. If the outcome of that write is unknown, drop the
-    /// edit. Without a write, just go on.
+    /// Makes the revision after `base`. Returns the write that commits it, whose result goes to
+    /// [`Self::on_saved`]. If the outcome of that write is unknown, drop the edit. Without a write,
+    /// just go on.
     pub fn propose(
         &mut self,
-        controller: &GroupController,
+        controller: &mut GroupController,
         base: &Arc<SignedConfig>,
         settings: Vec<Setting>,
         author: &str,
         now: Now,
     ) -> Option<ConfigWrite> {
-        let is_low_priority = self.mode == EditMode::Automatic;
-        let input = RevisionInput {
-            is_low_priority,
-            ..controller.revision_input(author, now)
-        };
+        let mut input = controller.revision_input(author, now);
+        if let Some(tip) = controller.branch_tip.filter(|tip| base.follows(*tip)) {
+            input.id = tip.id;
+        }
         let Some(next) = base.edit(settings, input) else {
             // This may be the retry of an unconfirmed edit, so it waits like any other.
             self.on_committed(base);
@@ -218,11 +223,12 @@ impl Edit {
             .map(|entry| entry.setting.required_level())
             .max()
             .unwrap_or_default();
-        if let Err(error) = check_limits(base, &next) {
+        if let Err(error) = check_limits(base, &next).and(self.check_conflicts(base, &next)) {
             self.phase = Phase::Done(Err(error));
             return None;
         }
         self.check_level(controller).ok()?;
+        self.branch_tip = controller.branch_tip.take();
         Some(ConfigWrite {
             base: base.clone(),
             next: Arc::new(next),
@@ -230,10 +236,27 @@ impl Edit {
         })
     }
 
-    pub fn on_saved(&mut self, write: &ConfigWrite, result: &CommitResult) {
-        match result {
-            CommitResult::Committed => self.on_committed(&write.next),
-            CommitResult::Conflict | CommitResult::AddressesTaken(_) => self.phase = Phase::Loading,
+    pub fn on_saved(
+        &mut self,
+        controller: &mut GroupController,
+        write: &ConfigWrite,
+        result: &CommitResult,
+    ) {
+        if *result == CommitResult::Committed {
+            controller.branch_tip = Some(write.next.version());
+            controller.on_config_saved(write, result);
+            self.on_committed(&write.next);
+        } else {
+            controller.branch_tip = self.branch_tip.take();
+            self.phase = Phase::Loading;
+        }
+    }
+
+    fn check_conflicts(&self, base: &SignedConfig, next: &SignedConfig) -> Result<(), EditError> {
+        let mut changed = next.changes_from(base).map(|entry| entry.setting.key());
+        match changed.find(|key| base.is_in_conflict(key)) {
+            Some(key) if self.mode == EditMode::Deferred => Err(EditError::InConflict(key)),
+            _ => Ok(()),
         }
     }
 
@@ -315,8 +338,7 @@ impl Edit {
 
 /// Returns whether `later` was made from `config` by edits alone.
 fn is_unmerged_successor(later: &SignedConfig, config: &SignedConfig) -> bool {
-    let merged_at = |config: &SignedConfig| config.last_merge().map(|merge| merge.revision);
-    later.includes(config) && merged_at(later) == merged_at(config)
+    later.includes(config) && later.last_merge() == config.last_merge()
 }
 
 fn unconfirmed(config: &SignedConfig, cause: &str) -> EditError {

@@ -22,8 +22,8 @@ pub struct RoutingInputs {
     pub config: Arc<SignedConfig>,
     /// The latest revision that a majority of the voters has had.
     pub installed_revision: Revision,
-    /// The resources that admit no caller, because a merge that is not committed yet will change
-    /// their access.
+    /// The resources that admit no caller, because they are in conflict, or a merge that is not
+    /// committed yet may change them.
     pub suspended: BTreeSet<Name>,
     /// The members to route to, and their epoch. A minority may have reported them.
     pub members: Arc<Members>,

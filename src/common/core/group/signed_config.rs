@@ -7,8 +7,15 @@
 //! Every holder follows one rule: it replaces its config only with one that
 //! [includes](SignedConfig::includes) it. If neither of two configs includes the other, a gateway
 //! [merges](SignedConfig::merge) them.
+//!
+//! Changes are ordered by a version vector (Parker et al., 1983), never by a clock. Each revision is
+//! on a *branch*, on which every revision includes the earlier ones. A head has the latest revision
+//! that it includes of each branch, and an entry has the version that made it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest, Sha256};
@@ -31,26 +38,24 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-use entry::Stamp;
 pub use entry::{Entry, EntryFields};
-use horizon::Horizon;
 pub use setting::{MemberSettings, ResourceSetting, Setting, SettingKey, StoredSecret};
 
 /// Maximum size of a config in a message, in bytes.
 pub const MAX_CONFIG_BYTES: usize = 12 << 20;
 /// Maximum number of secrets in a group.
 pub const MAX_SECRETS: usize = 200;
-/// How many earlier revisions a head lists.
-const MAX_ANCESTORS: usize = 32;
-/// How many conflicts a head lists.
-const MAX_CONFLICTS: usize = 16;
+/// How many branches a head lists. The changes of a forgotten one can no longer be ordered, so a
+/// merge takes them for conflicts.
+const MAX_BRANCHES: usize = 1_000;
 const MAX_AUTHOR_BYTES: usize = 256;
 
 /// Identifies one config. The default is the empty config.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ConfigVersion {
     pub revision: Revision,
-    /// Random, because a store that was restored from a backup uses revision numbers again.
+    /// The branch. Random, because a store that was restored from a backup uses revision numbers
+    /// again.
     pub id: u64,
 }
 
@@ -62,23 +67,19 @@ pub struct ConfigHead {
     pub author: String,
     /// In Unix milliseconds, by the gateway's clock.
     pub at_ms: u64,
-    /// The latest merge, if there has been one.
-    pub merge: Option<MergeRecord>,
-    /// The IDs of the latest earlier revisions, newest first. The list ends at a merge.
-    ancestors: Vec<u64>,
-    #[serde(default, skip_serializing_if = "Horizon::is_unset")]
-    horizon: Horizon,
+    lineage: Lineage,
     /// SHA-256 of the entries' digests, in hexadecimal.
     digest: String,
 }
 
-/// What a config remembers about its latest merge.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MergeRecord {
-    pub revision: Revision,
-    pub at_ms: u64,
-    /// Some of the entries that both sides had changed, and that have not been edited since.
-    pub conflicts: Vec<SettingKey>,
+/// What a config remembers about those that it includes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Lineage {
+    /// The latest revision of each branch.
+    branches: BTreeMap<u64, Revision>,
+    last_merge: Option<Revision>,
+    /// The latest revision of any pruned tombstone, or 0.
+    horizon: Revision,
 }
 
 /// A group's resources, listen addresses, sealed secrets and agent settings, at one revision.
@@ -109,15 +110,12 @@ pub struct RevisionInput<'a> {
     pub author: &'a str,
     /// The gateway's time, in Unix milliseconds.
     pub now_ms: u64,
-    /// A fresh random number.
+    /// The branch: a fresh random number, or one whose every revision the new one includes.
     pub id: u64,
-    /// Whether the changes lose every conflict. That suits what an agent declares, which must not
-    /// replace what an operator has set.
-    pub is_low_priority: bool,
     pub key: &'a dyn SigningKey,
 }
 
-/// An entry that both sides of a merge had changed.
+/// A value that could not be kept, because it cannot be ordered against another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
     pub kept: Setting,
@@ -140,14 +138,19 @@ impl SignedConfig {
         self.version().revision
     }
 
-    /// Returns the latest merge, if there has been one.
-    pub fn last_merge(&self) -> Option<&MergeRecord> {
-        self.head.as_ref()?.merge.as_ref()
+    /// Returns the revision of the latest merge, if there has been one.
+    pub fn last_merge(&self) -> Option<Revision> {
+        self.head.as_ref()?.lineage.last_merge
     }
 
     /// Returns the latest revision of any pruned tombstone, or 0.
     pub fn pruned_revision(&self) -> Revision {
-        self.horizon().revision
+        self.head.as_ref().map_or(0, |head| head.lineage.horizon)
+    }
+
+    /// Returns whether an operator has yet to choose the value of `key`.
+    pub fn is_in_conflict(&self, key: &SettingKey) -> bool {
+        self.entry(key).is_some_and(|entry| entry.is_in_conflict)
     }
 
     /// Returns all entries, including those of recently deleted resources and secrets.
@@ -250,7 +253,7 @@ impl SignedConfig {
     /// Returns the entries of `older` that this config has deleted, and whose tombstones it has
     /// pruned.
     pub fn pruned_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
-        let has_pruned = !self.horizon().is_unset();
+        let has_pruned = self.pruned_revision() > 0;
         let candidates = older.entries.iter().take_while(move |_| has_pruned);
         candidates
             .filter(|(key, _)| self.entry(key).is_none())
@@ -274,44 +277,24 @@ impl SignedConfig {
             .collect()
     }
 
-    /// Returns the resources that a merge with `other` would delete, or give another port or access
-    /// rule.
-    pub fn access_outdated_by<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Name> {
+    /// Returns the resources that a merge with `other` may change, delete or close.
+    pub fn outdated_by<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Name> {
         self.entries.iter().filter_map(|(key, ours)| {
-            let (name, known) = ours.setting.as_resource()?;
-            let is_outdated = other
-                .entry(key)
-                .map_or(other.horizon().covers(ours), |theirs| {
-                    theirs.stamp > ours.stamp
-                        && theirs
-                            .setting
-                            .as_resource()
-                            .is_none_or(|(_, new)| !new.has_same_access(known))
-                });
-            is_outdated.then_some(name)
+            let (name, _) = ours.setting.as_resource()?;
+            (!self.knows_entry_of(other, key)).then_some(name)
         })
     }
 
-    /// Returns whether the head alone shows that this config includes `version`. If it does not,
-    /// only [`Self::includes`] can tell.
+    /// Returns whether this config is `version`, or was made with knowledge of all its changes.
     pub fn follows(&self, version: ConfigVersion) -> bool {
-        version == ConfigVersion::default()
-            || self.head.as_ref().is_some_and(|head| head.follows(version))
+        let head = self.head.as_ref();
+        let latest = head.and_then(|head| head.lineage.branches.get(&version.id));
+        version == ConfigVersion::default() || latest >= Some(&version.revision)
     }
 
-    /// Returns whether this config is `other`, or a later one that was made with knowledge of all
-    /// its changes.
+    /// Returns whether this config [follows](Self::follows) the version of `other`.
     pub fn includes(&self, other: &Self) -> bool {
-        let horizon = self.horizon();
-        let is_superseded = |(key, old): (&SettingKey, &Arc<Entry>)| match self.entries.get(key) {
-            // A name may have been used again after its deletion was forgotten.
-            Some(new) => new.supersedes(old) || horizon.covers(old) && new.stamp > old.stamp,
-            None => horizon.covers(old),
-        };
         self.follows(other.version())
-            || self.revision() > other.revision()
-                && horizon.join(other.horizon()) == horizon
-                && other.entries.iter().all(is_superseded)
     }
 
     /// Returns the update for a holder of an included config at `revision`, or `None` for the empty
@@ -346,7 +329,7 @@ impl SignedConfig {
                     .iter()
                     .map(|entry| (entry.setting.key(), entry.clone())),
             );
-            update.head.horizon.prune(&mut entries);
+            horizon::prune(&mut entries, update.head.lineage.horizon);
             (digest(&entries) == update.head.digest).then_some(entries)
         };
         // This config may have entries whose deletion is forgotten. Only an update with all entries
@@ -365,146 +348,122 @@ impl SignedConfig {
         }
     }
 
-    /// Returns the next revision, or `None` if `settings` change nothing. Setting an entry that is
-    /// in conflict counts as a change, because it resolves the conflict.
-    pub fn edit(&self, settings: Vec<Setting>, input: RevisionInput<'_>) -> Option<Self> {
-        let revision = self.revision() + 1;
-        // A hybrid logical clock (Kulkarni et al., 2014): stamps increase even if the gateways'
-        // clocks disagree.
-        let latest_ms = self
-            .entries()
-            .map(|entry| entry.stamp.at_ms)
-            .max()
-            .unwrap_or(0);
-        let mut merge = self.last_merge().cloned();
-        let mut entries = self.entries.clone();
-        for setting in settings {
+    /// Returns the next revision, or `None` if `settings` change nothing.
+    ///
+    /// Changing an entry resolves its conflict, and so does saving it by itself. A document that
+    /// merely repeats it is no choice, except for the bandwidth limit, which only documents set.
+    pub fn edit(&self, mut settings: Vec<Setting>, input: RevisionInput<'_>) -> Option<Self> {
+        let is_alone = settings.len() == 1;
+        settings.retain(|setting| {
             let key = setting.key();
-            if let Some(merge) = &mut merge {
-                merge.conflicts.retain(|conflict| *conflict != key);
-            }
-            if setting == self.setting(&key) {
-                continue;
-            }
-            let previous = self.entries.get(&key).map(Arc::as_ref);
-            let at_ms = match input.is_low_priority {
-                true => previous.map_or(self.horizon().at_ms, |previous| previous.stamp.at_ms) + 1,
-                false => input.now_ms.max(latest_ms + 1),
-            };
-            let entry = Entry::new(
-                setting,
-                Stamp {
-                    at_ms,
-                    id: input.id,
-                },
-                revision,
-                previous,
-            );
-            entries.insert(key, Arc::new(entry));
-        }
-        if entries == self.entries && merge.as_ref() == self.last_merge() {
-            return None;
-        }
-        let earlier = self
-            .head
-            .iter()
-            .flat_map(|head| [&head.version.id].into_iter().chain(&head.ancestors));
-        let ancestors = earlier.copied().take(MAX_ANCESTORS).collect();
-        Some(Self::sign(
-            entries,
-            revision,
-            ancestors,
-            merge,
-            self.horizon(),
-            input,
-        ))
+            let is_chosen = is_alone || key == SettingKey::Bandwidth;
+            *setting != self.setting(&key) || is_chosen && self.is_in_conflict(&key)
+        });
+        self.revise(settings, false, input)
+    }
+
+    /// Returns the next revision, in which the kept values are in conflict, or `None` if there are
+    /// none.
+    pub fn with_conflicts(&self, conflicts: &[Conflict], input: RevisionInput<'_>) -> Option<Self> {
+        let kept = conflicts.iter().map(|conflict| conflict.kept.clone());
+        self.revise(kept.collect(), true, input)
     }
 
     /// Returns a config that includes both, at a revision above both. Each entry comes from the
-    /// side that changed it last. Deletions count as changes.
+    /// side that knew the other's. If neither did and the values differ, the entry is in conflict.
     pub fn merge(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
-        let revision = self.revision().max(other.revision()) + 1;
-        let horizon = self.horizon().join(other.horizon());
+        let version = input.version_after(self.revision().max(other.revision()));
+        let keys: BTreeSet<_> = self.entries.keys().chain(other.entries.keys()).collect();
         let mut entries = BTreeMap::new();
         let mut conflicts = Vec::new();
-        for (key, entry) in self.entries.iter().chain(&other.entries) {
-            if entries.contains_key(key) {
-                continue;
-            }
-            let merged = match (self.entry(key), other.entry(key)) {
-                (Some(ours), Some(theirs)) if ours == theirs => entry.clone(),
-                (Some(ours), Some(theirs)) => {
-                    let (kept, discarded) = if ours.stamp > theirs.stamp {
-                        (ours, theirs)
-                    } else {
-                        (theirs, ours)
-                    };
-                    let is_known = kept.knows(discarded.stamp) || horizon.covers(discarded);
-                    if !is_known && kept.setting != discarded.setting {
-                        conflicts.push(Conflict {
-                            kept: kept.setting.clone(),
-                            discarded: discarded.setting.clone(),
-                        });
-                    }
-                    Arc::new(kept.merged(Some(discarded), revision))
+        for key in keys {
+            let carry_over = |entry: &Arc<Entry>| Arc::new(entry.merged_at(version.revision));
+            let merged = if self.entry(key) == other.entry(key) {
+                self.entry(key).cloned()
+            } else if self.knows_entry_of(other, key) {
+                self.entry(key).map(carry_over)
+            } else if other.knows_entry_of(self, key) {
+                other.entry(key).map(carry_over)
+            } else {
+                let ours = self.setting(key);
+                let theirs = other.setting(key);
+                let is_in_conflict =
+                    ours != theirs || self.is_in_conflict(key) || other.is_in_conflict(key);
+                let kept = ours.safest_with(&theirs);
+                for discarded in [ours, theirs].into_iter().filter(|side| *side != kept) {
+                    let kept = kept.clone();
+                    conflicts.push(Conflict { kept, discarded });
                 }
-                (Some(_), None) if other.horizon().covers(entry) => continue,
-                (None, Some(_)) if self.horizon().covers(entry) => continue,
-                _ => Arc::new(entry.merged(None, revision)),
+                Some(Arc::new(Entry::new(kept, version, is_in_conflict, None)))
             };
-            entries.insert(key.clone(), merged);
+            entries.extend(merged.map(|entry| (key.clone(), entry)));
         }
-        let unresolved = self
-            .last_merge()
-            .into_iter()
-            .flat_map(|merge| merge.conflicts.clone());
-        let mut keys: Vec<_> = conflicts
-            .iter()
-            .map(|conflict| conflict.kept.key())
-            .collect();
-        keys.extend(
-            unresolved.filter(|key| conflicts.iter().all(|conflict| conflict.kept.key() != *key)),
-        );
-        keys.truncate(MAX_CONFLICTS);
-        let merge = MergeRecord {
-            revision,
-            at_ms: input.now_ms,
-            conflicts: keys,
-        };
-        (
-            Self::sign(entries, revision, Vec::new(), Some(merge), horizon, input),
-            conflicts,
-        )
+        let mut lineage = self.lineage();
+        for (branch, revision) in other.lineage().branches {
+            let latest = lineage.branches.entry(branch).or_default();
+            *latest = revision.max(*latest);
+        }
+        lineage.last_merge = Some(version.revision);
+        lineage.horizon = lineage.horizon.max(other.pruned_revision());
+        (Self::sign(entries, version, lineage, input), conflicts)
     }
 
-    fn horizon(&self) -> Horizon {
-        self.head
-            .as_ref()
-            .map(|head| head.horizon)
-            .unwrap_or_default()
+    /// Returns whether this config was made with knowledge of the last change to `key` in `other`.
+    fn knows_entry_of(&self, other: &Self, key: &SettingKey) -> bool {
+        let can_be_deleted = matches!(key, SettingKey::Resource(_) | SettingKey::Secret(_));
+        match other.entry(key) {
+            Some(entry) => self.follows(entry.origin),
+            // Its tombstone may have been pruned.
+            None if can_be_deleted && other.pruned_revision() > 0 => self.includes(other),
+            None => true,
+        }
+    }
+
+    fn revise(
+        &self,
+        settings: Vec<Setting>,
+        is_in_conflict: bool,
+        input: RevisionInput<'_>,
+    ) -> Option<Self> {
+        if settings.is_empty() {
+            return None;
+        }
+        let version = input.version_after(self.revision());
+        let mut entries = self.entries.clone();
+        for setting in settings {
+            let key = setting.key();
+            let previous = self.entry(&key).map(Arc::as_ref);
+            let entry = Entry::new(setting, version, is_in_conflict, previous);
+            entries.insert(key, Arc::new(entry));
+        }
+        let mut lineage = self.lineage();
+        if lineage.branches.len() >= MAX_BRANCHES {
+            let oldest = lineage.branches.values().copied().min();
+            lineage.branches.retain(|_, latest| Some(*latest) > oldest);
+        }
+        Some(Self::sign(entries, version, lineage, input))
+    }
+
+    fn lineage(&self) -> Lineage {
+        let lineage = self.head.as_ref().map(|head| head.lineage.clone());
+        lineage.unwrap_or_default()
     }
 
     fn sign(
         mut entries: BTreeMap<SettingKey, Arc<Entry>>,
-        revision: Revision,
-        ancestors: Vec<u64>,
-        merge: Option<MergeRecord>,
-        horizon: Horizon,
+        version: ConfigVersion,
+        mut lineage: Lineage,
         input: RevisionInput<'_>,
     ) -> Self {
-        let horizon = horizon.advanced_for(&entries);
-        horizon.prune(&mut entries);
+        lineage.branches.insert(version.id, version.revision);
+        lineage.horizon = lineage.horizon.max(horizon::required_for(&entries));
+        horizon::prune(&mut entries, lineage.horizon);
         let head = ConfigHead {
             group: input.group,
-            version: ConfigVersion {
-                revision,
-                id: input.id,
-            },
+            version,
             author: input.author[..input.author.floor_char_boundary(MAX_AUTHOR_BYTES)].to_owned(),
             at_ms: input.now_ms,
-            merge,
-            ancestors,
-            horizon,
+            lineage,
             digest: digest(&entries),
         };
         Self {
@@ -514,13 +473,11 @@ impl SignedConfig {
     }
 }
 
-impl ConfigHead {
-    fn follows(&self, version: ConfigVersion) -> bool {
-        match self.version.revision.checked_sub(version.revision) {
-            None => false,
-            Some(0) => self.version.id == version.id,
-            Some(age) => usize::try_from(age - 1)
-                .is_ok_and(|index| self.ancestors.get(index) == Some(&version.id)),
+impl RevisionInput<'_> {
+    const fn version_after(&self, revision: Revision) -> ConfigVersion {
+        ConfigVersion {
+            revision: revision + 1,
+            id: self.id,
         }
     }
 }

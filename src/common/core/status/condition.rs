@@ -243,9 +243,9 @@ condition_kinds! {
             "unlock the group or its customer when access should resume", "warren lock list";
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
             "wait for the gateway to restore the newest config; if the gateway's store is unavailable, repair it first";
-        ConfigConflict: Warning "config_conflict", "a restore led to conflicting changes, and the later ones were kept",
-            "check the settings that are named, and save each one again or wait a day; the audit log has the discarded values",
-            "warren audit list --group {group}";
+        ConfigConflict: Warning "config_conflict", "a restore led to conflicting changes, and what they affect is closed",
+            "save each setting that is named with the value that you want, or delete it; the audit log has the other value",
+            "warren audit list --group {group} --action config.conflict";
         NoQuorum: Warning "no_quorum", "no quorum: sessions continue, but config changes are rejected",
             "start the missing agents; a group of two recovers by itself within 20 seconds; if most agents of \
              a larger group are gone for good, recover the group",

@@ -13,6 +13,7 @@ pub struct ResourceObservations {
     /// Why the whole group serves nothing, if it does not.
     pub group_outage: Option<StateReason>,
     pub is_locked: bool,
+    pub is_in_conflict: bool,
     /// The port is not listening on some gateway.
     pub has_port_error: bool,
     pub has_health_checks: bool,
@@ -47,6 +48,7 @@ impl ResourceObservations {
         let reasons = [
             self.group_outage.or(cause),
             self.is_locked.then_some(StateReason::Locked),
+            self.is_in_conflict.then_some(StateReason::ConfigConflict),
             self.has_port_error.then_some(StateReason::PortUnavailable),
         ];
         reasons.into_iter().flatten().min()

@@ -96,6 +96,7 @@ state_reasons! {
     NoGatewayReady: Down Critical "no_gateway_ready", "no gateway is ready";
     NoAgentsServing { members }: Down Critical "no_agents_serving",
         "0 of {} available", pluralize(members, "agent", "agents");
+    ConfigConflict: Down Critical "config_conflict", "closed after a restore: check its settings and save them again";
     NoSelectedAgent: Down Critical "no_selected_agent", "none of the selected agents is serving";
     PortUnavailable: Down Critical "port_unavailable", "port is not listening";
     HealthChecksFailing: Down Critical "health_checks_failing", "health checks fail on every agent";

@@ -273,6 +273,7 @@ impl From<CommitError> for Problem {
         };
         let code = match error {
             EditError::NoQuorum { .. }
+            | EditError::InConflict(_)
             | EditError::Level { .. }
             | EditError::TooManyResources
             | EditError::TooManySecrets

@@ -88,8 +88,12 @@ async fn delete_secret(
     let group = api.find_group(&params.group).await?;
     let name: Name = validate::parse_field("name", &params.name)?;
     retire_current_value(&api, &group, &name, None).await?;
-    let changes = |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
-        true => Ok(vec![Setting::Secret(name.clone(), None)]),
+    let deleted = Setting::Secret(name.clone(), None);
+    let key = deleted.key();
+    let exists =
+        |config: &SignedConfig| config.setting(&key) != deleted || config.is_in_conflict(&key);
+    let changes = |config: &SignedConfig| match exists(config) {
+        true => Ok(vec![deleted.clone()]),
         false => Err(Problem::failed_precondition(
             "unknown_secret",
             format!("secret `{name}` not found"),

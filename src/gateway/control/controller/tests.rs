@@ -216,8 +216,8 @@ fn feature_level_is_checked_while_no_member_is_connected() {
         },
     );
     let write = Edit::new(EditMode::Deferred, at(1)).propose(
-        &controller,
-        controller.config(),
+        &mut controller,
+        &Arc::default(),
         vec![tier],
         "ann",
         at(1),
@@ -304,7 +304,60 @@ fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_g
             controller.finish_store_task(true, at(ms));
         }
     }
-    assert!(controller.is_saved() && controller.decision(at(2_000)).suspended.is_empty());
+    assert!(controller.is_saved());
+
+    // The resource that has lost its port stays closed until an operator saves it.
+    assert_eq!(controller.describe_conflicts().unwrap(), "resource lost");
+    assert!(controller.automatic_edit().is_none());
+    for (mode, closed) in [(EditMode::Deferred, 1), (EditMode::Direct, 0)] {
+        let setting = put("lost", ":5", SourceAcl::Open);
+        commit(
+            &mut controller,
+            mode,
+            setting,
+            Some(CommitResult::Committed),
+            2_000,
+        );
+        assert_eq!(controller.decision(at(2_000)).suspended.len(), closed);
+    }
+}
+
+/// Returns the proposed version. `result` is the store's response, if there is one.
+fn commit(
+    controller: &mut GroupController,
+    mode: EditMode,
+    setting: Setting,
+    result: Option<CommitResult>,
+    ms: u64,
+) -> Option<ConfigVersion> {
+    let base = controller.config().clone();
+    let mut edit = Edit::new(mode, at(ms));
+    let write = edit.propose(controller, &base, vec![setting], "ann", at(ms))?;
+    if let Some(result) = result {
+        edit.on_saved(controller, &write, &result);
+    }
+    Some(write.next.version())
+}
+
+#[test]
+fn only_a_commit_with_an_unknown_outcome_ends_a_branch() {
+    use CommitResult::{Committed, Conflict};
+    let mut controller = controller_of(&[1]);
+    let results = [
+        Some(Committed),
+        Some(Conflict),
+        None,
+        Some(Committed),
+        Some(Committed),
+    ];
+    let branches = (1..).zip(results).map(|(ms, result)| {
+        let resource = Resource::new(format!("db:{ms}").parse().unwrap());
+        let setting = testing::resource("db".parse().unwrap(), resource);
+        commit(&mut controller, EditMode::Direct, setting, result, ms)
+            .unwrap()
+            .id
+    });
+    assert_eq!(branches.collect::<Vec<_>>(), [1, 1, 1, 4, 4]);
 }
 
 #[test]

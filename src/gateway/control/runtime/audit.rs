@@ -48,7 +48,7 @@ pub(super) fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRe
     };
     let conflicts = write.conflicts.iter().map(|conflict| {
         let outcome = format!(
-            "both sides had changed {}, and the later change was kept",
+            "{} is in conflict until it is saved again",
             conflict.kept.key()
         );
         with_changes(
@@ -73,7 +73,7 @@ pub(super) fn report_repair(group: GroupId, write: &ConfigWrite, result: &Commit
             warn!(%group, revision, conflicts = write.conflicts.len(), "restored config changes that the store had lost");
         }
         CommitResult::AddressesTaken(resources) => {
-            warn!(%group, ?resources, "other resources have taken the ports of restored ones, which get new ports unless theirs are released within a minute");
+            warn!(%group, ?resources, "other resources have taken the ports of restored ones, which are closed unless theirs are released within a minute");
         }
         CommitResult::Conflict => {}
     }

@@ -133,8 +133,7 @@ impl<'a> Editor<'a> {
         let reservations = ingress
             .reserve_ports(handle.id, base, &mut settings, ports)
             .await?;
-        let now = handle.services.now();
-        let write = handle.read(|controller| {
+        let write = handle.update(|controller, now| {
             self.edit
                 .propose(controller, base, settings, &audit.actor, now)
         });
@@ -149,7 +148,7 @@ impl<'a> Editor<'a> {
             outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
         let outcome = outcome.map_err(CommitError::Write)?;
         let result = commit_result(&outcome);
-        self.edit.on_saved(&write, &result);
+        handle.update(|controller, _| self.edit.on_saved(controller, &write, &result));
         if let CommitResult::AddressesTaken(names) = &result {
             self.port_attempts += 1;
             let taken = names.iter().find_map(|name| write.next.resource(name));
@@ -161,7 +160,6 @@ impl<'a> Editor<'a> {
                 None => Ok(None),
             };
         }
-        handle.update(|controller, _| controller.on_config_saved(&write, &result));
         drop(reservations);
         let CommitOutcome::Committed {
             audit,
@@ -181,7 +179,7 @@ impl<'a> Editor<'a> {
 /// Makes the controller's automatic edit. Returns whether that has changed the config.
 pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
     let edit = async {
-        let mut editor = Editor::new(handle, EditMode::Automatic).await;
+        let mut editor = Editor::new(handle, EditMode::Deferred).await;
         let mut has_changed = false;
         while let EditorStep::Prepare(base) = editor.next().await? {
             let Some(edit) = handle.read(GroupController::automatic_edit) else {

@@ -163,7 +163,7 @@ impl Dispatcher {
             ),
             RouteResult::Suspended => (
                 SessionFailure::CallerDenied,
-                "the gateway is restoring a later access rule of this resource".to_owned(),
+                "the resource is closed after a restore; see its group's status".to_owned(),
             ),
             RouteResult::NoneSelected => (
                 SessionFailure::NoAgent,

@@ -152,8 +152,7 @@ impl SimGateway {
                         .unwrap();
                     store.config = write.next.clone();
                     history.push(write.next.clone());
-                    edit.on_saved(&write, &CommitResult::Committed);
-                    controller.on_config_saved(&write, &CommitResult::Committed);
+                    edit.on_saved(controller, &write, &CommitResult::Committed);
                 }
                 EditStep::Wait => return None,
                 EditStep::Done(result) => {

@@ -1,24 +1,12 @@
-//! One entry of a signed config: a setting, and the record of its changes that a merge needs.
+//! One entry of a signed config: a setting, and the revisions that changed it.
 
 use std::{fmt, ops::Deref, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::Setting;
+use super::{ConfigVersion, Setting};
 use crate::group::state::Revision;
-
-/// How many earlier changes an entry lists. Older ones are assumed to be known, which can hide a
-/// conflict but never changes the result of a merge.
-const MAX_REPLACED: usize = 8;
-
-/// Orders the changes to an entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Stamp {
-    pub(super) at_ms: u64,
-    /// The ID of the revision that made the change.
-    pub(super) id: u64,
-}
 
 /// The fields of an [`Entry`].
 #[derive(Clone, Serialize, Deserialize)]
@@ -31,9 +19,11 @@ pub struct EntryFields {
     pub target_revision: Revision,
     /// For a resource, the last revision that changed who may connect.
     pub access_revision: Revision,
-    pub(super) stamp: Stamp,
-    /// The latest changes that this one replaced, newest first.
-    replaced: Vec<Stamp>,
+    /// An operator has yet to choose the value. Until then, a resource admits no caller.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_conflict: bool,
+    /// The config that set this value.
+    pub(super) origin: ConfigVersion,
 }
 
 /// An immutable entry. Its text form is JSON.
@@ -48,64 +38,40 @@ pub struct Entry {
 impl Entry {
     pub(super) fn new(
         setting: Setting,
-        stamp: Stamp,
-        revision: Revision,
+        origin: ConfigVersion,
+        is_in_conflict: bool,
         previous: Option<&Self>,
     ) -> Self {
         let mut fields = EntryFields {
             setting,
-            revision,
-            target_revision: revision,
-            access_revision: revision,
-            stamp,
-            replaced: Vec::new(),
+            revision: origin.revision,
+            target_revision: origin.revision,
+            access_revision: origin.revision,
+            is_in_conflict,
+            origin,
         };
-        if let Some(previous) = previous {
-            fields.record_replaced(previous);
-            if let Some(((_, old), (_, new))) = previous
-                .setting
-                .as_resource()
-                .zip(fields.setting.as_resource())
-            {
-                if new.has_same_target(old) {
-                    fields.target_revision = previous.target_revision;
-                }
-                if new.has_same_access(old) {
-                    fields.access_revision = previous.access_revision;
-                }
+        if let Some(previous) = previous
+            && let Some((_, old)) = previous.setting.as_resource()
+            && let Some((_, new)) = fields.setting.as_resource()
+        {
+            if new.has_same_target(old) {
+                fields.target_revision = previous.target_revision;
+            }
+            if new.has_same_access(old) && !previous.is_in_conflict {
+                fields.access_revision = previous.access_revision;
             }
         }
         Self::encode(fields)
     }
 
-    /// Returns this entry as the result of a merge at `revision`, in which it replaces `discarded`.
-    pub(super) fn merged(&self, discarded: Option<&Self>, revision: Revision) -> Self {
-        let mut fields = EntryFields {
+    /// Returns this entry as the result of a merge at `revision`.
+    pub(super) fn merged_at(&self, revision: Revision) -> Self {
+        Self::encode(EntryFields {
             revision,
             target_revision: revision,
             access_revision: revision,
             ..self.fields.clone()
-        };
-        if let Some(discarded) = discarded {
-            fields.record_replaced(discarded);
-        }
-        Self::encode(fields)
-    }
-
-    /// Returns whether this entry is the change with `stamp`, or was made with knowledge of it.
-    pub(super) fn knows(&self, stamp: Stamp) -> bool {
-        let oldest_listed = self.replaced.get(MAX_REPLACED - 1);
-        stamp == self.stamp
-            || self.replaced.contains(&stamp)
-            || oldest_listed.is_some_and(|oldest| stamp < *oldest)
-    }
-
-    /// Returns whether this entry is `old`, or a later one that knows all of its changes.
-    pub(super) fn supersedes(&self, old: &Self) -> bool {
-        self == old
-            || self.revision > old.revision
-                && self.knows(old.stamp)
-                && old.replaced.iter().all(|stamp| self.knows(*stamp))
+        })
     }
 
     pub(super) const fn digest(&self) -> &[u8; 32] {
@@ -131,20 +97,6 @@ impl Entry {
             size_bytes: text.len() + escapes + 3,
             text,
         }
-    }
-}
-
-impl EntryFields {
-    fn record_replaced(&mut self, old: &Self) {
-        self.replaced.extend(
-            old.replaced
-                .iter()
-                .chain([&old.stamp])
-                .filter(|stamp| **stamp != self.stamp),
-        );
-        self.replaced.sort_unstable_by(|one, other| other.cmp(one));
-        self.replaced.dedup();
-        self.replaced.truncate(MAX_REPLACED);
     }
 }
 

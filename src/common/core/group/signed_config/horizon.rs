@@ -1,12 +1,9 @@
 //! Bounds the tombstones of a config, which are the entries of deleted resources and secrets.
 //!
-//! A config that has forgotten some takes an older entry in another config for one of them. That is
-//! wrong only for a change that a restored store has missed for so long that the later deletions
-//! alone exceed the limit.
+//! The *horizon* is the revision up to which they are pruned. A config that has one may have deleted
+//! any name that it lacks.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
-
-use serde::{Deserialize, Serialize};
 
 use super::{Entry, Setting, SettingKey};
 use crate::group::state::Revision;
@@ -16,73 +13,29 @@ pub(super) const MAX_TOMBSTONE_BYTES: usize = 4 << 20;
 
 type Entries = BTreeMap<SettingKey, Arc<Entry>>;
 
-/// The latest revision and the latest time of any forgotten tombstone. Neither is enough alone,
-/// because a restored store uses revisions again, and a clock may be wrong.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Horizon {
-    pub(super) revision: Revision,
-    pub(super) at_ms: u64,
+/// Returns the horizon that keeps the tombstones of `entries` within the limit, or 0 if they are.
+pub(super) fn required_for(entries: &Entries) -> Revision {
+    let mut tombstones: Vec<_> = entries
+        .values()
+        .filter(|entry| is_prunable(entry))
+        .collect();
+    tombstones.sort_unstable_by_key(|entry| Reverse(entry.revision));
+    let mut bytes = 0;
+    let newest_excess = tombstones.into_iter().find(|entry| {
+        bytes += entry.size_bytes();
+        bytes > MAX_TOMBSTONE_BYTES
+    });
+    newest_excess.map_or(0, |entry| entry.revision)
 }
 
-impl Horizon {
-    pub(super) fn is_unset(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns whether a forgotten tombstone may have replaced `entry`.
-    pub(super) fn covers(self, entry: &Entry) -> bool {
-        matches!(entry.setting, Setting::Resource(..) | Setting::Secret(..))
-            && entry.revision <= self.revision
-            && entry.stamp.at_ms <= self.at_ms
-    }
-
-    pub(super) fn join(self, other: Self) -> Self {
-        Self {
-            revision: self.revision.max(other.revision),
-            at_ms: self.at_ms.max(other.at_ms),
-        }
-    }
-
-    /// Returns the horizon that also covers the oldest tombstones of `entries`, as far as they
-    /// exceed the limit.
-    pub(super) fn advanced_for(self, entries: &Entries) -> Self {
-        let mut tombstones: Vec<_> = entries
-            .values()
-            .filter(|entry| is_tombstone(entry))
-            .collect();
-        if tombstones
-            .iter()
-            .map(|entry| entry.size_bytes())
-            .sum::<usize>()
-            <= MAX_TOMBSTONE_BYTES
-        {
-            return self;
-        }
-        tombstones.sort_unstable_by_key(|entry| Reverse(entry.stamp));
-        let mut bytes = 0;
-        let excess = tombstones.into_iter().skip_while(|entry| {
-            bytes += entry.size_bytes();
-            bytes <= MAX_TOMBSTONE_BYTES
-        });
-        excess
-            .map(|entry| Self {
-                revision: entry.revision,
-                at_ms: entry.stamp.at_ms,
-            })
-            .fold(self, Self::join)
-    }
-
-    /// Removes the tombstones that this horizon covers.
-    pub(super) fn prune(self, entries: &mut Entries) {
-        if !self.is_unset() {
-            entries.retain(|_, entry| !(is_tombstone(entry) && self.covers(entry)));
-        }
-    }
+pub(super) fn prune(entries: &mut Entries, horizon: Revision) {
+    entries.retain(|_, entry| entry.revision > horizon || !is_prunable(entry));
 }
 
-fn is_tombstone(entry: &Entry) -> bool {
-    matches!(
+fn is_prunable(entry: &Entry) -> bool {
+    let is_tombstone = matches!(
         entry.setting,
         Setting::Resource(_, None) | Setting::Secret(_, None)
-    )
+    );
+    is_tombstone && !entry.is_in_conflict
 }

@@ -9,7 +9,7 @@ use crate::{
     config::{GroupConfig, GroupDocument, ListenAddress, Resource},
     group::state::{DEFAULT_WEIGHT, MemberAdminState},
     id::{AgentId, Name},
-    net::destination::EgressRules,
+    net::destination::{DestinationPattern, EgressRules},
 };
 
 /// Names a setting. A config's digest covers its entries in this order, so new variants go last.
@@ -177,6 +177,30 @@ impl Setting {
             _ => {}
         }
         lines
+    }
+
+    /// Returns the value to hold until an operator chooses between this one and `other`.
+    ///
+    /// A resource is closed meanwhile, so it keeps settings to choose from. Those that require a
+    /// token go first, because any later edit of the resource opens it.
+    pub(super) fn safest_with(&self, other: &Self) -> Self {
+        let keeps_other = match (self, other) {
+            _ if self == other => false,
+            (Self::Secret(name, _), _) => return Self::Secret(name.clone(), None),
+            (Self::Destinations(rules), _) => {
+                let mut closed = rules.clone();
+                closed.deny.extend("*".parse::<DestinationPattern>());
+                return Self::Destinations(closed);
+            }
+            (Self::Resource(_, Some(_)), Self::Resource(_, Some(theirs))) => {
+                theirs.resource.callers.requires_token()
+            }
+            (Self::Agent(..), Self::Agent(_, theirs)) => {
+                theirs.admin_state != MemberAdminState::Enabled
+            }
+            _ => *self == self.key().unset(),
+        };
+        if keeps_other { other } else { self }.clone()
     }
 
     fn to_config(&self) -> GroupConfig {

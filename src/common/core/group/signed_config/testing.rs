@@ -36,7 +36,6 @@ pub fn input_at(now_ms: u64) -> RevisionInput<'static> {
         author: "test",
         now_ms,
         id: now_ms,
-        is_low_priority: false,
         key: &TestKey,
     }
 }

@@ -1,7 +1,11 @@
 use proptest::prelude::*;
 
 use super::{testing::*, *};
-use crate::config::{ListenAddress, Resource, SourceAcl};
+use crate::{
+    config::{ListenAddress, Resource, SourceAcl},
+    group::state::MemberAdminState,
+    net::destination::EgressRules,
+};
 
 fn put(name: &str, port: u16) -> Setting {
     resource(
@@ -103,13 +107,11 @@ fn oldest_deletions_are_forgotten_and_stay_in_effect() {
             .any(|setting| setting == delete("gone"))
     );
 
-    // The head lists no ancestors after a merge, so the entries have to show what it includes.
-    let site = site.merge(&site, input_at(201)).0;
     for old in [&backup, &deleted, &before] {
         assert!(old.with_update(&site.update_since(old.revision()).unwrap()) == Ok(site.clone()));
     }
     // A restored store makes a change under a revision number that the site has forgotten.
-    let store = at(&backup, 300, put("new", 1));
+    let store = at(&backup, 300, put("gone", 2));
     assert!(store.revision() <= site.pruned_revision() && !site.includes(&store));
     for (merged, conflicts) in [
         store.merge(&site, input_at(301)),
@@ -117,28 +119,22 @@ fn oldest_deletions_are_forgotten_and_stay_in_effect() {
     ] {
         assert_eq!(
             values(&merged),
-            [put("kept", 1), put("new", 1), put("reused", 2)]
+            [put("gone", 2), put("kept", 1), put("reused", 2)]
         );
-        assert_eq!(conflicts, []);
+        assert_eq!(conflicts.len(), 1);
+        assert!(merged.is_in_conflict(&delete("gone").key()));
         assert!(merged.includes(&store) && merged.includes(&site));
     }
 
-    let declared = RevisionInput {
-        is_low_priority: true,
-        ..input_at(400)
-    };
-    let declared = site.edit(vec![put("gone", 2)], declared).unwrap();
-    assert!(
-        declared.includes(&backup) && declared.includes(&deleted),
-        "a declaration follows the forgotten deletion"
-    );
     let limit = Setting::Bandwidth("1Mbps".parse().unwrap());
-    let merged = site.merge(&at(&backup, 4, limit.clone()), input_at(401)).0;
+    let merged = site.merge(&at(&backup, 400, limit.clone()), input_at(401)).0;
     assert_eq!(
         merged.setting(&limit.key()),
         limit,
         "only resources and secrets can have been deleted"
     );
+    assert_eq!(values(&merged), values(&site));
+    assert!(merged.entries().all(|entry| !entry.is_in_conflict));
 }
 
 #[test]
@@ -153,9 +149,11 @@ fn conflict_is_listed_until_the_entry_is_set_again() {
             discarded: delete("a")
         }]
     );
-    let listed = |config: &SignedConfig| config.last_merge().unwrap().conflicts.len();
-    assert_eq!(listed(&at(&merged, 5, put("b", 1))), 1);
-    assert_eq!(listed(&at(&merged, 5, put("a", 3))), 0);
+    let remains = |settings| edited(&merged, settings).is_in_conflict(&delete("a").key());
+    assert!(remains(vec![put("b", 1)]));
+    assert!(remains(vec![put("a", 3), put("b", 1)]), "only repeated");
+    assert!(!remains(vec![put("a", 4), put("b", 1)]));
+    assert!(!remains(vec![put("a", 3)]) && !remains(vec![delete("a")]));
 }
 
 #[test]
@@ -166,16 +164,69 @@ fn later_edit_wins_although_the_clock_went_back() {
 }
 
 #[test]
-fn declaration_loses_to_an_earlier_edit_by_an_operator() {
-    let declared = RevisionInput {
-        is_low_priority: true,
-        ..input_at(900)
+fn conflict_fails_closed_after_any_number_of_edits() {
+    let secret = |at_ms: u16| {
+        let secret = StoredSecret {
+            text: String::new(),
+            author: String::new(),
+            at_ms: at_ms.into(),
+        };
+        Setting::Secret("a".parse().unwrap(), Some(secret.into()))
     };
-    let declared = SignedConfig::default()
-        .edit(vec![put("a", 1)], declared)
-        .unwrap();
-    let (merged, _) = declared.merge(&at(&SignedConfig::default(), 5, put("a", 2)), input_at(901));
-    assert_eq!(values(&merged), [put("a", 2)]);
+    let agent = |admin_state, weight| {
+        Setting::Agent(
+            AgentId::from_random(1),
+            MemberSettings {
+                admin_state,
+                weight,
+                tier: 0,
+            },
+        )
+    };
+    let deny = |port: u16| {
+        let deny = vec![format!("db:{port}").parse().unwrap()];
+        Setting::Destinations(EgressRules {
+            allow: Vec::new(),
+            deny,
+        })
+    };
+    let closed = Resource {
+        callers: SourceAcl::Token,
+        ..Resource::new("db:1".parse().unwrap())
+    };
+    let closed = resource("a".parse().unwrap(), closed);
+    let disabled = agent(MemberAdminState::Disabled, 1);
+    let open = |n| {
+        vec![
+            put("a", n),
+            secret(n),
+            agent(MemberAdminState::Enabled, n),
+            deny(n),
+        ]
+    };
+
+    let mut store = edited(&SignedConfig::default(), open(1));
+    let lost = vec![closed.clone(), secret(0), disabled.clone(), deny(9_999)];
+    let site = store.edit(lost, input_at(0)).unwrap();
+    let last = u16::try_from(MAX_BRANCHES).unwrap() + 10;
+    for edits in 1..=last {
+        store = edited(&store, open(edits + 1));
+        if ![1, 9, 40, last].contains(&edits) {
+            continue;
+        }
+        for (one, other) in [(&store, &site), (&site, &store)] {
+            assert!(!one.includes(other));
+            let (merged, _) = one.merge(other, input_at(5_000));
+            assert!(merged.includes(one) && merged.includes(other));
+            assert_eq!(merged.entries().filter(|it| it.is_in_conflict).count(), 4);
+            assert_eq!(merged.setting(&closed.key()), closed);
+            assert_eq!(merged.setting(&disabled.key()), disabled);
+            assert_eq!(merged.secrets().count(), 0);
+            let denied = merged.group_settings().destinations.deny;
+            assert!(denied.iter().any(|rule| rule.matches("any", None, 1)));
+        }
+    }
+    assert_eq!(store.lineage().branches.len(), MAX_BRANCHES);
 }
 
 #[test]
@@ -253,7 +304,12 @@ proptest! {
             order.iter().fold(SignedConfig::default(), |all, index| all.merge(&copies[*index], input_at(99)).0)
         };
         let merged = merge([0, 1, 2]);
-        prop_assert_eq!(values(&merged), values(&merge([2, 0, 1])));
+        // The order decides only what a closed entry holds.
+        let reordered = merge([2, 0, 1]);
+        for key in merged.entries.keys().chain(reordered.entries.keys()) {
+            let is_closed = merged.is_in_conflict(key) || reordered.is_in_conflict(key);
+            prop_assert!(is_closed || merged.setting(key) == reordered.setting(key));
+        }
         for old in all {
             prop_assert_eq!(old.with_update(&merged.update_since(old.revision()).unwrap()), Ok(merged.clone()));
         }

@@ -54,7 +54,7 @@ impl World {
     }
 
     pub(crate) fn start_automatic_edit(&mut self, gateway: GatewayRef) {
-        let edit = Edit::new(EditMode::Automatic, self.clock(gateway));
+        let edit = Edit::new(EditMode::Deferred, self.clock(gateway));
         self.resume_edit(EditRun {
             gateway,
             edit,
@@ -124,7 +124,7 @@ impl World {
         self.oracle.on_prepared(run.number, base, &settings);
         let now = self.clock(gateway);
         let Some(write) = run.edit.propose(
-            &self.gateways[gateway.index].controller,
+            &mut self.gateways[gateway.index].controller,
             base,
             settings,
             "test",
@@ -140,9 +140,8 @@ impl World {
                     world.update(gateway, |controller, _| controller.on_store_changed());
                     return world.finish_edit(&run, Outcome::Unconfirmed);
                 };
-                run.edit.on_saved(&write, &result);
                 world.update(gateway, |controller, _| {
-                    controller.on_config_saved(&write, &result)
+                    run.edit.on_saved(controller, &write, &result)
                 });
                 world.resume_edit(run);
             },

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use warren_api::v1::FailingTarget;
 use warren_core::{
     config::{HealthCheckMode, Resource, ResourceKind},
+    group::signed_config::SettingKey,
     group::state::{HealthState, MemberAdminState, Revision},
     id::{AgentId, Name},
     status::{
@@ -74,9 +75,11 @@ impl ResourceEvaluator<'_> {
             .port_errors
             .get(name)
             .filter(|_| !known.resource.is_port_closed());
+        let key = SettingKey::Resource(name.clone());
         let mut observed = ResourceObservations {
             group_outage: self.group.outage(),
             is_locked: facts.locked_resources.contains(name),
+            is_in_conflict: self.view.config.is_in_conflict(&key),
             has_port_error: port_error.is_some(),
             has_health_checks: known.resource.probe != HealthCheckMode::Off,
             has_down_target: down_targets.is_some(),
