@@ -202,6 +202,10 @@ pub struct GroupController {
     /// The row as it was last read or written.
     stored: Option<StoredState>,
     is_stored_stale: bool,
+    /// The config when the running [`Task::Load`] started.
+    version_before_load: Option<ConfigVersion>,
+    /// Whether a read has shown that the store lacks something. `stored` alone may just be old.
+    is_store_behind: bool,
     /// The resources whose ports went to others while the store lacked them.
     taken_addresses: Vec<Name>,
     surroundings: Surroundings,
@@ -238,6 +242,8 @@ impl GroupController {
             proven_voters: BTreeSet::new(),
             stored: None,
             is_stored_stale: false,
+            version_before_load: None,
+            is_store_behind: false,
             taken_addresses: Vec::new(),
             surroundings: Surroundings::default(),
             peers: None,
@@ -267,6 +273,7 @@ impl GroupController {
         self.update_installed();
         self.site.level = self.site.level.max(self.feature_level());
         self.update_links(now);
+        self.is_store_behind &= !self.is_saved();
         let since = |was: Option<u64>, is: bool| is.then(|| was.unwrap_or(now.ms));
         self.taken_addresses
             .retain(|_| self.unsaved_since_ms.is_some());
@@ -330,6 +337,10 @@ impl GroupController {
     /// have happened.
     pub fn finish_store_task(&mut self, has_succeeded: bool, now: Now) {
         self.is_stored_stale |= !has_succeeded;
+        let expected = self.version_before_load.take().filter(|_| has_succeeded);
+        if let Some((version, stored)) = expected.zip(self.stored.as_ref()) {
+            self.is_store_behind = self.diverged.is_some() || !stored.config.follows(version);
+        }
         if has_succeeded && self.taken_addresses.is_empty() {
             // A read that succeeds does not show that writes will.
             let failures = if self.is_saved() && !self.is_site_unsaved() {
@@ -670,11 +681,15 @@ impl GroupController {
             self.working_members().next().is_none() && !self.surroundings.has_member_at_peer;
         let is_pending =
             is_lasting(self.pending_since_ms) || self.pending_since_ms.is_some() && is_out_of_reach;
-        let rolled_back = if is_lasting(self.unsaved_since_ms) {
+        let rolled_back = if self.is_store_behind && is_lasting(self.unsaved_since_ms) {
             Some("the store lacks changes that the group or a gateway has".to_owned())
         } else {
-            self.evidence()
-                .is_rolled_back()
+            // A peer gateway may have recorded a position that is later than the reports here. A
+            // grant waits until they have had time to catch up.
+            let reason = self.site.pending_grant().map(|grant| grant.reason);
+            let is_certain =
+                self.surroundings.is_standalone || reason == Some(GrantReason::Rollback);
+            (is_certain && self.evidence().is_rolled_back())
                 .then(|| "the agents have lost committed log entries".to_owned())
         };
         [
@@ -937,6 +952,7 @@ impl GroupController {
         let task = if std::mem::take(&mut self.is_stored_stale)
             || self.stored.is_none() && self.has_local_agents()
         {
+            self.version_before_load = Some(self.config.version());
             Task::Load
         } else if !self.is_saved() {
             Task::SaveConfig(self.repair_of(&self.stored.as_ref()?.config, now))

@@ -434,3 +434,36 @@ fn learner_of_a_forgotten_epoch_gets_a_later_one_but_is_not_its_seed() {
     );
     assert!(controller.evidence().next_epoch(0) > 1_000_007);
 }
+
+fn is_rolled_back(controller: &GroupController, ms: u64) -> bool {
+    let mut conditions = controller.conditions(at(ms)).into_iter();
+    conditions.any(|(kind, detail)| kind == ConditionKind::ConfigRolledBack && detail.is_some())
+}
+
+#[test]
+fn store_lacks_a_config_only_if_it_was_read() {
+    for can_read in [false, true] {
+        let mut controller = controller_of(&[1]);
+        controller.finish_fetch(agent(1), Some(config_with_port(":5000")), at(0));
+        for ms in (0..5_000).step_by(250) {
+            controller.observe(connected(Vec::new()), at(ms));
+            for task in controller.poll(at(ms)) {
+                controller.finish_store_task(can_read && matches!(task, Task::Load), at(ms));
+            }
+        }
+        assert_eq!(is_rolled_back(&controller, 5_000), can_read);
+    }
+}
+
+#[test]
+fn report_that_is_older_than_a_peers_record_is_no_rollback() {
+    for is_standalone in [false, true] {
+        let mut controller = controller_of(&[1]);
+        let surroundings = Surroundings {
+            is_standalone,
+            ..connected(vec![(1, report(9, &[1]))])
+        };
+        controller.observe(surroundings, at(0));
+        assert_eq!(is_rolled_back(&controller, 0), is_standalone);
+    }
+}
