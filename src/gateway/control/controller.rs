@@ -23,7 +23,6 @@ use std::{
 
 use warren_core::{
     balance::routing_inputs::RoutingInputs,
-    config::ListenAddress,
     group::{
         epoch_grant::{EpochGrant, GrantReason, SignedGrant},
         membership::{VoterSet, VoterStatement},
@@ -63,9 +62,6 @@ const GRANT_LIFETIME_MS: u64 = 30_000;
 const PEER_REPORT_LIFETIME_MS: u64 = 3_000;
 /// How long the store or the group may lack the config before that is a condition.
 const CONDITION_DELAY_MS: u64 = 2_000;
-/// How long a resource waits for its port after a restore of the store. The store may only seem to
-/// have given it to a resource of a group whose agents have not reconnected yet.
-const PORT_WAIT_MS: u64 = 60_000;
 
 /// The key that all gateways of a store share.
 pub trait GatewayKey: SigningKey + VerifyingKey + fmt::Debug + Send + Sync {}
@@ -191,7 +187,7 @@ pub struct GroupController {
     /// responded, so that a commit with an unknown outcome ends the branch.
     pub(crate) branch_tip: Option<ConfigVersion>,
     /// An agent's config that has to be merged with `config`.
-    diverged: Option<Arc<SignedConfig>>,
+    pub(crate) diverged: Option<Arc<SignedConfig>>,
     /// The latest revision in the history of `config` that a majority of the voters has had.
     installed: Revision,
     site: SiteRecord,
@@ -207,7 +203,7 @@ pub struct GroupController {
     /// Whether a read has shown that the store lacks something. `stored` alone may just be old.
     is_store_behind: bool,
     /// The resources whose ports went to others while the store lacked them.
-    taken_addresses: Vec<Name>,
+    pub(crate) taken_addresses: Vec<Name>,
     surroundings: Surroundings,
     /// The peer gateways' contacts, whether all of them answered, and when.
     peers: Option<(Contacts, bool, u64)>,
@@ -216,7 +212,7 @@ pub struct GroupController {
     /// Why the group rejected the last install.
     rejection: String,
     pending_since_ms: Option<u64>,
-    unsaved_since_ms: Option<u64>,
+    pub(crate) unsaved_since_ms: Option<u64>,
     next_site_save_ms: u64,
     recovery: RecoveryTimer,
     store_tasks: Pacer,
@@ -969,59 +965,6 @@ impl GroupController {
             return None;
         };
         self.store_tasks.try_start(now.ms).then_some(task)
-    }
-
-    /// Returns the write that gives a store which went back in time everything that this gateway
-    /// has seen.
-    fn repair_of(&self, stored: &Arc<SignedConfig>, now: Now) -> ConfigWrite {
-        let mut write = ConfigWrite {
-            base: stored.clone(),
-            next: stored.clone(),
-            conflicts: Vec::new(),
-        };
-        let input = self.revision_input(GATEWAY_AUTHOR, now);
-        for other in self.diverged.iter().chain([&self.config]) {
-            if other.includes(&write.next) {
-                write.next = other.clone();
-            } else if !write.next.includes(other) {
-                let (merged, conflicts) = write.next.merge(other, input);
-                write.next = Arc::new(merged);
-                write.conflicts.extend(conflicts);
-            }
-        }
-        // The resource that has the port in the store keeps it. The other one's clients still
-        // dial it, which an operator has to know.
-        let has_waited = self
-            .unsaved_since_ms
-            .is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
-        let is_taken_in_group = |listen| {
-            write
-                .next
-                .resources()
-                .filter(|(_, other)| other.listen == listen)
-                .count()
-                > 1
-        };
-        let lost_ports = self.taken_addresses.iter().filter_map(|name| {
-            let known = write.next.resource(name)?;
-            let with_port = |port| {
-                let listen = ListenAddress {
-                    port,
-                    ..known.listen
-                };
-                Setting::resource(name.clone(), known.resource.clone(), listen)
-            };
-            (has_waited || is_taken_in_group(known.listen)).then(|| Conflict {
-                kept: with_port(0),
-                discarded: with_port(known.listen.port),
-            })
-        });
-        let lost_ports: Vec<_> = lost_ports.collect();
-        if let Some(closed) = write.next.with_conflicts(&lost_ports, input) {
-            write.next = Arc::new(closed);
-            write.conflicts.extend(lost_ports);
-        }
-        write
     }
 
     /// Sends the stored config to one member of a group that lacks it: to the leader, or else to

@@ -16,6 +16,7 @@ mod delivery;
 mod edit;
 mod recovery;
 mod report;
+mod restore;
 #[cfg(feature = "runtime")]
 pub mod runtime;
 mod site;

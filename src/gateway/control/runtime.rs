@@ -27,10 +27,10 @@ use warren_store::{Keys, Store, StoreError, Subscription, Table, clock::now_ms};
 use crate::{Contacts, GatewayKey, Now};
 
 mod agent_requests;
-mod audit;
+pub(crate) mod audit;
 mod editor;
 mod first_join;
-mod group;
+pub(crate) mod group;
 mod releases;
 mod remove_revoked;
 mod revocation_repair;

@@ -14,7 +14,7 @@ use warren_core::{
 };
 
 use super::*;
-use crate::{AgentContact, Edit, EditMode, EditStep, ReportedMembers};
+use crate::{AgentContact, Edit, EditMode, EditStep, ReportedMembers, restore::PORT_WAIT_MS};
 
 const GROUP: GroupId = GroupId::from_random(1);
 

@@ -11,12 +11,12 @@ use warren_core::{
 use warren_proxy::metrics::{count_config_restore, count_epoch_grant};
 use warren_store::{AuditRecord, Store, audit_writer};
 
-use crate::{CommitResult, ConfigWrite, Notice};
+use crate::Notice;
 
-const ACTOR: &str = "gateway";
+pub(crate) const ACTOR: &str = "gateway";
 
 /// Returns the lines that describe a new revision in an audit entry.
-pub(super) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec<String> {
+pub(crate) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec<String> {
     [
         vec![audit_writer::revision_line(next.revision())],
         next.diff_from(base),
@@ -25,7 +25,7 @@ pub(super) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec
 }
 
 /// Returns an entry about a group. The store adds the customer.
-pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) -> AuditRecord {
+pub(crate) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) -> AuditRecord {
     AuditRecord {
         actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
         group: Some(group),
@@ -36,46 +36,6 @@ pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) ->
             String::new()
         },
         ..audit_writer::new_entry(actor, action, &group.to_string(), outcome)
-    }
-}
-
-/// Returns the entries for a write that brings back what the store had lost: one for it, and one
-/// for each conflict.
-pub(super) fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
-    let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
-        changes: lines,
-        ..entry(group, ACTOR, action, outcome)
-    };
-    let conflicts = write.conflicts.iter().map(|conflict| {
-        let outcome = format!(
-            "{} is in conflict until it is saved again",
-            conflict.kept.key()
-        );
-        with_changes(
-            "config.conflict",
-            &outcome,
-            conflict.discarded.diff(&conflict.kept),
-        )
-    });
-    let repair = with_changes(
-        "config.recover",
-        "ok",
-        describe_revision(&write.base, &write.next),
-    );
-    [repair].into_iter().chain(conflicts).collect()
-}
-
-pub(super) fn report_repair(group: GroupId, write: &ConfigWrite, result: &CommitResult) {
-    match result {
-        CommitResult::Committed => {
-            count_config_restore("store");
-            let revision = write.next.revision();
-            warn!(%group, revision, conflicts = write.conflicts.len(), "restored config changes that the store had lost");
-        }
-        CommitResult::AddressesTaken(resources) => {
-            warn!(%group, ?resources, "other resources have taken the ports of restored ones, which are closed unless theirs are released within a minute");
-        }
-        CommitResult::Conflict => {}
     }
 }
 

@@ -50,8 +50,8 @@ use warren_tunnel::Liveness;
 
 use super::{Services, audit, editor, first_join};
 use crate::{
-    AgentContact, AgentReport, CommitResult, ConfigWrite, Evidence, GroupController, InstallResult,
-    Now, ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
+    AgentContact, AgentReport, CommitResult, Evidence, GroupController, InstallResult, Now,
+    ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
 };
 
 /// Timeout for a request to an agent. A large config takes a while on a thin uplink.
@@ -66,7 +66,7 @@ const MAX_REJECTION_BYTES: usize = 500;
 /// The controller of one group, and its task.
 #[derive(Debug)]
 pub struct GroupHandle {
-    pub(super) id: GroupId,
+    pub(crate) id: GroupId,
     pub(super) services: Arc<Services>,
     state: Mutex<HandleState>,
     /// Wakes the task after an input.
@@ -195,7 +195,7 @@ impl GroupHandle {
     }
 
     /// Gives the controller an input, and applies what it decides.
-    pub(super) fn update<T>(&self, input: impl FnOnce(&mut GroupController, Now) -> T) -> T {
+    pub(crate) fn update<T>(&self, input: impl FnOnce(&mut GroupController, Now) -> T) -> T {
         let mut state = self.state.lock();
         let now = self.services.now();
         let output = input(&mut state.controller, now);
@@ -209,7 +209,7 @@ impl GroupHandle {
         self.changed.notified()
     }
 
-    pub(super) fn store(&self) -> &Store {
+    pub(crate) fn store(&self) -> &Store {
         &self.services.store
     }
 
@@ -411,24 +411,6 @@ impl GroupHandle {
         Ok(config)
     }
 
-    async fn save_repair(&self, write: &ConfigWrite) -> Result<(), StoreError> {
-        let entries = audit::repair_entries(self.id, write);
-        let outcome = self
-            .store()
-            .group_states()
-            .commit(self.id, &write.base, &write.next, entries.clone())
-            .await?;
-        if matches!(outcome, CommitOutcome::Committed { .. }) {
-            entries
-                .iter()
-                .for_each(|entry| warren_store::audit_writer::copy_to_file(self.store(), entry));
-        }
-        let result = commit_result(&outcome);
-        audit::report_repair(self.id, write, &result);
-        self.update(|controller, _| controller.on_config_saved(write, &result));
-        Ok(())
-    }
-
     async fn save_site(&self, write: &SiteWrite) -> Result<bool, StoreError> {
         // Serialization fails only for map keys that are not strings.
         let site = serde_json::to_string(&write.site).unwrap_or_default();
@@ -510,7 +492,7 @@ impl GroupHandle {
     }
 }
 
-pub(super) fn commit_result(outcome: &CommitOutcome) -> CommitResult {
+pub(crate) fn commit_result(outcome: &CommitOutcome) -> CommitResult {
     match outcome {
         CommitOutcome::Committed { .. } => CommitResult::Committed,
         CommitOutcome::Conflict => CommitResult::Conflict,

@@ -1,0 +1,72 @@
+//! Repairs a store that has gone back in time, from the copies that agents and gateways have.
+
+use std::sync::Arc;
+
+use warren_core::{
+    config::ListenAddress,
+    group::signed_config::{Conflict, Setting, SignedConfig},
+};
+
+use crate::{ConfigWrite, GroupController, Now, controller::GATEWAY_AUTHOR};
+
+#[cfg(feature = "runtime")]
+pub(crate) mod config;
+
+/// How long a resource waits for its port after a restore of the store. The store may only seem to
+/// have given it to a resource of a group whose agents have not reconnected yet.
+pub(crate) const PORT_WAIT_MS: u64 = 60_000;
+
+impl GroupController {
+    /// Returns the write that gives a store which went back in time everything that this gateway
+    /// has seen.
+    pub(crate) fn repair_of(&self, stored: &Arc<SignedConfig>, now: Now) -> ConfigWrite {
+        let mut write = ConfigWrite {
+            base: stored.clone(),
+            next: stored.clone(),
+            conflicts: Vec::new(),
+        };
+        let input = self.revision_input(GATEWAY_AUTHOR, now);
+        for other in self.diverged.iter().chain([self.config()]) {
+            if other.includes(&write.next) {
+                write.next = other.clone();
+            } else if !write.next.includes(other) {
+                let (merged, conflicts) = write.next.merge(other, input);
+                write.next = Arc::new(merged);
+                write.conflicts.extend(conflicts);
+            }
+        }
+        // The resource that has the port in the store keeps it. The other one's clients still
+        // dial it, which an operator has to know.
+        let has_waited = self
+            .unsaved_since_ms
+            .is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
+        let is_taken_in_group = |listen| {
+            write
+                .next
+                .resources()
+                .filter(|(_, other)| other.listen == listen)
+                .count()
+                > 1
+        };
+        let lost_ports = self.taken_addresses.iter().filter_map(|name| {
+            let known = write.next.resource(name)?;
+            let with_port = |port| {
+                let listen = ListenAddress {
+                    port,
+                    ..known.listen
+                };
+                Setting::resource(name.clone(), known.resource.clone(), listen)
+            };
+            (has_waited || is_taken_in_group(known.listen)).then(|| Conflict {
+                kept: with_port(0),
+                discarded: with_port(known.listen.port),
+            })
+        });
+        let lost_ports: Vec<_> = lost_ports.collect();
+        if let Some(closed) = write.next.with_conflicts(&lost_ports, input) {
+            write.next = Arc::new(closed);
+            write.conflicts.extend(lost_ports);
+        }
+        write
+    }
+}

@@ -1,0 +1,70 @@
+//! Commits and audits the repair of a group's config.
+
+use tracing::warn;
+use warren_core::id::GroupId;
+use warren_proxy::metrics::count_config_restore;
+use warren_store::{AuditRecord, StoreError, repository::group_states::CommitOutcome};
+
+use crate::runtime::audit::{ACTOR, describe_revision, entry};
+use crate::runtime::group::{GroupHandle, commit_result};
+use crate::{CommitResult, ConfigWrite};
+
+impl GroupHandle {
+    pub(crate) async fn save_repair(&self, write: &ConfigWrite) -> Result<(), StoreError> {
+        let entries = repair_entries(self.id, write);
+        let outcome = self
+            .store()
+            .group_states()
+            .commit(self.id, &write.base, &write.next, entries.clone())
+            .await?;
+        if matches!(outcome, CommitOutcome::Committed { .. }) {
+            entries
+                .iter()
+                .for_each(|entry| warren_store::audit_writer::copy_to_file(self.store(), entry));
+        }
+        let result = commit_result(&outcome);
+        report_repair(self.id, write, &result);
+        self.update(|controller, _| controller.on_config_saved(write, &result));
+        Ok(())
+    }
+}
+
+/// Returns the entries for a write that brings back what the store had lost: one for it, and one
+/// for each conflict.
+fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
+    let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
+        changes: lines,
+        ..entry(group, ACTOR, action, outcome)
+    };
+    let conflicts = write.conflicts.iter().map(|conflict| {
+        let outcome = format!(
+            "{} is in conflict until it is saved again",
+            conflict.kept.key()
+        );
+        with_changes(
+            "config.conflict",
+            &outcome,
+            conflict.discarded.diff(&conflict.kept),
+        )
+    });
+    let repair = with_changes(
+        "config.recover",
+        "ok",
+        describe_revision(&write.base, &write.next),
+    );
+    [repair].into_iter().chain(conflicts).collect()
+}
+
+fn report_repair(group: GroupId, write: &ConfigWrite, result: &CommitResult) {
+    match result {
+        CommitResult::Committed => {
+            count_config_restore("store");
+            let revision = write.next.revision();
+            warn!(%group, revision, conflicts = write.conflicts.len(), "restored config changes that the store had lost");
+        }
+        CommitResult::AddressesTaken(resources) => {
+            warn!(%group, ?resources, "other resources have taken the ports of restored ones, which are closed unless theirs are released within a minute");
+        }
+        CommitResult::Conflict => {}
+    }
+}
