@@ -11,7 +11,8 @@ use std::{
 use serde_json::Value;
 use warren_api::v1;
 use warren_testkit::{
-    AgentProcess, GROUP, Site, caller, eventually, load::SessionLoad, poll_until, ports, target,
+    AgentProcess, CliOutput, GROUP, Site, caller, eventually, load::SessionLoad, poll_until, ports,
+    target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -197,6 +198,99 @@ fn closed_port_admits_nobody_after_the_store_is_restored() {
     site.restart_gateway();
     wait_until_in_sync(&site, closed);
     assert!(load.finish().iter().all(|attempt| attempt.outcome.is_err()));
+}
+
+#[test]
+fn restored_store_waits_for_an_offline_group_and_a_restarted_one_does_not() {
+    let mut site = Site::with_agents(1);
+    site.create_resource("echo", target::echo());
+    site.run_json(&["groups", "create", "other"]);
+    let token = site.create_token_for("other", &[]);
+    let other = site.start_agent("other", &token, &[]);
+    let create = |site: &Site, name: &str| {
+        site.run(&[
+            "resources",
+            "create",
+            name,
+            "--group",
+            "other",
+            "--target",
+            "127.0.0.1:1",
+        ])
+    };
+    let wait_for_port = |site: &Site, name: &str| {
+        eventually("the other group gets a port", TIMEOUT, || {
+            create(site, name).resource_exists().then_some(())
+        });
+        eventually("its agent has the resource", TIMEOUT, || {
+            let saved = fs::read_to_string(other.data_dir().join("group.config")).ok()?;
+            saved.contains(&format!(r#""{name}\""#)).then_some(())
+        });
+    };
+    let apply = |site: &Site, limit: &str| {
+        let setup = format!("groups:\n  {GROUP}:\n    bandwidth: {limit}\n");
+        site.run(&["apply", "-f", &site.write_file("setup.yaml", &setup)])
+    };
+    let wait_for_hold = |site: &Site| {
+        eventually("the group awaits a report", TIMEOUT, || {
+            site.status()
+                .to_string()
+                .contains("config_unconfirmed")
+                .then_some(())
+        });
+    };
+    let assert_held = |output: CliOutput| {
+        let is_held = output.code != 0 && format!("{output:?}").contains("store was restored");
+        assert!(is_held, "{output:?}");
+    };
+    let data = site.path("gateway/data");
+    let backup = site.path("backup");
+    let maintain = |site: &Site, flags: &[&str]| {
+        site.run(&[&["gateway", "--data-dir", data.to_str().unwrap()], flags].concat())
+            .assert_success();
+    };
+    wait_for_port(&site, "first");
+    site.agents[0].process.kill();
+    site.kill_gateway();
+    copy_dir(&data, &backup);
+    site.restart_gateway();
+    wait_for_port(&site, "lost");
+    apply(&site, "1Mbit").assert_success();
+
+    // The files are reverted in place, so only the other group's config reveals the restore.
+    site.kill_gateway();
+    for name in ["gateway.db", "gateway.db-wal"] {
+        fs::write(data.join(name), fs::read(backup.join(name)).unwrap()).unwrap();
+    }
+    site.restart_gateway();
+    wait_for_hold(&site);
+    assert_held(apply(&site, "2Mbit"));
+    assert_held(create(&site, "new"));
+    let lease = [
+        "callers",
+        "create",
+        "job",
+        "--allow",
+        "other/first",
+        "--dedicated-port",
+    ];
+    assert_held(site.run(&lease));
+    maintain(&site, &["--accept-restore"]);
+    apply(&site, "2Mbit").assert_success();
+    wait_for_port(&site, "new");
+    site.run(&lease).assert_success();
+
+    site.kill_gateway();
+    let export = site.path("store.jsonl");
+    maintain(&site, &["--export", export.to_str().unwrap()]);
+    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm"] {
+        drop(fs::remove_file(data.join(name)));
+    }
+    maintain(&site, &["--import", export.to_str().unwrap()]);
+    site.restart_gateway();
+    assert_held(apply(&site, "3Mbit"));
+    site.agents[0].restart();
+    wait_for_port(&site, "last");
 }
 
 #[test]

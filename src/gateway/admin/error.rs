@@ -238,6 +238,7 @@ impl From<IngressError> for Problem {
     fn from(error: IngressError) -> Self {
         let code = match error {
             IngressError::Store(error) => return error.into(),
+            IngressError::StoreRestored => Code::Unavailable,
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
@@ -268,6 +269,7 @@ impl From<LeaseError> for Problem {
             LeaseError::Contended | LeaseError::CallerChanged => {
                 (Code::Aborted, "revision_conflict")
             }
+            LeaseError::StoreRestored => (Code::Unavailable, "store_restored"),
             LeaseError::Bind(_) => (Code::Unavailable, "listen_failed"),
         };
         Self::new(code, reason, error_chain(&error))

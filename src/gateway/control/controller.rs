@@ -98,6 +98,8 @@ pub struct StoredState {
     pub site: SiteRecord,
     /// Increases with each write of `site`.
     pub site_version: u64,
+    /// The store was restored, and the group has not reported since.
+    pub awaits_report: bool,
 }
 
 /// Replaces the stored config if it is still `base`.
@@ -124,6 +126,7 @@ pub enum CommitResult {
 pub struct SiteWrite {
     pub version: u64,
     pub site: SiteRecord,
+    pub awaits_report: bool,
     /// The grant that this write issues.
     pub grant: Option<SignedGrant>,
 }
@@ -202,6 +205,8 @@ pub struct GroupController {
     version_before_load: Option<ConfigVersion>,
     /// Whether a read has shown that the store lacks something. `stored` alone may just be old.
     is_store_behind: bool,
+    /// Whether a member with quorum shows that the store has the group's config.
+    is_confirmed: bool,
     /// The resources whose ports went to others while the store lacked them.
     pub(crate) taken_addresses: Vec<Name>,
     surroundings: Surroundings,
@@ -240,6 +245,7 @@ impl GroupController {
             is_stored_stale: false,
             version_before_load: None,
             is_store_behind: false,
+            is_confirmed: false,
             taken_addresses: Vec::new(),
             surroundings: Surroundings::default(),
             peers: None,
@@ -270,6 +276,9 @@ impl GroupController {
         self.site.level = self.site.level.max(self.feature_level());
         self.update_links(now);
         self.is_store_behind &= !self.is_saved();
+        let is_known = |(_, report)| self.unknown_config(report).is_none();
+        let has_witness = self.working_members().any(is_known);
+        self.is_confirmed = has_witness && self.check_saved(now.ms, now).is_ok();
         let since = |was: Option<u64>, is: bool| is.then(|| was.unwrap_or(now.ms));
         self.taken_addresses
             .retain(|_| self.unsaved_since_ms.is_some());
@@ -324,6 +333,7 @@ impl GroupController {
         };
         stored.site.clone_from(&write.site);
         stored.site_version = write.version + 1;
+        stored.awaits_report = write.awaits_report;
         if write.grant.is_some() {
             self.site.grant.clone_from(&write.grant);
         }
@@ -669,7 +679,7 @@ impl GroupController {
 
     /// Returns each condition that the controller is responsible for, with its detail if it is
     /// raised.
-    pub fn conditions(&self, now: Now) -> [(ConditionKind, Option<String>); 4] {
+    pub fn conditions(&self, now: Now) -> [(ConditionKind, Option<String>); 5] {
         let is_lasting = |since_ms: Option<u64>| {
             since_ms.is_some_and(|since_ms| now.ms >= since_ms + CONDITION_DELAY_MS)
         };
@@ -688,12 +698,14 @@ impl GroupController {
             (is_certain && self.evidence().is_rolled_back())
                 .then(|| "the agents have lost committed log entries".to_owned())
         };
+        let awaiting_report = self.awaits_report().then(String::new);
         [
             (
                 ConditionKind::ConfigPending,
                 is_pending.then(|| self.rejection.clone()),
             ),
             (ConditionKind::ConfigRolledBack, rolled_back),
+            (ConditionKind::ConfigUnconfirmed, awaiting_report),
             (ConditionKind::ConfigConflict, self.describe_conflicts()),
             (ConditionKind::LogHoldersOffline, self.offline_log_holders()),
         ]
@@ -790,6 +802,7 @@ impl GroupController {
         Some(SiteWrite {
             version: self.stored.as_ref()?.site_version,
             site,
+            awaits_report: self.awaits_report(),
             grant,
         })
     }
@@ -797,7 +810,7 @@ impl GroupController {
     /// Returns the edit that creates a declared resource, or gives ports to the resources without
     /// one.
     pub fn automatic_edit(&self) -> Option<AutomaticEdit> {
-        if !self.is_saved() {
+        if !self.is_saved() || self.awaits_report() {
             return None;
         }
         let members = &self.site.membership.members;
@@ -863,6 +876,11 @@ impl GroupController {
         } else {
             Err(EditError::Restoring)
         }
+    }
+
+    /// Returns whether the store was restored, and may lack changes that the group has.
+    pub(crate) fn awaits_report(&self) -> bool {
+        !self.is_confirmed && self.stored.as_ref().is_some_and(|row| row.awaits_report)
     }
 
     /// Checks that the group can install a config through this gateway now.
@@ -959,6 +977,7 @@ impl GroupController {
             Task::SaveSite(SiteWrite {
                 version: self.stored.as_ref()?.site_version,
                 site: self.site.clone(),
+                awaits_report: self.awaits_report(),
                 grant: None,
             })
         } else {
@@ -1130,9 +1149,9 @@ impl GroupController {
     }
 
     fn is_site_unsaved(&self) -> bool {
-        self.stored
-            .as_ref()
-            .is_some_and(|stored| self.site.differs_from(&stored.site))
+        self.stored.as_ref().is_some_and(|stored| {
+            self.site.differs_from(&stored.site) || stored.awaits_report && self.is_confirmed
+        })
     }
 
     /// Returns the agreed voters that are not revoked. A revoked one never reports again, so a

@@ -85,6 +85,12 @@ pub enum EditError {
     )]
     #[strum(serialize = "config_rolled_back")]
     Restoring,
+    #[error(
+        "the store was restored, and the group's agents may have a newer config; wait for them to reconnect, or \
+         ask a global admin to accept the restore"
+    )]
+    #[strum(serialize = "store_restored")]
+    AwaitingReport,
     #[error("{0} is in conflict after a restore; save it directly with the value that you want")]
     #[strum(serialize = "config_conflict")]
     InConflict(SettingKey),
@@ -280,6 +286,9 @@ impl Edit {
         self.is_pending = self.mode != EditMode::Direct || is_new_group && !is_starting;
         if !self.is_pending {
             controller.check_quorum()?;
+        }
+        if controller.awaits_report() {
+            return Err(EditError::AwaitingReport);
         }
         self.check_level(controller)
     }

@@ -144,6 +144,7 @@ impl Control {
     ///
     /// Fails if the store is unavailable. A group that cannot be read is skipped.
     pub async fn load_all(&self) -> Result<(), StoreError> {
+        self.detect_restore().await;
         let mut seen = self.seen.lock().await;
         *seen = self
             .services
@@ -204,8 +205,19 @@ impl Control {
                     Ok(()) | Err(StoreError::Unavailable { .. }) => {}
                     Err(error) => sampled!(warn, error = &error as &dyn Error, "failed to read changed groups, retrying"),
                 },
-                _ = ticks.tick() => self.follow_registry(),
+                _ = ticks.tick() => {
+                    self.follow_registry();
+                    self.detect_restore().await;
+                }
             }
+        }
+    }
+
+    async fn detect_restore(&self) {
+        match self.services.store.restores().detect_copy().await {
+            // The store's monitor reports an outage.
+            Ok(()) | Err(StoreError::Unavailable { .. }) => {}
+            Err(error) => sampled!(warn, %error, "failed to check for a restore, retrying"),
         }
     }
 

@@ -105,6 +105,11 @@ pub enum IngressError {
          ports; either expand `ingress.ports` or ask a global admin to create the resource"
     )]
     QuotaExceeded { held: usize },
+    #[error(
+        "the store was restored, and free ports may belong to groups that have not reconnected yet; try again \
+         later, or ask a global admin to name a port or to accept the restore"
+    )]
+    StoreRestored,
     #[error("failed to listen on {address}")]
     Bind {
         address: SocketAddr,
@@ -134,6 +139,7 @@ impl IngressError {
             Self::Quarantined { .. } | Self::CarriedTokens { .. } | Self::TypeChanged { .. } => {
                 "address_quarantined"
             }
+            Self::StoreRestored => "store_restored",
             Self::Store(_) => "store_unavailable",
             Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
             Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",

@@ -478,6 +478,15 @@ impl Database {
         matches!(self.pool, DatabasePool::Sqlite(..))
     }
 
+    /// Returns when the SQLite file was created, if the file system records that.
+    pub(crate) async fn file_created(&self) -> Option<std::time::SystemTime> {
+        let DatabasePool::Sqlite(pool, _) = &self.pool else {
+            return None;
+        };
+        let path = pool.connect_options().get_filename().to_owned();
+        warren_net::offload!(std::fs::metadata(path).ok()?.created().ok()).await
+    }
+
     /// Waits until this process has written to the database since the last call.
     pub(crate) async fn wait_for_write(&self) {
         self.written.notified().await;

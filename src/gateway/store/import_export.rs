@@ -223,6 +223,7 @@ static TABLES: [TableSchema; 21] = [
             ("site", Text),
             ("site_version", Number),
             ("change_id", Number),
+            ("awaits_report", Number),
         ],
     ),
     table(

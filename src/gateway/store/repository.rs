@@ -25,6 +25,7 @@ pub mod locks;
 mod metadata;
 pub mod registration_tokens;
 pub mod resource_metadata;
+mod restores;
 pub mod revocations;
 pub mod selection;
 pub mod settings;
@@ -70,6 +71,8 @@ repositories! {
     group_states: GroupStateRepository,
     /// The listen addresses that resources have, or used to have.
     listeners: ListenerRepository,
+    /// Whether the store was restored, and which groups have not reported since.
+    restores: RestoreRepository,
     /// The locks of customers, groups, resources and callers.
     locks: LockRepository,
     /// How much of its quotas each tenant uses.

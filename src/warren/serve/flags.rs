@@ -49,6 +49,10 @@ pub(crate) struct GatewayArgs {
     /// Import data from FILE (- for stdin) into an empty store and exit
     #[arg(long, value_name = "FILE", help_heading = "Maintenance")]
     pub(super) import: Option<PathBuf>,
+    /// Allow config changes and new ports after a restore without waiting for offline groups, and
+    /// exit
+    #[arg(long, conflicts_with_all = ["import", "export"], help_heading = "Maintenance")]
+    pub(super) accept_restore: bool,
     /// Declarative setup to apply at startup and whenever the file changes (see `warren apply`)
     #[arg(
         long,

@@ -86,6 +86,9 @@ async fn serve(
     if let Some(file) = &args.import {
         return import_export::import(&config.store, file, format).await;
     }
+    if args.accept_restore {
+        return import_export::accept_restore(&config.store).await;
+    }
     if key_rotation::run_if_requested(&args.keys, &config, format).await? {
         return Ok(());
     }

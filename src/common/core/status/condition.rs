@@ -243,6 +243,9 @@ condition_kinds! {
             "unlock the group or its customer when access should resume", "warren lock list";
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
             "wait for the gateway to restore the newest config; if the gateway's store is unavailable, repair it first";
+        ConfigUnconfirmed: Warning "config_unconfirmed", "has not reported since the store was restored",
+            "start its agents, or accept the restore; until then, its config cannot change and no group gets a new port",
+            "warren gateway --accept-restore";
         ConfigConflict: Warning "config_conflict", "a restore led to conflicting changes, and what they affect is closed",
             "save each setting that is named with the value that you want, or delete it; the audit log has the other value",
             "warren audit list --group {group} --action config.conflict";

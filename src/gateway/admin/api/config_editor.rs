@@ -281,6 +281,7 @@ impl From<CommitError> for Problem {
             EditError::NoAgent
             | EditError::NoLeader
             | EditError::Restoring
+            | EditError::AwaitingReport
             | EditError::Contended
             | EditError::Unconfirmed { .. } => Code::Unavailable,
         };

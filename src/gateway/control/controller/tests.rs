@@ -279,7 +279,7 @@ fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_g
     controller.on_loaded(StoredState {
         config: Arc::new(stored),
         site: controller.site().clone(),
-        site_version: 0,
+        ..StoredState::default()
     });
     controller.finish_fetch(agent(1), Some(testing::edited(&backup, lost)), at(0));
     let suspended = controller.decision(at(0)).suspended;

@@ -1,16 +1,24 @@
 //! Commits and audits the repair of a group's config.
 
+use std::time::Duration;
+
 use tracing::warn;
 use warren_core::id::GroupId;
 use warren_proxy::metrics::count_config_restore;
-use warren_store::{AuditRecord, StoreError, repository::group_states::CommitOutcome};
+use warren_store::{
+    AuditRecord, StoreError, clock::now_s, repository::group_states::CommitOutcome,
+};
 
 use crate::runtime::audit::{ACTOR, describe_revision, entry};
 use crate::runtime::group::{GroupHandle, commit_result};
 use crate::{CommitResult, ConfigWrite};
 
 impl GroupHandle {
-    pub(crate) async fn save_repair(&self, write: &ConfigWrite) -> Result<(), StoreError> {
+    pub(crate) async fn save_repair(
+        &self,
+        write: &ConfigWrite,
+        uptime: Duration,
+    ) -> Result<(), StoreError> {
         let entries = repair_entries(self.id, write);
         let outcome = self
             .store()
@@ -25,6 +33,14 @@ impl GroupHandle {
         let result = commit_result(&outcome);
         report_repair(self.id, write, &result);
         self.update(|controller, _| controller.on_config_saved(write, &result));
+        // A store that has lost one group's changes may have lost those of any other.
+        let restores = self.store().restores();
+        if result != CommitResult::Conflict && !restores.list_unreported().await?.contains(&self.id)
+        {
+            // This process knows the leases that were created since it started.
+            let started_s = now_s().saturating_sub(uptime.as_secs());
+            restores.record(started_s).await?;
+        }
         Ok(())
     }
 }

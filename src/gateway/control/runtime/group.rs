@@ -337,9 +337,10 @@ impl GroupHandle {
     }
 
     async fn carry_out(self: Arc<Self>, task: Task) {
+        let uptime = self.services.started.elapsed();
         let (operation, result) = match task {
             Task::Load => ("load", self.refresh().await.map(drop)),
-            Task::SaveConfig(write) => ("save", self.save_repair(&write).await),
+            Task::SaveConfig(write) => ("save", self.save_repair(&write, uptime).await),
             Task::SaveSite(write) => ("save", self.save_site(&write).await.map(drop)),
             Task::Fetch { agent, version } => {
                 let config = self.fetch(agent, version).await.inspect_err(|error| {
@@ -389,6 +390,7 @@ impl GroupHandle {
             site,
             site_version,
             change,
+            awaits_report,
         }: StoredGroup,
     ) -> Result<Arc<SignedConfig>, StoreError> {
         let corrupt = |error: serde_json::Error| StoreError::Corrupt {
@@ -406,6 +408,7 @@ impl GroupHandle {
                 config: config.clone(),
                 site,
                 site_version,
+                awaits_report,
             })
         });
         Ok(config)
@@ -417,7 +420,7 @@ impl GroupHandle {
         let was_saved = self
             .store()
             .group_states()
-            .replace_site(self.id, write.version, &site)
+            .replace_site(self.id, write.version, &site, write.awaits_report)
             .await?;
         if let Some(grant) = write.grant.as_ref().filter(|_| was_saved) {
             audit::report_grant(grant);

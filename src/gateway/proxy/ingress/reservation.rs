@@ -49,6 +49,8 @@ pub struct Reservation {
 pub struct PortBinder {
     ingress: Arc<Ingress>,
     allocator: PortAllocator,
+    /// The groups that may hold any port that seems to be free.
+    unreported: Vec<GroupId>,
     /// The ports on each host that have not been tried yet. Listing them takes too long to do for
     /// each resource.
     free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
@@ -152,7 +154,9 @@ impl Ingress {
                     reservations.push(reservation);
                 }
                 Err(
-                    error @ (IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. }),
+                    error @ (IngressError::NoFreePort { .. }
+                    | IngressError::QuotaExceeded { .. }
+                    | IngressError::StoreRestored),
                 ) if is_optional => {
                     self.report_missing_port(group, name, shortage.insert(error));
                 }
@@ -209,6 +213,7 @@ impl Ingress {
         Ok(PortBinder {
             ingress: self.clone(),
             allocator,
+            unreported: self.store.restores().list_unreported().await?,
             free: BTreeMap::new(),
         })
     }
@@ -284,6 +289,10 @@ impl PortBinder {
         requested: SocketAddr,
         has_quota: bool,
     ) -> Result<Reservation, IngressError> {
+        let is_named_by_admin = !has_quota && requested.port() != 0;
+        if !is_named_by_admin && self.unreported.iter().any(|group| *group != owner.group) {
+            return Err(IngressError::StoreRestored);
+        }
         let socket = match requested.port() {
             0 => self.bind_free_port(owner, requested.ip(), has_quota)?,
             _ => self.bind_exact(owner, requested, has_quota)?,

@@ -37,6 +37,8 @@ pub struct StoredGroup {
     pub site_version: u64,
     /// 0 at first, and different after every write, even across a restore.
     pub change: u64,
+    /// The store was restored, and the group's agents have not reported their config since.
+    pub awaits_report: bool,
 }
 
 /// The result of [`GroupStateRepository::commit`].
@@ -101,8 +103,8 @@ impl GroupStateRepository<'_> {
         self,
         groups: &[GroupId],
     ) -> Result<Vec<(GroupId, Result<StoredGroup>)>> {
-        let select = "SELECT group_id, head AS text, site, site_version, change_id FROM group_states WHERE group_id IN (?) \
-             UNION ALL SELECT group_id, entry, '', -1, 0 FROM config_entries WHERE group_id IN (?)";
+        let select = "SELECT group_id, head AS text, site, site_version, change_id, awaits_report FROM group_states WHERE group_id IN (?) \
+             UNION ALL SELECT group_id, entry, '', -1, 0, 0 FROM config_entries WHERE group_id IN (?)";
         let mut by_group = BTreeMap::<GroupId, Vec<DbRow>>::new();
         for row in sql(LOAD, select)
             .fetch_rows_by_keys(self.db, groups.to_vec())
@@ -204,7 +206,13 @@ impl GroupStateRepository<'_> {
     /// # Errors
     ///
     /// Fails if the group was deleted or the database operation fails.
-    pub async fn replace_site(self, group: GroupId, version: u64, site: &str) -> Result<bool> {
+    pub async fn replace_site(
+        self,
+        group: GroupId,
+        version: u64,
+        site: &str,
+        awaits_report: bool,
+    ) -> Result<bool> {
         let op = "save a group's members";
         let mut tx = self
             .db
@@ -212,13 +220,14 @@ impl GroupStateRepository<'_> {
             .await?;
         let exists = ensure_row(&mut tx, group).await;
         let (mut tx, _) = tx.continue_if_ok(exists).await?;
-        let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3 \
-                      WHERE group_id = $1 AND site_version = $4";
+        let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3, \
+                      awaits_report = $5 WHERE group_id = $1 AND site_version = $4";
         if sql(op, update)
             .bind(group)
             .bind(site)
             .bind(new_change_id())
             .bind(version)
+            .bind(u64::from(awaits_report))
             .execute(&mut tx)
             .await?
             == 0
@@ -267,8 +276,8 @@ pub(super) async fn delete(tx: &mut Transaction, group: GroupId) -> Result<()> {
 
 /// Selects the row and the later entries in one statement, so that they are consistent.
 fn select_since(group: GroupId, revision: Revision) -> Statement {
-    let select = "SELECT head AS text, site, site_version, change_id FROM group_states WHERE group_id = $1 \
-                  UNION ALL SELECT entry, '', -1, 0 FROM config_entries WHERE group_id = $1 AND revision > $2";
+    let select = "SELECT head AS text, site, site_version, change_id, awaits_report FROM group_states WHERE group_id = $1 \
+                  UNION ALL SELECT entry, '', -1, 0, 0 FROM config_entries WHERE group_id = $1 AND revision > $2";
     sql(LOAD, select).bind(group).bind(revision)
 }
 
@@ -283,6 +292,7 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
                 site: row.text("site")?,
                 site_version,
                 change: row.number("change_id")?,
+                awaits_report: row.number::<u64>("awaits_report")? != 0,
                 ..stored
             };
             head = text;
@@ -405,7 +415,7 @@ async fn append_history(
         .map(drop)
 }
 
-fn new_change_id() -> u64 {
+pub(super) fn new_change_id() -> u64 {
     rand::random::<u64>() >> 1
 }
 

@@ -42,7 +42,7 @@ async fn populate(store: &Store) {
     assert!(
         store
             .group_states()
-            .replace_site(site.id, 0, "{}")
+            .replace_site(site.id, 0, "{}", false)
             .await
             .unwrap()
     );
@@ -149,6 +149,10 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
 
 async fn assert_export_imports(from: TestStore, to: TestStore) {
     populate(&from.store).await;
+    for _restart in 0..2 {
+        from.store.restores().detect_copy().await.unwrap();
+    }
+    assert_eq!(from.store.restores().list_unreported().await.unwrap(), []);
     let text = Store::open_existing(&from.location)
         .await
         .unwrap()
@@ -171,6 +175,15 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
         ),
         "the store is no longer empty"
     );
+
+    // Two SQLite files may have been created in the same tick of the clock.
+    if !(from.store.database.is_sqlite() && target.database.is_sqlite()) {
+        target.restores().detect_copy().await.unwrap();
+        assert_eq!(target.restores().list_unreported().await.unwrap().len(), 1);
+    }
+    target.restores().accept().await.unwrap();
+    target.restores().detect_copy().await.unwrap();
+    assert_eq!(target.restores().list_unreported().await.unwrap(), []);
 
     // The copy is fully usable: sequence numbers continue after the imported rows.
     let one = AgentId::from_random(1);

@@ -157,7 +157,8 @@ pub(super) async fn one_of_concurrent_site_records_wins(fixture: TestStore) {
     let group = create_group(&fixture.store, 1).await.id;
     let sites = ["a", "b", "c", "d"];
     let saved =
-        join_all(sites.map(async |site| states.replace_site(group, 0, site).await.unwrap())).await;
+        join_all(sites.map(async |site| states.replace_site(group, 0, site, false).await.unwrap()))
+            .await;
     let winners: Vec<_> = sites
         .into_iter()
         .zip(saved)

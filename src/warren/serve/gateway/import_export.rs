@@ -11,7 +11,7 @@ use anyhow::Context;
 use serde::Serialize;
 use warren_gateway::{
     config::StoreLocation,
-    store::{RowCounts, Store, StoreExport, clock::now_s},
+    store::{RowCounts, Store, StoreExport, audit_writer, clock::now_s},
 };
 use warren_identity::{owner_only_file, permissions};
 use warren_net::text_file;
@@ -80,6 +80,7 @@ pub(super) async fn import(
     }
     let store = Store::open(location).await?;
     store.import(&contents).await?;
+    store.restores().record(now_s()).await?;
     store.close().await;
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Imported", "into");
@@ -88,6 +89,15 @@ pub(super) async fn import(
          remain valid. If you no longer have an admin token, run `warren gateway --new-admin-token`."
     ));
     summary.show(format)
+}
+
+pub(super) async fn accept_restore(location: &StoreLocation) -> anyhow::Result<()> {
+    let store = Store::open_existing(location).await?;
+    store.restores().accept().await?;
+    audit_writer::write(&store, "gateway", "store.accept-restore", "store", "ok").await;
+    store.close().await;
+    print_stderr("Accepted the restore. Config changes and new ports no longer wait.");
+    Ok(())
 }
 
 fn read_input(file: &Path) -> anyhow::Result<String> {

@@ -86,6 +86,7 @@ impl World {
         }
         self.store.row.site = write.site.clone();
         self.store.row.site_version += 1;
+        self.store.row.awaits_report = write.awaits_report;
         self.on_store_changed();
         true
     }

@@ -8,6 +8,7 @@ use warren_gateway_config::config::PortRange;
 use warren_net::sampled;
 use warren_store::{
     CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, StoreError,
+    clock::now_s,
 };
 
 use crate::{
@@ -43,6 +44,11 @@ pub enum LeaseError {
     Contended,
     #[error("another request has changed or deleted the caller; try again")]
     CallerChanged,
+    #[error(
+        "the store was restored, so free ports are in quarantine; try again later, or ask a global admin to \
+         accept the restore"
+    )]
+    StoreRestored,
     #[error(transparent)]
     Bind(IngressError),
     #[error(transparent)]
@@ -106,6 +112,11 @@ impl Ingress {
     ) -> Result<Vec<PortRecord>, LeaseError> {
         let mut skipped = BTreeSet::new();
         let quarantine_s = self.dedicated.quarantine.as_secs();
+        // Nobody reports the leases that a restore has lost, so any port counts as just released.
+        let restored_s = self.store.restores().restored_s().await?;
+        if !resources.is_empty() && now_s().abs_diff(restored_s) < quarantine_s {
+            return Err(LeaseError::StoreRestored);
+        }
 
         for attempt in 0..MAX_CLAIM_ATTEMPTS {
             if attempt > 0 {

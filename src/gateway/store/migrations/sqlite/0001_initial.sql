@@ -184,8 +184,11 @@ CREATE TABLE group_states (
     site TEXT NOT NULL DEFAULT '',
     site_version INTEGER NOT NULL DEFAULT 0,
     -- Random, and new with each write, because a restored database uses numbers again.
-    change_id INTEGER NOT NULL DEFAULT 0
+    change_id INTEGER NOT NULL DEFAULT 0,
+    -- 1 from a restore until the group's agents have reported their config.
+    awaits_report INTEGER NOT NULL DEFAULT 0
 ) STRICT;
+CREATE INDEX group_states_awaiting_report ON group_states (group_id) WHERE awaits_report = 1;
 
 -- The entries that each head refers to, including deleted ones. Secrets in them are sealed with the site key.
 CREATE TABLE config_entries (

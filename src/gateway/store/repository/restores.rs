@@ -1,0 +1,77 @@
+//! Whether the store was restored, and which groups have not reported since.
+//!
+//! A store recognizes that it is a copy by a mark that copying does not preserve: the creation time
+//! of its SQLite file, or the ID of the PostgreSQL transaction that wrote the mark's row. A disk
+//! snapshot or a base backup preserves both. It shows only when a group has a config that the store
+//! lacks.
+
+use std::time::UNIX_EPOCH;
+
+use warren_core::id::GroupId;
+
+use super::{RestoreRepository, SettingRepository};
+use crate::{Result, clock::now_s, db::sql};
+
+const OP: &str = "track a restore of the store";
+const RESTORED_KEY: &str = "restored_s";
+
+impl RestoreRepository<'_> {
+    /// [Records](Self::record) a restore if the store was copied since the last call.
+    pub async fn detect_copy(self) -> Result<()> {
+        let created = self.db.file_created().await.unwrap_or(UNIX_EPOCH);
+        let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let created = format!("'{}'", created.as_nanos());
+        let (expected, new) = match self.db.is_sqlite() {
+            true => (&*created, &*created),
+            false => ("xmin::text", "pg_current_xact_id()::xid::text"),
+        };
+        let select = format!("SELECT value, {expected} AS mark FROM settings WHERE key = 'mark'");
+        let select = sql(OP, select);
+        // The local copy must not answer.
+        let rows = self.db.acquire(OP).await?.fetch_rows(&select).await?;
+        match rows.first() {
+            Some(row) if row.text("value")? == row.text("mark")? => return Ok(()),
+            Some(_) => self.record(now_s()).await?,
+            None => {}
+        }
+        let save = format!(
+            "INSERT INTO settings (key, value) VALUES ('mark', {new}) \
+             ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+        );
+        sql(OP, save).execute(self.db).await.map(drop)
+    }
+
+    /// Records a restore at `at_s`. Every group that has had an agent then awaits a report.
+    pub async fn record(self, at_s: u64) -> Result<()> {
+        self.set(true, at_s.max(self.restored_s().await?)).await
+    }
+
+    /// Takes the store as it is, without waiting for any group.
+    pub async fn accept(self) -> Result<()> {
+        self.detect_copy().await?;
+        self.set(false, 0).await
+    }
+
+    /// Returns the time of the last restore, or 0 if there was none or it was accepted.
+    pub async fn restored_s(self) -> Result<u64> {
+        let text = SettingRepository { db: self.db }.get(RESTORED_KEY).await?;
+        Ok(text.and_then(|text| text.parse().ok()).unwrap_or(0))
+    }
+
+    /// Lists the groups that may have changes and ports that the store has lost.
+    pub async fn list_unreported(self) -> Result<Vec<GroupId>> {
+        let select = "SELECT group_id FROM group_states WHERE awaits_report = 1";
+        let select = sql(OP, select);
+        select.fetch_all(self.db, |row| row.parse("group_id")).await
+    }
+
+    async fn set(self, awaits_report: bool, restored_s: u64) -> Result<()> {
+        let settings = SettingRepository { db: self.db };
+        settings.set(RESTORED_KEY, &restored_s.to_string()).await?;
+        let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
+                      change_id = $2 WHERE site <> '' AND awaits_report <> $1";
+        let update = sql(OP, update).bind(u64::from(awaits_report));
+        let update = update.bind(super::group_states::new_change_id());
+        update.execute(self.db).await.map(drop)
+    }
+}
