@@ -40,6 +40,7 @@ mod callers;
 mod injector;
 mod recovery;
 mod report;
+mod restored_ports;
 mod schedule;
 mod setup;
 mod usage;
@@ -142,6 +143,7 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let gateway = Arc::new(Mutex::default());
     let _poller = start_polling(cluster.site.admin_client(), gateway.clone());
     let callers = callers::Callers::start(&cluster.site, options);
+    let port_watch = restored_ports::PortWatch::start(&cluster.site);
     let editors = ConfigEditors::start(
         &mut cluster.site,
         target::echo(),
@@ -165,6 +167,7 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
             ),
             injection.violations,
         ),
+        port_watch.finish(),
         recovery::check(&mut cluster, &injection.cloned, &gateway),
         usage::check_released(&cluster.site, &baseline),
     ];

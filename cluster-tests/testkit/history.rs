@@ -78,7 +78,7 @@ pub enum CallOutcome {
         revision: Revision,
         document: DocumentId,
     },
-    /// A failed read.
+    /// A read that failed, or that the gateway marked as stale.
     ReadFailed,
 }
 
@@ -112,33 +112,27 @@ impl RecordedHistory {
 
     /// Allows what follows from putting back a backup of the gateway's store during `restore`.
     ///
-    /// A revision that was not acknowledged may be lost, and its number used again. The gateway
-    /// answers from the backup until it learns of later revisions from the agents, which is at the
-    /// latest before it acknowledges a write.
+    /// A revision that was not acknowledged may be lost, and its number used again. A read from
+    /// the backup is no exception, because the gateway must mark it as stale.
     pub fn allow_restored_store(&mut self, restore: Range<Duration>) {
         let mut acknowledged = self.initial.0;
-        let mut caught_up = Duration::MAX;
         for call in &self.calls {
             let CallOutcome::Written { revision } = call.outcome else {
                 continue;
             };
             if call.invoked < restore.start {
                 acknowledged = acknowledged.max(revision);
-            } else if call.invoked >= restore.end {
-                caught_up = caught_up.min(call.returned);
             }
         }
         for call in &mut self.calls {
             let may_be_lost = |revision| call.invoked < restore.end && revision > acknowledged;
-            let may_be_old = call.returned >= restore.start && call.invoked <= caught_up;
             match call.outcome {
-                CallOutcome::Stale { actual } if may_be_lost(actual) || may_be_old => {
+                CallOutcome::Stale { actual } if may_be_lost(actual) => {
                     call.outcome = CallOutcome::Rejected;
                 }
                 CallOutcome::Read { revision, .. } if may_be_lost(revision) => {
                     call.outcome = CallOutcome::ReadFailed;
                 }
-                CallOutcome::Read { .. } if may_be_old => call.client = FINAL_READER,
                 _ => {}
             }
         }

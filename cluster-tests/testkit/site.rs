@@ -688,14 +688,13 @@ impl Site {
 
     /// The admin API without the CLI, for tests with many calls.
     pub fn admin_client(&self) -> RpcClient {
-        let token = self.admin_token();
+        self.client_with_token(&self.admin_token())
+    }
+
+    /// Returns a gRPC client for the user with this token.
+    pub fn client_with_token(&self, token: &str) -> RpcClient {
         let name = host_name(&self.gateway_ready);
-        RpcClient::to_gateway(
-            self.listen_addr(),
-            &name,
-            Path::new(&self.ca_path()),
-            &token,
-        )
+        RpcClient::to_gateway(self.listen_addr(), &name, Path::new(&self.ca_path()), token)
     }
 
     /// Returns the first admin's client for the gateway with this ready file.

@@ -289,8 +289,10 @@ fn restored_store_waits_for_an_offline_group_and_a_restarted_one_does_not() {
     maintain(&site, &["--import", export.to_str().unwrap()]);
     site.restart_gateway();
     assert_held(apply(&site, "3Mbit"));
+    assert_eq!(read_config(&site)["stale"], true);
     site.agents[0].restart();
     wait_for_port(&site, "last");
+    assert_eq!(read_config(&site)["stale"], false);
 }
 
 #[test]

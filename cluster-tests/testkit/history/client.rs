@@ -198,6 +198,7 @@ fn read_config(admin: &RpcClient) -> CallOutcome {
     let seen = admin
         .get_config()
         .ok()
+        .filter(|response| !response.stale)
         .and_then(|response| Some((response.revision, parse_document_id(&response.document)?)));
     seen.map_or(CallOutcome::ReadFailed, |(revision, document)| {
         CallOutcome::Read { revision, document }

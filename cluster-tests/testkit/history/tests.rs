@@ -122,7 +122,7 @@ fn stale_and_future_reads_are_detected() {
 }
 
 #[test]
-fn restored_store_may_be_read_only_until_the_next_write() {
+fn restore_does_not_excuse_a_stale_read() {
     let is_consistent = |read_at| {
         let mut history = RecordedHistory {
             initial: (0, 0),
@@ -135,7 +135,7 @@ fn restored_store_may_be_read_only_until_the_next_write() {
         history.allow_restored_store(Duration::from_millis(4)..Duration::from_millis(5));
         history.check().is_ok()
     };
-    assert_eq!([2, 6, 10].map(is_consistent), [false, true, false]);
+    assert_eq!([2, 6, 10].map(is_consistent), [false; 3]);
 }
 
 #[test]

@@ -92,6 +92,8 @@ pub struct ConfigDocument {
     pub revision: u64,
     #[prost(string, tag = "2")]
     pub document: String,
+    #[prost(bool, tag = "3")]
+    pub stale: bool,
 }
 
 /// `Config/Set`.

@@ -5388,6 +5388,10 @@ pub struct ConfigDocument {
     /// The config, as YAML.
     #[prost(string, tag = "2")]
     pub document: ::prost::alloc::string::String,
+    /// Whether the group's agents may have a newer config, because they have not reported since the gateway started or
+    /// its store was restored.
+    #[prost(bool, tag = "3")]
+    pub stale: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetConfigRequest {

@@ -207,6 +207,7 @@ pub struct GroupController {
     is_store_behind: bool,
     /// Whether a member with quorum shows that the store has the group's config.
     is_confirmed: bool,
+    was_ever_confirmed: bool,
     /// The resources whose ports went to others while the store lacked them.
     pub(crate) taken_addresses: Vec<Name>,
     surroundings: Surroundings,
@@ -246,6 +247,7 @@ impl GroupController {
             version_before_load: None,
             is_store_behind: false,
             is_confirmed: false,
+            was_ever_confirmed: false,
             taken_addresses: Vec::new(),
             surroundings: Surroundings::default(),
             peers: None,
@@ -279,6 +281,7 @@ impl GroupController {
         let is_known = |(_, report)| self.unknown_config(report).is_none();
         let has_witness = self.working_members().any(is_known);
         self.is_confirmed = has_witness && self.check_saved(now.ms, now).is_ok();
+        self.was_ever_confirmed |= self.is_confirmed;
         let since = |was: Option<u64>, is: bool| is.then(|| was.unwrap_or(now.ms));
         self.taken_addresses
             .retain(|_| self.unsaved_since_ms.is_some());
@@ -718,6 +721,14 @@ impl GroupController {
     /// The latest config that this gateway has seen.
     pub const fn config(&self) -> &Arc<SignedConfig> {
         &self.config
+    }
+
+    /// Returns whether the group may have a later config. Any start may follow a restore that the
+    /// store cannot recognize.
+    pub fn may_be_stale(&self) -> bool {
+        let has_reported = self.was_ever_confirmed || self.surroundings.has_member_at_peer;
+        let has_had_agents = self.site.membership.set.epoch > 0;
+        self.awaits_report() || self.diverged.is_some() || has_had_agents && !has_reported
     }
 
     pub const fn installed_revision(&self) -> Revision {

@@ -177,11 +177,12 @@ async fn get_config(
     group: &str,
     revision: Option<u64>,
 ) -> anyhow::Result<v1::ConfigDocument> {
-    Ok(with_deadline(api.config().get(v1::GetConfigRequest {
-        group: group.to_owned(),
-        revision,
-    }))
-    .await?)
+    let group = group.to_owned();
+    let config = with_deadline(api.config().get(v1::GetConfigRequest { group, revision })).await?;
+    if config.stale {
+        print_stderr("warning: the group's agents have not confirmed that this config is current");
+    }
+    Ok(config)
 }
 
 async fn set_config(

@@ -292,6 +292,7 @@ fn config_history_and_diff_render_as_text_and_json() {
     let document = "resources:\n  db:\n    target: h:1\n".to_owned();
     let view = ConfigDocumentView {
         response: v1::ConfigDocument {
+            stale: false,
             revision: 4,
             document: document.clone(),
         },

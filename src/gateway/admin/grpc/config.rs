@@ -42,6 +42,9 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
+        // Checked first, so that a config that arrives meanwhile cannot vouch for an older one.
+        let handle = api.context.control.group(group.id);
+        let stale = handle.read(warren_control::GroupController::may_be_stale);
         let config = api.read_config(&group).await?;
         let revision = params.revision.unwrap_or(config.revision());
         let document = match revision == config.revision() {
@@ -53,7 +56,11 @@ impl Config for AdminServices {
             .documents
             .run(api.store.scope(), move || document.to_yaml())
             .await?;
-        Ok(Response::new(ConfigDocument { revision, document }))
+        Ok(Response::new(ConfigDocument {
+            revision,
+            document,
+            stale,
+        }))
     }
 
     async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
