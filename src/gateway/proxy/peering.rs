@@ -48,6 +48,7 @@ mod view_sync;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 pub(crate) use forwarded_name::ForwardedName;
+pub use store_isolation::{IsolationRule, StoreReader};
 
 /// Name of the control session in which a peer gateway asks this one to take over. Accepting it
 /// means yes.

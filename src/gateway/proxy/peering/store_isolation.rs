@@ -53,14 +53,15 @@ pub(crate) enum Isolation {
 
 /// Who can read the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StoreReader {
+pub enum StoreReader {
     ThisGateway,
     OnlyPeer,
     Nobody,
 }
 
+/// Decides whether a gateway is isolated. Performs no I/O.
 #[derive(Debug, Default)]
-struct IsolationRule {
+pub struct IsolationRule {
     /// When a peer was first and last seen ahead of this gateway.
     behind: Option<(Instant, Instant)>,
     current_since: Option<Instant>,
@@ -69,7 +70,7 @@ struct IsolationRule {
 
 impl IsolationRule {
     /// Returns for how long the gateway has been isolated, if it is.
-    fn update(&mut self, reader: StoreReader, now: Instant) -> Option<Duration> {
+    pub fn update(&mut self, reader: StoreReader, now: Instant) -> Option<Duration> {
         self.current_since =
             (reader == StoreReader::ThisGateway).then(|| self.current_since.unwrap_or(now));
         self.behind

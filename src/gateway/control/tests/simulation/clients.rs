@@ -132,7 +132,7 @@ impl World {
         ) else {
             return self.resume_edit(run);
         };
-        self.call_store(
+        self.write_store(
             gateway,
             |world| (world.commit_config(&write), write),
             move |world, response| {

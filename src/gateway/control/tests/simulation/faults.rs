@@ -22,8 +22,10 @@ const ROGUE: AgentId = AgentId::from_random(99);
 enum Fault {
     StoreDown,
     StoreSlow,
+    StoreStalled,
     StoreRestored,
     GatewayCrash,
+    HotRestart,
     GatewayCutOff,
     ClockSkew,
     AgentCrash,
@@ -42,11 +44,13 @@ enum Fault {
     Rogue,
 }
 
-const FAULTS: [Fault; 17] = [
+const FAULTS: [Fault; 19] = [
     Fault::StoreDown,
     Fault::StoreSlow,
+    Fault::StoreStalled,
     Fault::StoreRestored,
     Fault::GatewayCrash,
+    Fault::HotRestart,
     Fault::GatewayCutOff,
     Fault::ClockSkew,
     Fault::AgentCrash,
@@ -97,6 +101,7 @@ impl World {
         self.record("heal", format_args!(""));
         self.store.is_down = false;
         self.store.is_slow = false;
+        self.store.is_stalled = false;
         self.remove_clone();
         self.remove_rogue();
         for index in 0..self.gateways.len() {
@@ -159,6 +164,8 @@ impl World {
         match fault {
             Fault::StoreDown => self.toggle(move |world, is_on| world.store.is_down = is_on),
             Fault::StoreSlow => self.toggle(move |world, is_on| world.store.is_slow = is_on),
+            Fault::StoreStalled => self.toggle(move |world, is_on| world.store.is_stalled = is_on),
+            Fault::HotRestart => self.hot_restart(gateway),
             Fault::GatewayCutOff => {
                 self.toggle(move |world, is_on| world.gateways[gateway].is_cut_off = is_on)
             }
@@ -232,6 +239,8 @@ impl World {
     pub(crate) fn restore_store(&mut self) {
         self.oracle.has_store_lost_commits = true;
         self.store.row = self.store.backup.clone();
+        // A store does not recognize every restore.
+        self.store.row.awaits_report |= self.rng.random_bool(0.5);
         self.on_store_changed();
     }
 
@@ -249,6 +258,20 @@ impl World {
         stopped.clock_skew_ms = clock_skew_ms;
         self.gateways[index] = stopped;
         self.later(move |world| world.start_gateway(index));
+    }
+
+    /// The successor starts from its predecessor's view, whose writes may still be on their way.
+    fn hot_restart(&mut self, index: usize) {
+        let Some(view) = self.gateways[index].view.take() else {
+            return;
+        };
+        self.record("hot restart", format_args!("gateway {index}"));
+        self.crash_gateway(index);
+        self.start_gateway(index);
+        self.gateways[index].view = Some(view.clone());
+        self.update(self.gateway_ref(index), |controller, _| {
+            controller.on_loaded(view)
+        });
     }
 
     fn start_gateway(&mut self, index: usize) {

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use rand::Rng;
 use warren_control::{
-    AgentContact, AgentReport, Contacts, GroupController, InstallResult, Now, Surroundings, Task,
+    AgentContact, AgentReport, Contacts, GroupController, InstallResult, Now, StoredState,
+    Surroundings, Task,
 };
 use warren_core::{
     balance::routing_inputs::RoutingInputs,
@@ -16,6 +17,7 @@ use warren_core::{
 
 use crate::{
     clients::EditRun,
+    isolation::StoreAccess,
     store::{CONTACTS_LIFETIME_MS, Heartbeat, REGISTRATION_LIFETIME_MS},
     world::{GROUP, World},
 };
@@ -35,6 +37,9 @@ pub(crate) struct Gateway {
     pub(crate) is_running: bool,
     /// It cannot reach the store.
     pub(crate) is_cut_off: bool,
+    pub(crate) access: StoreAccess,
+    /// The row as the change feed last showed it.
+    pub(crate) view: Option<StoredState>,
     pub(crate) clock_skew_ms: i64,
     pub(crate) boot: u64,
     seen_change_id: Option<u64>,
@@ -68,6 +73,8 @@ impl Gateway {
             waiting_edits: Vec::new(),
             is_running: true,
             is_cut_off: false,
+            access: StoreAccess::new(),
+            view: None,
             clock_skew_ms: 0,
             boot,
             seen_change_id: None,
@@ -163,8 +170,14 @@ impl World {
 
     /// Polls the store and exchanges contacts until the gateway crashes.
     pub(crate) fn run_sync_loop(&mut self, gateway: GatewayRef) {
+        let now = self.clock(gateway);
+        self.check(
+            self.oracle
+                .check_conditions(&self.gateways[gateway.index], now),
+        );
         self.follow_store(gateway);
         if self.gateways.len() > 1 {
+            self.update_isolation(gateway);
             self.exchange_contacts(gateway);
         }
         self.respond(
@@ -175,12 +188,18 @@ impl World {
     }
 
     pub(crate) fn follow_store(&mut self, gateway: GatewayRef) {
+        let started_ms = self.now;
         self.call_store(
             gateway,
-            |world| world.store.change_id,
-            move |world, change_id| {
-                let seen = &mut world.gateways[gateway.index].seen_change_id;
-                if change_id.is_some() && std::mem::replace(seen, change_id) != change_id {
+            |world| (world.store.change_id, world.store.row.clone()),
+            move |world, response| {
+                let Some((change_id, row)) = response else {
+                    return;
+                };
+                let own = &mut world.gateways[gateway.index];
+                own.access.feed_read_ms = own.access.feed_read_ms.max(Some(started_ms));
+                own.view = Some(row);
+                if own.seen_change_id.replace(change_id) != Some(change_id) {
                     world.update(gateway, |controller, _| controller.on_store_changed());
                 }
             },
@@ -205,6 +224,8 @@ impl World {
             .any(|(kind, detail)| *kind != ConditionKind::ConfigConflict && detail.is_some());
         let config = &self.store.row.config;
         let is_settled = decision.config.version() == config.version()
+            && !self.gateways[index].access.is_isolated
+            && !self.store.row.awaits_report
             && decision.installed_revision == config.revision()
             && decision.voters.voters == self.store.row.site.membership.set.voters
             && decision.routable.keys().eq(tunnels.keys())
@@ -326,7 +347,7 @@ impl World {
                     },
                 )
             };
-            world.call_store(gateway, publish, |_, _| ());
+            world.write_store(gateway, publish, |_, _| ());
         });
     }
 
@@ -334,18 +355,19 @@ impl World {
         match task {
             Task::Load => self.run_store_task(
                 gateway,
+                false,
                 |world| world.store.row.clone(),
                 GroupController::on_loaded,
             ),
             Task::SaveConfig(write) => {
                 let commit = |world: &mut Self| (world.commit_config(&write), write);
-                self.run_store_task(gateway, commit, |controller, (result, write)| {
+                self.run_store_task(gateway, true, commit, |controller, (result, write)| {
                     controller.on_config_saved(&write, &result)
                 });
             }
             Task::SaveSite(write) => {
                 let commit = |world: &mut Self| (world.commit_site(&write), write);
-                self.run_store_task(gateway, commit, |controller, (was_saved, write)| {
+                self.run_store_task(gateway, true, commit, |controller, (was_saved, write)| {
                     controller.on_site_saved(&write, was_saved)
                 });
             }
@@ -405,17 +427,28 @@ impl World {
     fn run_store_task<T: 'static>(
         &mut self,
         gateway: GatewayRef,
+        is_write: bool,
         request: impl FnOnce(&mut Self) -> T + 'static,
         on_success: impl FnOnce(&mut GroupController, T) + 'static,
     ) {
-        self.call_store(gateway, request, move |world, response| {
-            world.update(gateway, |controller, now| {
-                let has_succeeded = response
-                    .map(|response| on_success(controller, response))
-                    .is_some();
-                controller.finish_store_task(has_succeeded, now);
-            });
-        });
+        let call = if is_write {
+            Self::write_store
+        } else {
+            Self::call_store
+        };
+        call(
+            self,
+            gateway,
+            request,
+            move |world: &mut Self, response: Option<T>| {
+                world.update(gateway, |controller, now| {
+                    let has_succeeded = response
+                        .map(|response| on_success(controller, response))
+                        .is_some();
+                    controller.finish_store_task(has_succeeded, now);
+                });
+            },
+        );
     }
 
     fn call_agent<T: 'static>(

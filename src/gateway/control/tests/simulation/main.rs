@@ -2,7 +2,7 @@
 //! one to three gateways, with models of the store and of a site of one to five agents.
 //!
 //! ```text
-//! clients ─▶ gateways (the real controller) ◀─▶ store (slow, down, restored)
+//! clients ─▶ gateways (the real controller) ◀─▶ store (slow, stalled, down, restored)
 //!    │             ▲ reports    │ configs, grants
 //!    ▼             └── site ◀───┘ (a model of Raft, with the real state machine)
 //! oracle
@@ -20,6 +20,7 @@
 mod clients;
 mod faults;
 mod gateway;
+mod isolation;
 mod oracle;
 mod permutations;
 mod site;
@@ -76,6 +77,12 @@ fn invariants_hold_under_overlapping_faults() {
             "rollback",
             "unconfirmed edit",
             "catch-up",
+            "isolated",
+            "current again",
+            "serving in a shared outage",
+            "stalled commit",
+            "hot restart",
+            "store_restored",
         ] {
             assert!(totals.contains_key(event), "no seed has covered: {event}");
         }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use warren_control::ConfigWrite;
+use warren_control::{ConfigWrite, Now};
 use warren_core::{
     balance::routing_inputs::RoutingInputs,
     group::{
@@ -11,6 +11,7 @@ use warren_core::{
         signed_config::{ConfigVersion, Setting, SignedConfig},
         state::Revision,
     },
+    status::ConditionKind,
 };
 
 use crate::gateway::Gateway;
@@ -26,6 +27,7 @@ pub(crate) struct Oracle {
     replicated: Vec<Arc<SignedConfig>>,
     /// The ID of each revision that the store has committed.
     revisions: BTreeMap<Revision, u64>,
+    committed: BTreeMap<ConfigVersion, Arc<SignedConfig>>,
     highest_acknowledged: Revision,
     last_value: u16,
     pub(crate) has_store_lost_commits: bool,
@@ -110,7 +112,8 @@ impl Oracle {
         }
     }
 
-    /// While the store keeps its commits, it uses no revision twice, and nothing is merged.
+    /// While the store keeps its commits, it uses no revision twice, and nothing is merged. A
+    /// version never names two configs, and no value is discarded without a lasting conflict.
     pub(crate) fn on_commit(&mut self, write: &ConfigWrite) -> Result<(), String> {
         self.discarded.extend(
             write
@@ -118,12 +121,35 @@ impl Oracle {
                 .iter()
                 .map(|conflict| conflict.discarded.clone()),
         );
+        for key in write.conflicts.iter().map(|conflict| conflict.kept.key()) {
+            require(write.next.is_in_conflict(&key), || {
+                format!("{key} has lost a value, and is not in conflict")
+            })?;
+        }
+        let earlier = self
+            .committed
+            .insert(write.next.version(), write.next.clone());
+        require(earlier.is_none_or(|earlier| earlier == write.next), || {
+            format!("{:?} names two configs", write.next.version())
+        })?;
         let ConfigVersion { revision, id } = write.next.version();
         let is_new =
             self.revisions.insert(revision, id).is_none() && write.next.last_merge().is_none();
         require(is_new || self.has_store_lost_commits, || {
             format!("revision {revision} is reused, or a merge")
         })
+    }
+
+    /// Nothing is said to have gone back in time unless something has.
+    pub(crate) fn check_conditions(&self, gateway: &Gateway, now: Now) -> Result<(), String> {
+        if self.has_store_lost_commits || self.has_site_lost_state {
+            return Ok(());
+        }
+        let mut conditions = gateway.controller.conditions(now).into_iter();
+        match conditions.find(|(kind, _)| *kind == ConditionKind::ConfigRolledBack) {
+            Some((_, Some(detail))) => Err(format!("false alarm: {detail}")),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn on_replicated(&mut self, config: &Arc<SignedConfig>) {
@@ -246,12 +272,18 @@ impl Oracle {
 }
 
 /// A gateway's config never goes back, and no agent gets sessions under older access rules than it
-/// had itself.
+/// had itself. A resource in conflict is closed.
 pub(crate) fn check_decision(old: &RoutingInputs, gateway: &Gateway) -> Result<(), String> {
     let new = &gateway.decision;
     require(new.config.includes(&old.config), || {
         format!("a gateway has left {:?} behind", old.config.version())
     })?;
+    let conflicts = new.config.entries().filter(|entry| entry.is_in_conflict);
+    for (name, _) in conflicts.filter_map(|entry| entry.setting.as_resource()) {
+        require(new.suspended.contains(name), || {
+            format!("{name} serves while it is in conflict")
+        })?;
+    }
     let mut arrived = new
         .routable
         .iter()

@@ -517,6 +517,7 @@ impl World {
                 tunnel.silent_since_ms.is_none() && tunnel.process >= Some(process)
             };
             if !self.is_running(gateway)
+                || self.gateways[index].access.is_isolated
                 || self.gateways[index].tunnels.get(&id).is_some_and(is_open)
                 || self.rng.random_bool(0.7)
             {

@@ -22,6 +22,8 @@ pub(crate) struct Store {
     pub(crate) is_down: bool,
     /// Requests take seconds, and some responses are lost.
     pub(crate) is_slow: bool,
+    /// Reads work, but commits do not complete, as without a synchronous standby.
+    pub(crate) is_stalled: bool,
     pub(crate) heartbeats: BTreeMap<usize, Heartbeat>,
 }
 
@@ -48,6 +50,25 @@ impl World {
             let is_lost = world.store.is_slow && world.rng.random_bool(0.1);
             let response = is_reachable.then(|| request(world)).filter(|_| !is_lost);
             world.respond(from, latency, move |world| on_response(world, response));
+        });
+    }
+
+    /// Like [`Self::call_store`]. A stalled write times out, and may take effect before or after.
+    pub(crate) fn write_store<T: 'static>(
+        &mut self,
+        from: GatewayRef,
+        request: impl FnOnce(&mut Self) -> T + 'static,
+        on_response: impl FnOnce(&mut Self, Option<T>) + 'static,
+    ) {
+        if !self.store.is_stalled {
+            return self.call_store(from, request, on_response);
+        }
+        self.record("stalled commit", format_args!("gateway {}", from.index));
+        self.respond(from, 1..5_000, |world| on_response(world, None));
+        self.after(1..10_000, move |world| {
+            if world.has_faults && world.rng.random_bool(0.5) {
+                world.call_store(from, request, |_, _| ());
+            }
         });
     }
 
