@@ -26,7 +26,7 @@ use warren_identity::owner_only_file;
 use crate::{
     Changes, Keys, Result, Store, Table,
     db::{DbRow, SqlValue, Statement, sql},
-    import_export::{TableSchema, cached_table},
+    import_export::{JsonRow, insert_statement},
 };
 
 /// The tables in the copy.
@@ -178,7 +178,7 @@ impl CopyLog {
             match serde_json::from_str(line)? {
                 LogLine::Key { table, key } => drop(rows.remove(&(table, key))),
                 LogLine::Row { table, row } => {
-                    let (key, insert) = to_insert(&table, row).ok_or_else(invalid)?;
+                    let (key, insert) = to_insert(&table, &row).ok_or_else(invalid)?;
                     rows.entry((table, key)).or_default().push(insert);
                 }
                 LogLine::End { read_s } => current_s = read_s,
@@ -222,23 +222,21 @@ impl LogLine {
 impl Store {
     /// Reads the rows that have changed as lines of the log, or all rows without `changes`.
     pub(crate) async fn copy_rows(&self, changes: Option<&Changes>) -> Result<String> {
-        let schemas = COPIED_TABLES
-            .iter()
-            .filter_map(|table| Some((*table, cached_table(table.into())?)));
         let mut text = String::new();
         let Some(changes) = changes else {
             let export = self
-                .export_tables(schemas.map(|(_, schema)| schema).collect())
+                .export_tables(&Vec::from_iter(COPIED_TABLES.iter().map(<&str>::from)))
                 .await?;
             text.extend(
                 export
                     .rows
                     .into_iter()
-                    .map(|(schema, row)| format_row(schema, &row)),
+                    .map(|(table, row)| format_row(table, row)),
             );
             return Ok(text);
         };
-        for (table, schema) in schemas.collect::<Vec<_>>() {
+        for &table in COPIED_TABLES {
+            let name: &str = table.into();
             let Keys::Only(keys) = changes.keys::<String>(table) else {
                 continue;
             };
@@ -248,16 +246,11 @@ impl Store {
                     Table::Ports => key.parse::<u64>().ok().into(),
                     _ => key.as_str().into(),
                 });
-                let table = schema.name.to_owned();
+                let table = name.to_owned();
                 text += &LogLine::Key { table, key }.to_text();
             }
-            let columns = schema.column_list();
-            let select = format!(
-                "SELECT {columns} FROM {} WHERE {} IN (?)",
-                schema.name,
-                key_column(table)
-            );
-            let read = |row: &DbRow| Ok(format_row(schema, &schema.read_row(row)?));
+            let select = format!("SELECT * FROM {name} WHERE {} IN (?)", key_column(table));
+            let read = |row: &DbRow| Ok(format_row(name, row.to_json()?));
             text.extend(
                 sql("copy the store", select)
                     .fetch_by_keys(&self.database, values, read)
@@ -288,24 +281,22 @@ const fn key_column(table: Table) -> &'static str {
     }
 }
 
-fn format_row(schema: &TableSchema, row: &[SqlValue]) -> String {
-    let mut row = schema.row_to_json(row);
-    if schema.name == <&str>::from(Table::Gateways) {
+fn format_row(name: &str, mut row: JsonRow) -> String {
+    if name == <&str>::from(Table::Gateways) {
         // The copy does not follow heartbeats.
         row.insert("last_seen_s".to_owned(), 0.into());
     }
-    let table = schema.name.to_owned();
+    let table = name.to_owned();
     LogLine::Row { table, row }.to_text()
 }
 
 /// Returns the row's key in the change feed, and the statement that inserts it.
-fn to_insert(table: &str, row: Map<String, Json>) -> Option<(String, Statement)> {
+fn to_insert(table: &str, row: &JsonRow) -> Option<(String, Statement)> {
     let key = match row.get(key_column(table.parse().ok()?))? {
         Json::String(text) => text.clone(),
         number => number.to_string(),
     };
-    let schema = cached_table(table)?;
-    let insert = schema.insert_statement("copy the store", &schema.row_from_json(row, 0).ok()?);
+    let insert = insert_statement(table, row).ok()?;
     // Rows are read at different times, so two can have the same name for a moment.
     Some((
         key,

@@ -6,6 +6,7 @@
 //! …
 //! {"end":{"rows":57}}
 //! ```
+//! A row has the columns that the database returns, with binary values as `{"base64":"…"}`.
 //! Secrets stay encrypted with the operator key, and tokens are only hashes. Ephemeral tables are
 //! omitted.
 
@@ -45,387 +46,37 @@ pub enum ExportFormatError {
 /// The content of a store at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreExport {
-    pub(crate) rows: Vec<(&'static TableSchema, Vec<SqlValue>)>,
+    pub(crate) rows: Vec<(&'static str, JsonRow)>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct TableSchema {
-    pub(crate) name: &'static str,
-    order: &'static str,
-    columns: &'static [(&'static str, ColumnType)],
-    /// Whether the table has an auto-incremented `number` column.
-    has_sequence: bool,
-}
+pub(crate) type JsonRow = Map<String, Json>;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ColumnType {
-    Text,
-    Number,
-    Bytes,
-}
-
-use ColumnType::{Bytes, Number, Text};
-
-const fn table(
-    name: &'static str,
-    order: &'static str,
-    columns: &'static [(&'static str, ColumnType)],
-) -> TableSchema {
-    TableSchema {
-        name,
-        order,
-        columns,
-        has_sequence: false,
-    }
-}
-
-const fn auto_increment_table(
-    name: &'static str,
-    columns: &'static [(&'static str, ColumnType)],
-) -> TableSchema {
-    TableSchema {
-        name,
-        order: "number",
-        columns,
-        has_sequence: true,
-    }
-}
-
-static TABLES: [TableSchema; 21] = [
-    table("settings", "key", &[("key", Text), ("value", Text)]),
-    table(
-        "customers",
-        "id",
-        &[
-            ("id", Text),
-            ("name", Text),
-            ("created_s", Number),
-            ("deleted_s", Number),
-            ("display_name", Text),
-            ("external_id", Text),
-            ("labels", Text),
-            ("quotas", Text),
-        ],
-    ),
-    table(
-        "groups",
-        "id",
-        &[
-            ("id", Text),
-            ("sort_key", Text),
-            ("name", Text),
-            ("customer", Text),
-            ("created_s", Number),
-            ("deleted_s", Number),
-            ("adopted", Number),
-            ("generation", Number),
-            ("service_accounts", Text),
-            ("expected_agents", Number),
-            ("display_name", Text),
-            ("external_id", Text),
-            ("labels", Text),
-        ],
-    ),
-    table(
-        "daily_usage",
-        "customer, day",
-        &[
-            ("customer", Text),
-            ("day", Number),
-            ("sessions", Number),
-            ("failed_sessions", Number),
-            ("bytes_to_target", Number),
-            ("bytes_to_caller", Number),
-        ],
-    ),
-    table(
-        "tokens",
-        "id",
-        &[
-            ("id", Text),
-            ("group_id", Text),
-            ("customer", Text),
-            ("created_s", Number),
-            ("expires_s", Number),
-            ("max_uses", Number),
-            ("uses", Number),
-            ("generation", Number),
-            ("revoked_s", Number),
-            ("require_approval", Number),
-            ("ephemeral", Number),
-            ("allow_relay", Number),
-            ("members_offline", Number),
-            ("display_name", Text),
-            ("external_id", Text),
-            ("labels", Text),
-            ("creator_id", Text),
-            ("creator_name", Text),
-        ],
-    ),
-    table(
-        "agents",
-        "id",
-        &[
-            ("id", Text),
-            ("group_id", Text),
-            ("name", Text),
-            ("token", Text),
-            ("key_hash", Bytes),
-            ("serial", Text),
-            ("not_after_s", Number),
-            ("peer_address", Text),
-            ("version", Text),
-            ("enrolled_s", Number),
-            ("revoked_s", Number),
-            ("last_credential", Text),
-            ("last_credential_s", Number),
-            ("cloned_s", Number),
-            ("approved_s", Number),
-            ("issued_generation", Number),
-            ("confirmed_generation", Number),
-            ("boot_id", Number),
-            ("boot_s", Number),
-            ("previous_boot_id", Number),
-            ("other_boot_id", Number),
-            ("other_serial", Text),
-            ("gateway_urls", Text),
-            ("restored_s", Number),
-            ("last_seen_s", Number),
-            ("renewal_approval", Number),
-            ("swept", Number),
-            ("replacement_token_s", Number),
-            ("proven_site_key", Text),
-            ("service_account", Text),
-            ("display_name", Text),
-            ("external_id", Text),
-            ("labels", Text),
-            ("ephemeral", Number),
-            ("allow_relay", Number),
-        ],
-    ),
-    auto_increment_table(
-        "revoked_credentials",
-        &[
-            ("number", Number),
-            ("credential", Text),
-            ("created_ms", Number),
-            ("effective_s", Number),
-            ("expires_s", Number),
-            ("tenant", Text),
-        ],
-    ),
-    table(
-        "group_states",
-        "group_id",
-        &[
-            ("group_id", Text),
-            ("head", Text),
-            ("site", Text),
-            ("site_version", Number),
-            ("change_id", Number),
-            ("awaits_report", Number),
-        ],
-    ),
-    table(
-        "config_entries",
-        "group_id, key",
-        &[
-            ("group_id", Text),
-            ("key", Text),
-            ("revision", Number),
-            ("entry", Text),
-        ],
-    ),
-    table(
-        "config_history",
-        "group_id, revision",
-        &[
-            ("group_id", Text),
-            ("revision", Number),
-            ("author", Text),
-            ("at_ms", Number),
-            ("size", Number),
-            ("diff", Text),
-            ("replaced", Text),
-        ],
-    ),
-    table(
-        "resource_metadata",
-        "group_id, resource",
-        &[
-            ("group_id", Text),
-            ("resource", Text),
-            ("display_name", Text),
-            ("external_id", Text),
-            ("labels", Text),
-        ],
-    ),
-    table(
-        "locks",
-        "id",
-        &[("id", Text), ("tenant", Text), ("record", Text)],
-    ),
-    table(
-        "users",
-        "id",
-        &[
-            ("id", Text),
-            ("sort_key", Text),
-            ("name", Text),
-            ("role", Text),
-            ("customer", Text),
-            ("group_id", Text),
-            ("created_s", Number),
-            ("token_hash", Bytes),
-            ("token_created_s", Number),
-            ("expires_s", Number),
-            ("previous_token_hash", Bytes),
-            ("previous_expires_s", Number),
-            ("sso_subject", Text),
-            ("creator_id", Text),
-            ("creator_name", Text),
-        ],
-    ),
-    table(
-        "console_sessions",
-        "token_hash",
-        &[
-            ("token_hash", Bytes),
-            ("user_id", Text),
-            ("parent_hash", Bytes),
-            ("created_s", Number),
-            ("expires_s", Number),
-        ],
-    ),
-    table(
-        "callers",
-        "id",
-        &[
-            ("id", Text),
-            ("sort_key", Text),
-            ("name", Text),
-            ("customer", Text),
-            ("group_id", Text),
-            ("allowed_resources", Text),
-            ("created_s", Number),
-            ("token_hash", Bytes),
-            ("expires_s", Number),
-            ("token_declared", Number),
-            ("scram_verifier", Text),
-            ("dedicated_port", Text),
-            ("creator_id", Text),
-            ("creator_name", Text),
-        ],
-    ),
-    table(
-        "ports",
-        "port, host",
-        &[
-            ("port", Number),
-            ("host", Text),
-            ("type", Text),
-            ("group_id", Text),
-            ("resource", Text),
-            ("tenant", Text),
-            ("caller", Text),
-            ("released_s", Number),
-            ("version", Number),
-        ],
-    ),
-    table(
-        "webhooks",
-        "id",
-        &[
-            ("id", Text),
-            ("sort_key", Text),
-            ("customer", Text),
-            ("url", Text),
-            ("event_types", Text),
-            ("description", Text),
-            ("paused", Number),
-            ("created_s", Number),
-            ("secret", Text),
-            ("previous_secret", Text),
-            ("previous_expires_s", Number),
-            ("creator_id", Text),
-            ("creator_name", Text),
-        ],
-    ),
-    table(
-        "lifecycle_states",
-        "group_id",
-        &[("group_id", Text), ("version", Number), ("state", Text)],
-    ),
-    table(
-        "events",
-        "id",
-        &[
-            ("id", Text),
-            ("customer", Text),
-            ("group_id", Text),
-            ("type", Text),
-            ("subject", Text),
-            ("source", Text),
-            ("created_ms", Number),
-            ("data", Text),
-        ],
-    ),
-    table(
-        "deliveries",
-        "destination, event",
-        &[
-            ("destination", Text),
-            ("event", Text),
-            ("group_id", Text),
-            ("state", Text),
-            ("attempts", Number),
-            ("next_attempt_ms", Number),
-            ("retry_until_ms", Number),
-            ("last_attempt_ms", Number),
-            ("last_status", Number),
-            ("last_error", Text),
-            ("remaining", Text),
-        ],
-    ),
-    auto_increment_table(
-        "audit",
-        &[
-            ("number", Number),
-            ("at_ms", Number),
-            ("actor", Text),
-            ("action", Text),
-            ("subject", Text),
-            ("outcome", Text),
-            ("actor_id", Text),
-            ("address", Text),
-            ("changes", Text),
-            ("customer", Text),
-            ("group_id", Text),
-            ("source", Text),
-        ],
-    ),
+/// The exported tables. Each comes after those that it refers to.
+pub(crate) const TABLES: [&str; 21] = [
+    "settings",
+    "customers",
+    "groups",
+    "daily_usage",
+    "tokens",
+    "agents",
+    "revoked_credentials",
+    "group_states",
+    "config_entries",
+    "config_history",
+    "resource_metadata",
+    "locks",
+    "users",
+    "console_sessions",
+    "callers",
+    "ports",
+    "webhooks",
+    "lifecycle_states",
+    "events",
+    "deliveries",
+    "audit",
 ];
-
-/// A gateway's local copy of the store lists the other gateways too.
-static CACHED_GATEWAYS: TableSchema = table(
-    "gateways",
-    "id",
-    &[
-        ("id", Text),
-        ("url", Text),
-        ("address", Text),
-        ("version", Text),
-        ("last_seen_s", Number),
-    ],
-);
-
-/// Returns the columns of a table in a gateway's local copy of the store.
-pub(crate) fn cached_table(name: &str) -> Option<&'static TableSchema> {
-    TABLES
-        .iter()
-        .chain([&CACHED_GATEWAYS])
-        .find(|table| table.name == name)
-}
+/// The tables whose column `number` is auto-incremented.
+const TABLES_WITH_SEQUENCE: [&str; 2] = ["revoked_credentials", "audit"];
 
 /// The ephemeral tables, which are not exported.
 #[cfg(test)]
@@ -453,7 +104,7 @@ enum ExportLine {
     },
     Row {
         table: String,
-        row: Map<String, Json>,
+        row: JsonRow,
     },
     End {
         end: EndMarker,
@@ -468,21 +119,16 @@ struct EndMarker {
 impl Store {
     /// Reads a consistent snapshot of the whole store without blocking writers.
     pub async fn export(&self) -> Result<StoreExport> {
-        self.export_tables(TABLES.iter().collect()).await
+        self.export_tables(&TABLES).await
     }
 
-    pub(crate) async fn export_tables(
-        &self,
-        tables: Vec<&'static TableSchema>,
-    ) -> Result<StoreExport> {
+    pub(crate) async fn export_tables(&self, tables: &[&'static str]) -> Result<StoreExport> {
         let op = "export the store";
         let mut tx = self.database.begin_export(op).await?;
         let mut rows = Vec::new();
-        for table in tables {
-            let found = table
-                .select_statement(op)
-                .fetch_all(&mut tx, |row| table.read_row(row))
-                .await?;
+        for &table in tables {
+            let select = sql(op, format!("SELECT * FROM {table} ORDER BY 1, 2"));
+            let found = select.fetch_all(&mut tx, DbRow::to_json).await?;
             rows.extend(found.into_iter().map(|row| (table, row)));
         }
         tx.rollback().await?;
@@ -497,21 +143,22 @@ impl Store {
     pub async fn import(&self, export: &StoreExport) -> Result<()> {
         let op = "import into the store";
         let mut tx = self.database.begin_import(op).await?;
-        for table in &TABLES {
-            let first = sql(op, format!("SELECT 1 AS one FROM {} LIMIT 1", table.name));
+        for table in TABLES {
+            let first = sql(op, format!("SELECT 1 AS one FROM {table} LIMIT 1"));
             if first.fetch_optional_row(&mut tx).await?.is_some() {
                 tx.rollback().await?;
-                return Err(StoreError::NotEmpty { what: table.name });
+                return Err(StoreError::NotEmpty { what: table });
             }
         }
         for (table, row) in &export.rows {
-            table.insert_statement(op, row).execute(&mut tx).await?;
+            let insert = insert_statement(table, row)
+                .map_err(|column| StoreError::corrupt(table, column))?;
+            insert.execute(&mut tx).await?;
         }
-        for table in TABLES
-            .iter()
-            .filter(|table| table.has_sequence && !self.database.is_sqlite())
-        {
-            advance_sequence(&mut tx, op, table.name).await?;
+        if self.is_shared() {
+            for table in TABLES_WITH_SEQUENCE {
+                advance_sequence(&mut tx, op, table).await?;
+            }
         }
         tx.commit().await
     }
@@ -526,104 +173,46 @@ async fn advance_sequence(tx: &mut Transaction, op: &'static str, table: &str) -
     sql(op, text).fetch_optional_row(tx).await.map(drop)
 }
 
-impl TableSchema {
-    fn select_statement(&self, op: &'static str) -> Statement {
-        sql(
-            op,
-            format!(
-                "SELECT {} FROM {} ORDER BY {}",
-                self.column_list(),
-                self.name,
-                self.order
-            ),
-        )
-    }
-
-    pub(crate) fn insert_statement(&self, op: &'static str, row: &[SqlValue]) -> Statement {
-        let placeholders: Vec<String> = (1..=self.columns.len())
-            .map(|index| format!("${index}"))
-            .collect();
-        let text = format!(
-            "INSERT INTO {} ({}) VALUES ({})",
-            self.name,
-            self.column_list(),
-            placeholders.join(", ")
-        );
-        row.iter()
-            .fold(sql(op, text), |insert, value| insert.bind(value.clone()))
-    }
-
-    pub(crate) fn column_list(&self) -> String {
-        let names: Vec<&str> = self.columns.iter().map(|(name, _)| *name).collect();
-        names.join(", ")
-    }
-
-    pub(crate) fn read_row(&self, row: &DbRow) -> Result<Vec<SqlValue>> {
-        let value = |&(name, kind): &(&'static str, ColumnType)| {
-            Ok(match kind {
-                Text => SqlValue::Text(row.get(name)?),
-                Number => SqlValue::Number(row.get(name)?),
-                Bytes => SqlValue::Bytes(row.get(name)?),
-            })
-        };
-        self.columns.iter().map(value).collect()
-    }
-
-    pub(crate) fn row_to_json(&self, row: &[SqlValue]) -> Map<String, Json> {
-        let cell = |value: &SqlValue| match value {
-            SqlValue::Text(text) => Json::from(text.clone()),
-            SqlValue::Number(number) => Json::from(*number),
-            SqlValue::Bytes(bytes) => Json::from(STANDARD.encode(bytes)),
-        };
-        self.columns
-            .iter()
-            .zip(row)
-            .map(|((name, _), value)| ((*name).to_owned(), cell(value)))
-            .collect()
-    }
-
-    pub(crate) fn row_from_json(
-        &self,
-        mut row: Map<String, Json>,
-        line: usize,
-    ) -> Result<Vec<SqlValue>, ExportFormatError> {
-        let invalid = |what: &str, column: &str| ExportFormatError::InvalidLine {
-            line,
-            reason: format!("{what} column `{column}` in table {}", self.name),
-        };
-        let value = |(name, kind): &(&'static str, ColumnType)| {
-            let wrong = || invalid("invalid value for", name);
-            let cell = row.remove(*name).ok_or_else(|| invalid("missing", name))?;
-            Ok(match (kind, cell) {
-                (Text, Json::Null) => SqlValue::Text(None),
-                (Text, Json::String(text)) => SqlValue::Text(Some(text)),
-                (Number, Json::Null) => SqlValue::Number(None),
-                (Number, Json::Number(number)) => {
-                    SqlValue::Number(Some(number.as_i64().ok_or_else(wrong)?))
-                }
-                (Bytes, Json::String(text)) => {
-                    SqlValue::Bytes(STANDARD.decode(text).map_err(|_| wrong())?)
-                }
-                _ => return Err(wrong()),
-            })
-        };
-        let values = self
-            .columns
-            .iter()
-            .map(value)
-            .collect::<Result<_, ExportFormatError>>()?;
-        match row.keys().next() {
-            Some(extra) => Err(invalid("unknown", extra)),
-            None => Ok(values),
+/// Returns the statement that inserts `row`, or else the column whose name or value is malformed.
+/// The database checks both against its schema.
+pub(crate) fn insert_statement<'a>(table: &str, row: &'a JsonRow) -> Result<Statement, &'a str> {
+    let mut columns = Vec::new();
+    let mut placeholders = Vec::new();
+    let mut values = Vec::new();
+    for (column, cell) in row {
+        // The name becomes part of the statement.
+        if column.contains(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
+            return Err(column);
         }
+        columns.push(column.as_str());
+        // As a parameter, NULL would need a type.
+        if cell.is_null() {
+            placeholders.push("NULL".to_owned());
+            continue;
+        }
+        values.push(parse_value(cell).ok_or(column.as_str())?);
+        placeholders.push(format!("${}", values.len()));
+    }
+    let columns = columns.join(", ");
+    let placeholders = placeholders.join(", ");
+    let text = format!("INSERT INTO {table} ({columns}) VALUES ({placeholders})");
+    let insert = sql("import a row", text);
+    Ok(values.into_iter().fold(insert, Statement::bind))
+}
+
+fn parse_value(cell: &Json) -> Option<SqlValue> {
+    match cell {
+        Json::String(text) => Some(text.into()),
+        Json::Number(number) => Some(SqlValue::Number(Some(number.as_i64()?))),
+        _ => Some(STANDARD.decode(cell["base64"].as_str()?).ok()?.into()),
     }
 }
 
 impl StoreExport {
     pub fn row_counts(&self) -> RowCounts {
-        let mut counts: RowCounts = TABLES.iter().map(|table| (table.name, 0)).collect();
+        let mut counts: RowCounts = TABLES.iter().map(|table| (*table, 0)).collect();
         for (table, _) in &self.rows {
-            *counts.entry(table.name).or_default() += 1;
+            *counts.entry(table).or_default() += 1;
         }
         counts
     }
@@ -637,8 +226,8 @@ impl StoreExport {
             created_s: now_s,
         };
         let rows = self.rows.iter().map(|(table, row)| ExportLine::Row {
-            table: table.name.to_owned(),
-            row: table.row_to_json(row),
+            table: (*table).to_owned(),
+            row: row.clone(),
         });
         let end = ExportLine::End {
             end: EndMarker {
@@ -682,9 +271,12 @@ impl StoreExport {
             let wrong = |reason: String| ExportFormatError::InvalidLine { line, reason };
             match serde_json::from_str(text).map_err(|error| wrong(error.to_string()))? {
                 ExportLine::Row { table, row } => {
-                    let known = TABLES.iter().find(|known| known.name == table);
+                    let known = TABLES.into_iter().find(|known| *known == table);
                     let table = known.ok_or_else(|| wrong(format!("unknown table `{table}`")))?;
-                    rows.push((table, table.row_from_json(row, line)?));
+                    if let Err(column) = insert_statement(table, &row) {
+                        return Err(wrong(format!("invalid column `{column}` in table {table}")));
+                    }
+                    rows.push((table, row));
                 }
                 ExportLine::End { end } if end.rows == rows.len() => {
                     return Ok(Self { rows });
@@ -707,10 +299,10 @@ mod tests {
     use super::*;
 
     fn settings_export(rows: &[(&str, &str)]) -> StoreExport {
-        let text = |text: &&str| SqlValue::Text(Some((*text).to_owned()));
-        let rows = rows
-            .iter()
-            .map(|(key, value)| (&TABLES[0], vec![text(key), text(value)]));
+        let rows = rows.iter().map(|(key, value)| {
+            let row = serde_json::json!({"key": key, "value": value});
+            ("settings", row.as_object().unwrap().clone())
+        });
         StoreExport {
             rows: rows.collect(),
         }
@@ -748,8 +340,8 @@ mod tests {
             ExportFormatError::Version { found: 2 }
         );
         for (from, to) in [
-            ("\"value\":\"1\"", "\"value\":1"),
-            ("\"key\"", "\"kez\""),
+            ("\"value\":\"1\"", "\"value\":1.5"),
+            ("\"key\"", "\"key) --\""),
             ("settings", "setting"),
         ] {
             let error = StoreExport::from_text(&text.replacen(from, to, 1)).unwrap_err();
@@ -760,37 +352,14 @@ mod tests {
         }
     }
 
-    /// A column that is added to the schema but not to `TABLES` would be missing from exports.
     #[tokio::test]
-    async fn export_covers_every_column() {
+    async fn export_covers_every_table() {
         let dir = tempfile::tempdir().unwrap();
-        let location = crate::StoreLocation::Sqlite(dir.path().join("t.db"));
-        let store = Store::open(&location).await.unwrap();
-        let listed = sql(
-            "list columns",
-            "SELECT m.name || '.' || c.name AS column_name FROM sqlite_master m, pragma_table_info(m.name) c \
-             WHERE m.type = 'table' AND m.name NOT LIKE 'sqlite_%' AND m.name NOT LIKE '_sqlx_%'",
-        );
-        let mut found = listed
-            .fetch_all(&store.database, |row| row.text("column_name"))
-            .await
-            .unwrap();
-        found.retain(|column| {
-            !EPHEMERAL_TABLES
-                .iter()
-                .any(|table| column.starts_with(&format!("{table}.")))
-        });
-        found.sort();
-        let known = |table: &TableSchema| {
-            let name = table.name;
-            table
-                .columns
-                .iter()
-                .map(move |(column, _)| format!("{name}.{column}"))
-                .collect::<Vec<_>>()
-        };
-        let mut known: Vec<String> = TABLES.iter().flat_map(known).collect();
-        known.sort();
-        assert_eq!(found, known);
+        let store = crate::testing::open_test_store(&dir).await;
+        let text = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE '%sql%' ORDER BY name";
+        let found = sql("list tables", text).fetch_all(&store.database, |row| row.text("name"));
+        let mut known = [&TABLES, EPHEMERAL_TABLES].concat();
+        known.sort_unstable();
+        assert_eq!(found.await.unwrap(), known);
     }
 }

@@ -2,7 +2,11 @@
 
 use std::{fmt, str::FromStr};
 
-use sqlx::{Decode, Postgres, Row as _, Sqlite, Type, postgres::PgRow, sqlite::SqliteRow};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde_json::{Map, Value as Json, json};
+use sqlx::{
+    Column, Decode, Postgres, Row as _, Sqlite, Type, TypeInfo, postgres::PgRow, sqlite::SqliteRow,
+};
 
 use super::classify_error;
 use crate::{Result, StoreError};
@@ -64,7 +68,29 @@ impl DbRow {
             .map_err(|_| StoreError::corrupt(column, format!("{length} bytes")))
     }
 
-    pub(crate) fn get<T>(&self, column: &'static str) -> Result<T>
+    /// Returns all columns, each according to the type that the database reports for it.
+    pub(crate) fn to_json(&self) -> Result<Map<String, Json>> {
+        match self {
+            Self::Sqlite(row) => self.columns_to_json(row.columns()),
+            Self::Postgres(row) => self.columns_to_json(row.columns()),
+        }
+    }
+
+    fn columns_to_json(&self, columns: &[impl Column]) -> Result<Map<String, Json>> {
+        let mut row = Map::new();
+        for column in columns {
+            let name = column.name();
+            let value = match column.type_info().name() {
+                "TEXT" => self.get::<Option<String>>(name)?.into(),
+                "BLOB" | "BYTEA" => json!({"base64": STANDARD.encode(self.get::<Vec<u8>>(name)?)}),
+                _ => self.get::<Option<i64>>(name)?.into(),
+            };
+            row.insert(name.to_owned(), value);
+        }
+        Ok(row)
+    }
+
+    pub(crate) fn get<T>(&self, column: &str) -> Result<T>
     where
         T: for<'r> Decode<'r, Sqlite>
             + Type<Sqlite>
