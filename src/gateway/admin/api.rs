@@ -12,11 +12,9 @@ use warren_core::{
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
-use warren_store::UserRecord;
+use warren_store::{UserRecord, audit_writer::AuditRecorder};
 
-use crate::{
-    audit::AuditRecorder, context::AdminContext, error::Problem, peers::forward::FanoutContext,
-};
+use crate::{context::AdminContext, error::Problem, peers::forward::FanoutContext};
 use scoped_store::ScopedStore;
 
 pub(crate) mod access_choice;

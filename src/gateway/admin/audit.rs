@@ -1,75 +1,100 @@
 //! Writes audit log entries for API requests and sign-ins.
 
+use futures_util::future::BoxFuture;
+use warren_core::message_formatting::truncate;
 use warren_store::{
     AuditRecord, UserRecord,
-    audit_writer::{self, AuditDropReason, count_dropped_entries},
+    audit_writer::{self, AuditDropReason, AuditRecorder, MAX_FIELD_BYTES, count_dropped_entries},
 };
 
-use crate::limits::preauth_limits::ApiState;
-
-mod details;
-
-pub(super) use details::{AuditDetails, AuditRecorder};
+use crate::{error::Problem, limits::preauth_limits::ApiState};
 
 /// The actor of a failed sign-in. No user can have this name.
 pub(super) const ANONYMOUS_ACTOR: &str = "(anonymous)";
+/// The change line that marks a request whose outcome is unknown.
+const MAYBE_APPLIED_LINE: &str = "? may have been applied";
+
+fn user_entry(user: &UserRecord, action: &str, subject: &str, outcome: &str) -> AuditRecord {
+    let (customer, group) = audit_writer::scope_ids(Some(&user.scope));
+    AuditRecord {
+        actor_id: user.id.to_string(),
+        customer,
+        group,
+        ..audit_writer::new_entry(&user.label(), action, subject, outcome)
+    }
+}
 
 impl ApiState {
-    /// Records an action that `user` performed or attempted. Entries for failures are rate-limited,
-    /// so that they cannot flood the audit log.
-    pub(super) async fn audit_user_action(
+    /// Runs an action of `user`, whose changes commit together with their entry. A failure, or a
+    /// success that changes nothing in the store, gets its entry afterward.
+    pub(super) async fn run_audited(
         &self,
         user: &UserRecord,
-        details: AuditDetails,
+        recorder: &AuditRecorder,
         action: &str,
         subject: &str,
-        outcome: Result<(), &str>,
+        change: BoxFuture<'_, Result<(), Problem>>,
+    ) -> Result<(), Problem> {
+        let entry = user_entry(user, action, subject, "ok");
+        let mut result = recorder.run(entry, change).await;
+        if let Err(problem) = &mut result {
+            // A read-only database has certainly not committed anything.
+            let is_in_doubt =
+                recorder.has_attempted_commit() && problem.reason != "store_read_only";
+            if recorder.has_commit() || is_in_doubt {
+                *problem = problem.clone().after_possible_change();
+            }
+            if !problem.maybe_applied {
+                self.audit_failure(user, action, subject, &problem.message)
+                    .await;
+                return result;
+            }
+            recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
+        }
+        self.charge_audit_bytes(user, recorder.committed_bytes());
+        if let Some(mut entry) = recorder.unwritten_entry() {
+            if let Err(problem) = &result {
+                entry.outcome = truncate(&problem.message, MAX_FIELD_BYTES).into_owned();
+            }
+            self.charge_audit_bytes(user, entry.size_bytes());
+            audit_writer::append(&self.context.store, entry).await;
+        }
+        result
+    }
+
+    /// Runs `start_session`, which commits together with the entry of `user`'s sign-in.
+    pub(super) async fn audit_sign_in<T>(
+        &self,
+        user: &UserRecord,
+        start_session: impl Future<Output = T>,
+    ) -> T {
+        let entry = user_entry(user, "users.sign-in", user.role.into_str(), "ok");
+        self.charge_audit_bytes(user, entry.size_bytes());
+        audit_writer::audited(entry, start_session).await
+    }
+
+    pub(super) fn charge_audit_bytes(&self, user: &UserRecord, bytes: usize) {
+        if let Some(tenant) = user.scope.tenant() {
+            self.quotas.charge_audit_entry(tenant, bytes);
+        }
+    }
+
+    /// Records an attempt that changed nothing, subject to a rate limit. The entry has the user's
+    /// scope, because the error may name anything in it.
+    pub(super) async fn audit_failure(
+        &self,
+        user: &UserRecord,
+        action: &str,
+        subject: &str,
+        error: &str,
     ) {
-        let from = audit_writer::client_address().map(|caller| caller.ip());
-        let is_uncertain = details
-            .changes
-            .iter()
-            .any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
-        let has_effect = outcome.is_ok() || details.has_commit || is_uncertain;
-        if outcome.is_err()
-            && !details.has_commit
-            && from.is_some_and(|from| !self.should_audit_failure(user.id, from))
-        {
-            count_dropped_entries(AuditDropReason::RateLimited, 1);
-            return;
+        let from = audit_writer::client_address();
+        if from.is_some_and(|from| !self.should_audit_failure(user.id, from.ip())) {
+            return count_dropped_entries(AuditDropReason::RateLimited, 1);
         }
-        // An error is written for its user, and may name anything in that user's scope. So a
-        // narrower scope sees a failed request only if it may have changed something there.
-        let scope = details
-            .scope
-            .as_ref()
-            .filter(|_| has_effect)
-            .unwrap_or(&user.scope);
-        let (customer, group) = audit_writer::scope_ids(Some(scope));
-        let entry = AuditRecord {
-            actor_id: user.id.to_string(),
-            changes: details.changes,
-            customer,
-            group,
-            source: if has_effect {
-                String::new()
-            } else {
-                user.id.to_string()
-            },
-            ..audit_writer::new_entry(
-                &user.label(),
-                action,
-                subject,
-                outcome.err().unwrap_or("ok"),
-            )
-        };
-        if let Some(tenant) = user.scope.tenant().filter(|_| has_effect) {
-            self.quotas.charge_audit_entry(tenant, entry.size_bytes());
-        }
-        match details.provisional {
-            Some(provisional) => provisional.replace(&self.context.store, entry).await,
-            None => audit_writer::append(&self.context.store, entry).await,
-        }
+        let mut entry = user_entry(user, action, subject, error);
+        entry.source = user.id.to_string();
+        audit_writer::append(&self.context.store, entry).await;
     }
 
     /// Records a sign-in that identified no user, subject to a rate limit. Only users with global

@@ -29,7 +29,6 @@ use warren_store::{
 };
 
 use crate::{
-    audit::AuditDetails,
     error::Problem,
     limits::{
         api_quotas::REMOVAL_FACTOR, preauth_limits::ApiState, request_account::RequestAccount,
@@ -332,13 +331,7 @@ async fn authorize(
         let action = method_table::find_spec(method)
             .map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
         state
-            .audit_user_action(
-                &user,
-                AuditDetails::default(),
-                &action,
-                "",
-                Err("token expired"),
-            )
+            .audit_failure(&user, &action, "", "token expired")
             .await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(
@@ -357,13 +350,7 @@ async fn authorize(
     debug!(user = user.label(), method, "permission denied");
     let action = spec.audit_action();
     state
-        .audit_user_action(
-            &user,
-            AuditDetails::default(),
-            &action,
-            "",
-            Err("permission denied"),
-        )
+        .audit_failure(&user, &action, "", "permission denied")
         .await;
     Err(Problem::permission_denied("permission_denied", denial))
 }

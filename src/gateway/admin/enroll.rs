@@ -49,8 +49,9 @@ use warren_proxy::{
     },
 };
 use warren_store::{
-    AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, StoreError,
-    audit_writer,
+    AgentRecord, AuditRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store,
+    StoreError,
+    audit_writer::{self, audited, group_entry},
     clock::{now_ms, now_s},
     with_cached_reads, with_tenant_account,
 };
@@ -133,9 +134,10 @@ impl EnrollmentService {
 
     /// Runs a transaction that enrolls `agent`, unless the group's tenant has no room for another
     /// agent. An agent that repeats its enrollment needs none.
-    async fn within_agent_quota<T>(
+    async fn commit_enrollment<T>(
         &self,
         agent: &NewAgent,
+        actor: &str,
         enroll: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
         let tenant = self.registry.directory().tenant(agent.group);
@@ -145,7 +147,9 @@ impl EnrollmentService {
                     .usage()
                     .enforce(quota, self.registry.quotas().limit(tenant, quota));
             }
-            enroll.await
+            // The transaction finds out which agent has the key.
+            let entry = group_entry(agent.group, actor, "agents.enroll", "", "ok");
+            audited(entry, enroll).await
         };
         with_tenant_account(Some(tenant), Box::pin(limited)).await
     }
@@ -167,32 +171,25 @@ impl EnrollmentService {
         // log.
         let actor = format!("token {}", claims.id);
         let enroll = self.store.agents().enroll(&new_agent, claims.id, now_s());
-        let enrolled = match (self.within_agent_quota(&new_agent, enroll).await?, expired) {
+        let enrolled = self.commit_enrollment(&new_agent, &actor, enroll).await?;
+        let enrolled = match (enrolled, expired) {
             (Ok(enrolled), _) => enrolled,
             (Err(_), Some(expired)) => return Err(self.record_rejected_token(&claims, expired)),
             (Err(rejection), None) => {
                 let problem = rejection_error(rejection);
-                self.audit_rejection(&actor, "enroll", new_agent.name.as_str(), &problem)
+                let name = new_agent.name.as_str();
+                self.audit_rejection(claims.group, &actor, "enroll", name, &problem)
                     .await;
                 return Err(self.record_rejected_token(&claims, problem));
             }
         };
         if enrolled.awaits_approval {
-            let subject = format!("{} {} from {}", enrolled.agent, new_agent.name, from.ip());
             if !enrolled.already_enrolled {
                 info!(agent = %enrolled.agent, group = enrolled.group.label(), name = %new_agent.name, remote_addr = %from, "agent is awaiting approval");
-                audit_writer::write(
-                    &self.store,
-                    &actor,
-                    "agents.enroll",
-                    &subject,
-                    "awaiting approval",
-                )
-                .await;
             }
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
-        self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from)
+        self.complete_enrollment(request, enrolled, &new_agent.name, from)
             .await
     }
 
@@ -231,20 +228,16 @@ impl EnrollmentService {
         let agents = self.store.agents();
         let enroll =
             agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s());
-        match self.within_agent_quota(&new_agent, enroll).await? {
+        match self.commit_enrollment(&new_agent, &actor, enroll).await? {
             Ok(enrolled) => {
-                self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from)
+                self.complete_enrollment(request, enrolled, &new_agent.name, from)
                     .await
             }
             Err(rejection) => {
                 let problem = rejection_error(rejection);
-                self.audit_rejection(
-                    &actor,
-                    "enroll",
-                    &format!("{group} {}", new_agent.name),
-                    &problem,
-                )
-                .await;
+                let subject = format!("{group} {}", new_agent.name);
+                self.audit_rejection(group, &actor, "enroll", &subject, &problem)
+                    .await;
                 Err(problem)
             }
         }
@@ -255,7 +248,6 @@ impl EnrollmentService {
         request: AgentCsr,
         enrolled: EnrollmentResult,
         name: &Name,
-        actor: &str,
         from: SocketAddr,
     ) -> Result<EnrollResponse, Problem> {
         let record = self
@@ -268,14 +260,6 @@ impl EnrollmentService {
         let agent = enrolled.agent;
         let group = enrolled.group;
         info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
-        audit_writer::write(
-            &self.store,
-            actor,
-            "agents.enroll",
-            &format!("{agent} {name}"),
-            "ok",
-        )
-        .await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
@@ -345,13 +329,15 @@ impl EnrollmentService {
                     .with_predecessor(&identity.serial),
             )
         };
-        let (issued, bundle) = self.issue_certificate(request, &agent).await?;
-        if is_late {
+        let issue = Box::pin(self.issue_certificate(request, &agent));
+        let (issued, bundle) = if is_late {
             let detail = "renewed an expired or unknown certificate, because the agent has its key";
             self.tracker
-                .report(IdentityEvent::RenewedLate, &agent, detail)
-                .await;
-        }
+                .record(IdentityEvent::RenewedLate, agent.subject(), detail, issue)
+                .await?
+        } else {
+            issue.await?
+        };
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
             not_after_s: unix_seconds(issued.validity.not_after),
@@ -391,10 +377,10 @@ impl EnrollmentService {
         let first_join = match request.has_log {
             true => FirstJoin::Join(Vec::new()),
             false => {
-                self.control
-                    .group(agent.group)
-                    .plan_first_join(&agent)
-                    .await?
+                let mut entry = agent_entry(&agent, "groups.bootstrap", "ok");
+                entry.subject = format!("{} {}", agent.group, agent.id);
+                let group = self.control.group(agent.group);
+                audited(entry, group.plan_first_join(&agent)).await?
             }
         };
         let (epoch, log_holders) = match first_join {
@@ -411,15 +397,6 @@ impl EnrollmentService {
         let bootstrap = epoch > 0;
         if bootstrap {
             info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
-            let subject = format!("{} {}", agent.group, agent.id);
-            audit_writer::write(
-                &self.store,
-                &format!("agent {}", agent.id),
-                "groups.bootstrap",
-                &subject,
-                "ok",
-            )
-            .await;
         }
         let other_agents = self
             .store
@@ -455,19 +432,11 @@ impl EnrollmentService {
         if access != IdentityAccess::Holder {
             return Err(cloned_error(agent.id));
         }
-        self.store.agents().revoke(agent.id, now_s()).await?;
+        let entry = agent_entry(&agent, "agents.leave", "ok");
+        audited(entry, self.store.agents().revoke(agent.id, now_s())).await?;
         self.registry
             .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
-        let subject = format!("{} {}", agent.id, agent.name);
-        audit_writer::write(
-            &self.store,
-            &format!("agent {}", agent.id),
-            "agents.leave",
-            &subject,
-            "ok",
-        )
-        .await;
         Ok(LeaveResponse {})
     }
 
@@ -535,8 +504,11 @@ impl EnrollmentService {
             }
             let agent = client.identity.as_ref().ok().map(|identity| identity.agent);
             debug!(remote_addr = %client.address, agent = agent.map(tracing::field::display), method = method, reason = &*problem.reason, error = problem.message, "agent request rejected");
-            if let Some(agent) = agent.filter(|_| problem.code == Code::PermissionDenied) {
+            if let Ok(PeerIdentity { group, agent, .. }) = &client.identity
+                && problem.code == Code::PermissionDenied
+            {
                 self.audit_rejection(
+                    *group,
                     &format!("agent {agent}"),
                     method,
                     &agent.to_string(),
@@ -550,6 +522,7 @@ impl EnrollmentService {
 
     async fn audit_rejection(
         &self,
+        group: GroupId,
         actor: &str,
         method: &'static str,
         subject: &str,
@@ -560,7 +533,8 @@ impl EnrollmentService {
             Instant::now(),
         ) {
             let action = format!("agents.{method}");
-            audit_writer::write(&self.store, actor, &action, subject, &problem.message).await;
+            let entry = group_entry(group, actor, &action, subject, &problem.message);
+            audit_writer::append(&self.store, entry).await;
         }
     }
 
@@ -614,6 +588,13 @@ impl EnrollmentService {
         }
         Ok((issued, authority.bundle_pem()))
     }
+}
+
+/// Returns the audit entry for an agent's own action.
+fn agent_entry(agent: &AgentRecord, action: &str, outcome: &str) -> AuditRecord {
+    let actor = format!("agent {}", agent.id);
+    let subject = format!("{} {}", agent.id, agent.name);
+    group_entry(agent.group, &actor, action, &subject, outcome)
 }
 
 impl Enrollment for EnrollmentService {

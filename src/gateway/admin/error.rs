@@ -188,6 +188,9 @@ impl From<StoreError> for Problem {
             StoreError::TooManyWebhooks { .. } => {
                 Self::failed_precondition("too_many_webhooks", message)
             }
+            StoreError::IdempotencyKeyInUse => {
+                Self::new(Code::Aborted, "idempotency_key_in_use", message)
+            }
             StoreError::TokenRevoked => Self::invalid_field("token", message),
             StoreError::LastAdmin { .. } => Self::failed_precondition("last_admin", message),
             failed if failed.is_read_only() => {

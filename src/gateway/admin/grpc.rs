@@ -8,18 +8,18 @@ use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
 use warren_store::{
-    UserRecord,
-    audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address},
-    with_tenant_account,
+    IdempotentRequest, UserRecord,
+    audit_writer::{AuditRecorder, client_address, with_client_address},
+    with_idempotency_key, with_tenant_account,
 };
 
 use crate::{
     api::ScopedApi,
-    audit::AuditRecorder,
     auth::{Actor, method_table::MethodSpec},
     error::Problem,
     framing::MAX_REQUEST_BYTES,
-    limits::{preauth_limits::ApiState, request_account::RequestAccount},
+    limits::preauth_limits::ApiState,
+    rest::idempotency,
 };
 
 mod agents;
@@ -113,12 +113,13 @@ impl AdminServices {
         let api = self.scoped_api(&request)?;
         let user = api.user.clone();
         let spec = *request.extensions().get().ok_or_else(internal_error)?;
+        let key = idempotency::key_to_claim(request.metadata(), user.id);
         let params = request.into_inner();
         let recorder = api.audit.clone();
         let subject = subject(&params);
         let (sender, response) = oneshot::channel();
         let change = apply(api, params).map_ok(move |response| drop(sender.send(response)));
-        self.spawn_and_audit(Box::pin(change), user, recorder, spec, subject)
+        self.spawn_and_audit(Box::pin(change), user, recorder, spec, subject, key)
             .await?;
         response
             .await
@@ -135,33 +136,17 @@ impl AdminServices {
         recorder: AuditRecorder,
         spec: MethodSpec,
         subject: String,
+        key: Option<IdempotentRequest>,
     ) -> Result<(), Status> {
         let state = self.state.clone();
         let task = async move {
-            let result = with_tenant_account(user.scope.tenant(), change).await;
-            if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
-                recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
-            }
-            // A step that fails after a commit does not undo it.
-            let result = if recorder.has_commit() {
-                result.map_err(Problem::after_possible_change)
-            } else {
-                result
-            };
-            let outcome = result
-                .as_ref()
-                .copied()
-                .map_err(|problem| problem.message.as_str());
             let action = spec.audit_action();
-            let action = match action.as_str() {
-                "callers.create" if RequestAccount::is_lease() => "leases.create",
-                "callers.delete" if RequestAccount::is_lease() => "leases.release",
-                action => action,
-            };
-            state
-                .audit_user_action(&user, recorder.take(), action, &subject, outcome)
-                .await;
-            result
+            let change = Box::pin(with_tenant_account(user.scope.tenant(), change));
+            let audited = Box::pin(state.run_audited(&user, &recorder, &action, &subject, change));
+            match with_idempotency_key(key, audited).await {
+                (Err(problem), true) => Err(problem.after_possible_change()),
+                (result, _) => result,
+            }
         };
         let task = match client_address() {
             Some(from) => self

@@ -51,7 +51,7 @@ use operations::RestOperation;
 
 mod constraints;
 mod examples;
-mod idempotency;
+pub(super) mod idempotency;
 pub(super) mod json;
 pub(super) mod openapi;
 pub(super) mod operations;
@@ -186,6 +186,9 @@ fn grpc_headers(head: &Parts) -> HeaderMap {
             .get(AUTHORIZATION)
             .map(|token| (AUTHORIZATION, token.clone())),
     );
+    if let Some(idempotency::KeyToClaim(value)) = head.extensions.get() {
+        headers.insert(idempotency::CLAIM_HEADER, value.clone());
+    }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
     headers

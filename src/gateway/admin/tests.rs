@@ -21,6 +21,7 @@ use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};
 
 mod apply;
+mod atomicity;
 mod audit_log;
 mod declarative_tools;
 pub(crate) mod fake_site;

@@ -5,25 +5,25 @@ use std::net::SocketAddr;
 use metrics::counter;
 use tracing::error;
 use warren_core::{
-    id::{AgentId, CustomerId, GroupId, TokenId},
+    id::{CustomerId, GroupId},
     message_formatting::{error_chain, truncate},
 };
 
-use crate::{AuditRecord, Scope, Store, StoreError, clock::now_ms};
+use crate::{AuditRecord, Scope, Store, clock::now_ms};
 
 mod file;
+mod recorder;
 mod retention;
 
-pub use file::{copy_to_file, flush_file, open_file};
+pub use file::{flush_file, open_file};
+pub(crate) use recorder::unaudited;
+pub use recorder::{AuditRecorder, amend_entry, audited};
 pub use retention::enforce_retention;
 
 /// Name of the metric that counts dropped audit entries.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
 /// Maximum length of an entry's field, in bytes. Subjects and outcomes contain user input.
-const MAX_FIELD_BYTES: usize = 1_024;
-
-/// The change line that marks a request whose outcome is unknown.
-pub const MAYBE_APPLIED_LINE: &str = "? may have been applied";
+pub const MAX_FIELD_BYTES: usize = 1_024;
 
 /// Formats the change line that records a new config revision.
 pub fn revision_line(revision: u64) -> String {
@@ -45,86 +45,21 @@ pub async fn with_client_address<T>(address: SocketAddr, future: impl Future<Out
     CLIENT_ADDRESS.scope(address, future).await
 }
 
-/// Writes an audit entry for an action that no user performed. `actor` is `token tok-…`,
-/// `agent agt-…` or the gateway.
-///
-/// The entry is attributed to a group by looking up the first ID that appears in `actor` or
-/// `subject`. Errors are handled as in [`append`].
-pub async fn write(store: &Store, actor: &str, action: &str, subject: &str, outcome: &str) {
-    write_entry_with_changes(store, actor, action, subject, outcome, Vec::new()).await;
-}
-
-/// Like [`write()`], with one line for each old and new value.
-pub async fn write_entry_with_changes(
-    store: &Store,
+/// Creates an entry for an action in `group` that no user performed. `actor` is `token tok-…`,
+/// `agent agt-…` or the gateway. The store adds the customer.
+pub fn group_entry(
+    group: GroupId,
     actor: &str,
     action: &str,
     subject: &str,
     outcome: &str,
-    changes: Vec<String>,
-) {
-    let group = find_affected_group(store, actor.split(' ').chain(subject.split(' '))).await;
-    let scope = match group {
-        // The customer of a deleted group is unknown.
-        Some(id) => store
-            .groups()
-            .get(id)
-            .await
-            .ok()
-            .flatten()
-            .map(|group| Scope::from(&group)),
-        None => None,
-    };
-    let (customer, _) = scope_ids(scope.as_ref());
-    let actor_id = actor
-        .split_once(' ')
-        .filter(|_| group.is_some())
-        .map_or("", |(_, id)| id);
-    let source = match group {
-        Some(group) => group.to_string(),
-        None if outcome == "ok" => String::new(),
-        None => actor.to_owned(),
-    };
-    let entry = AuditRecord {
-        actor_id: actor_id.to_owned(),
-        changes,
-        customer,
-        group,
-        source,
+) -> AuditRecord {
+    AuditRecord {
+        actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
+        group: Some(group),
+        source: group.to_string(),
         ..new_entry(actor, action, subject, outcome)
-    };
-    append(store, entry).await;
-}
-
-async fn find_affected_group<'a>(
-    store: &Store,
-    words: impl Iterator<Item = &'a str> + Send,
-) -> Option<GroupId> {
-    for word in words {
-        let group = if let Ok(agent) = word.parse::<AgentId>() {
-            store
-                .agents()
-                .get(agent)
-                .await
-                .ok()
-                .flatten()
-                .map(|agent| agent.group)
-        } else if let Ok(token) = word.parse::<TokenId>() {
-            store
-                .tokens()
-                .get(token)
-                .await
-                .ok()
-                .flatten()
-                .map(|token| token.group)
-        } else {
-            word.parse().ok()
-        };
-        if group.is_some() {
-            return group;
-        }
     }
-    None
 }
 
 /// Creates an entry with the current time and client address. Each field is truncated to 1 KiB.
@@ -145,40 +80,16 @@ pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> Aud
     }
 }
 
-/// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has
-/// already happened.
+/// Stores the entry of something that did not change the store, such as a rejected request. If that
+/// fails, logs the entry and counts it as dropped. For a change, use [`audited`].
 pub async fn append(store: &Store, entry: AuditRecord) {
-    copy_to_file(store, &entry);
-    if let Err(error) = store.audit_log().append(&entry).await {
-        log_dropped_entry(&entry, &error);
-    }
-}
-
-/// The entry that a config change writes in its own transaction. The request's final entry replaces
-/// it, unless the store fails or the gateway dies first.
-#[derive(Debug, Clone)]
-pub struct ProvisionalEntry {
-    numbers: Vec<u64>,
-}
-
-impl ProvisionalEntry {
-    pub(crate) const fn new(numbers: Vec<u64>) -> Self {
-        Self { numbers }
-    }
-
-    /// Replaces this entry with the final one. Errors are handled as in [`append`].
-    pub async fn replace(self, store: &Store, entry: AuditRecord) {
-        copy_to_file(store, &entry);
-        if let Err(error) = store.audit_log().replace(&self.numbers, &entry).await {
-            log_dropped_entry(&entry, &error);
-        }
-    }
-}
-
-fn log_dropped_entry(entry: &AuditRecord, error: &StoreError) {
+    let Err(error) = Box::pin(store.audit_log().append(&entry)).await else {
+        return;
+    };
+    store.database.copy_to_audit_file(&entry);
     count_dropped_entries(AuditDropReason::StoreUnavailable, 1);
     error!(
-        error = error_chain(error),
+        error = error_chain(&error),
         actor = entry.actor,
         actor_id = entry.actor_id,
         remote_addr = entry.address,

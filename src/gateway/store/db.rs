@@ -32,9 +32,13 @@ use tracing::debug;
 use warren_identity::owner_only_file;
 
 use crate::{
-    Result, Revocation, RevocationJournal, StoreError, StoreLocation,
+    AuditRecord, Result, Revocation, RevocationJournal, StoreError, StoreLocation,
+    audit_writer::AuditRecorder,
     clock::now_s,
-    repository::usage::{self, QuotaCheck},
+    repository::{
+        audit_log, idempotency_keys,
+        usage::{self, QuotaCheck},
+    },
 };
 
 mod batched_fsync;
@@ -53,7 +57,7 @@ pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
 pub(crate) use replica::Replica;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use statement::{SqlExecutor, SqlValue, Statement, sql};
-use warren_net::block_in_place;
+use warren_net::{block_in_place, line_appender::LineAppender};
 use work_counter::WorkCounter;
 pub(crate) use write_lock::{Owner, WriteLock};
 
@@ -108,6 +112,7 @@ pub(crate) struct Database {
     pool: DatabasePool,
     fallback: Arc<OutageFallback>,
     journal: RevocationJournal,
+    pub(crate) audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     /// Notified after each write of this process.
     written: Arc<Notify>,
     /// The deployment that the database must belong to.
@@ -155,6 +160,8 @@ pub(crate) struct Transaction {
     operation: &'static str,
     revocations: Vec<Revocation>,
     quota_checks: Vec<QuotaCheck>,
+    audit_entries: Vec<AuditRecord>,
+    changed_rows: u64,
 }
 
 impl StoreError {
@@ -199,6 +206,7 @@ impl Database {
             pool,
             fallback: Arc::default(),
             journal: RevocationJournal::default(),
+            audit_file: Arc::default(),
             written: Arc::default(),
             deployment: Arc::default(),
             work: WorkCounter::default(),
@@ -439,6 +447,15 @@ impl Database {
         })
     }
 
+    /// Begins a write of one statement, which commits by itself unless it needs an audit entry.
+    async fn begin_single(&self, operation: &'static str) -> Result<Transaction> {
+        if AuditRecorder::current().is_some() {
+            return self.begin(operation, WriteLock::None).await;
+        }
+        let guard = self.acquire_for_write(operation).await?;
+        Ok(Transaction::new(self.clone(), guard, operation))
+    }
+
     /// Begins a transaction that reads a consistent snapshot, with a timeout long enough for an
     /// export.
     pub(crate) async fn begin_export(&self, operation: &'static str) -> Result<Transaction> {
@@ -493,7 +510,7 @@ impl Database {
     }
 
     /// Follows each commit. Waits until it is on disk, which PostgreSQL already guarantees.
-    pub(crate) async fn finish_write(&self, operation: &'static str) -> Result<()> {
+    async fn finish_write(&self, operation: &'static str) -> Result<()> {
         self.written.notify_one();
         match &self.pool {
             DatabasePool::Sqlite(_, wal) => wal
@@ -521,33 +538,71 @@ impl Transaction {
     ) -> Result<Self> {
         guard.in_transaction = true;
         guard.execute_raw(operation, begin).await?;
-        Ok(Self {
+        Ok(Self::new(database, guard, operation))
+    }
+
+    const fn new(database: Database, guard: ConnectionGuard, operation: &'static str) -> Self {
+        Self {
             guard,
             database,
             operation,
             revocations: Vec::new(),
             quota_checks: Vec::new(),
+            audit_entries: Vec::new(),
+            changed_rows: 0,
+        }
+    }
+
+    /// Commits, together with the current action's audit entry and idempotency key if any row has
+    /// changed. Fails with [`StoreError::QuotaExceeded`] or [`StoreError::IdempotencyKeyInUse`]
+    /// instead if the request must not make the change.
+    pub(crate) fn commit(mut self) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let recorder = AuditRecorder::current().filter(|_| self.changed_rows > 0);
+            let prepared = self.prepare_commit(recorder.as_ref()).await;
+            let (mut tx, entries) = self.continue_if_ok(prepared).await?;
+            let database = tx.database.clone();
+            let operation = tx.operation;
+            let revocations = std::mem::take(&mut tx.revocations);
+            // Release the connection first, so that others can write while this change waits for
+            // the disk.
+            tx.finish("COMMIT").await?;
+            if let Some(recorder) = recorder {
+                recorder.on_committed(&entries);
+            }
+            for entry in &entries {
+                database.copy_to_audit_file(entry);
+            }
+            if !revocations.is_empty() {
+                database.journal.add_committed(revocations);
+                database.journal.save().await;
+            }
+            database.finish_write(operation).await
         })
     }
 
-    /// Fails with [`StoreError::QuotaExceeded`] instead if the transaction has taken the request's
-    /// tenant beyond a quota.
-    pub(crate) async fn commit(mut self) -> Result<()> {
+    /// Runs the statements that end a transaction. Returns the audit entries that it has written.
+    async fn prepare_commit(
+        &mut self,
+        recorder: Option<&AuditRecorder>,
+    ) -> Result<Vec<AuditRecord>> {
         for check in std::mem::take(&mut self.quota_checks) {
-            let checked = Box::pin(check.finish(&mut self)).await;
-            (self, ()) = self.continue_if_ok(checked).await?;
+            check.finish(self).await?;
         }
-        let database = self.database.clone();
-        let operation = self.operation;
-        let revocations = std::mem::take(&mut self.revocations);
-        // Release the connection first, so that others can write while this change waits for the
-        // disk.
-        self.finish("COMMIT").await?;
-        if !revocations.is_empty() {
-            database.journal.add_committed(revocations);
-            Box::pin(database.journal.save()).await;
+        let mut entries = std::mem::take(&mut self.audit_entries);
+        entries.extend(recorder.and_then(|recorder| recorder.entry_for_commit(self.changed_rows)));
+        for entry in &mut entries {
+            audit_log::insert(self, entry).await?;
         }
-        database.finish_write(operation).await
+        if let Some(recorder) = recorder {
+            idempotency_keys::claim_for_request(self).await?;
+            recorder.on_commit_attempt();
+        }
+        Ok(entries)
+    }
+
+    pub(crate) fn audit_on_commit(&mut self, entries: Vec<AuditRecord>) {
+        self.audit_entries.extend(entries);
     }
 
     pub(crate) fn add_to_journal_on_commit(&mut self, revocation: Revocation) {
@@ -575,7 +630,7 @@ impl Transaction {
             self.operation,
             "SELECT pg_advisory_xact_lock(hashtextextended($1, 1))",
         );
-        lock.bind(value).execute(self).await.map(drop)
+        lock.bind(value).fetch_rows(self).await.map(drop)
     }
 
     pub(crate) async fn rollback(self) -> Result<()> {
@@ -587,12 +642,10 @@ impl Transaction {
         self.database.unix_time_sql()
     }
 
-    pub(crate) const fn guard(&mut self) -> &mut ConnectionGuard {
-        &mut self.guard
-    }
-
     async fn finish(mut self, command: &'static str) -> Result<()> {
-        self.guard.execute_raw(self.operation, command).await?;
+        if self.guard.in_transaction {
+            self.guard.execute_raw(self.operation, command).await?;
+        }
         self.guard.in_transaction = false;
         Ok(())
     }

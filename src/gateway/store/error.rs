@@ -22,6 +22,8 @@ pub enum StoreError {
     LastAdmin { name: String },
     #[error("the token has been revoked and cannot be used again; generate a new one")]
     TokenRevoked,
+    #[error("another request has used the idempotency key")]
+    IdempotencyKeyInUse,
     #[error("too many webhooks: the limit is {limit} per customer, and {limit} for all groups")]
     TooManyWebhooks { limit: u32 },
     #[error(transparent)]

@@ -17,7 +17,6 @@ use std::sync::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
-use warren_net::line_appender::LineAppender;
 
 pub mod audit_writer;
 mod cache_file;
@@ -49,6 +48,7 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
+pub use repository::idempotency_keys::with_idempotency_key;
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::selection::{Page, Selection};
 pub use repository::usage::with_tenant_account;
@@ -66,7 +66,6 @@ pub struct Store {
     view: Arc<ViewState>,
     change_listener: ChangeListener,
     health: watch::Sender<StoreHealth>,
-    audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
     has_successor: Arc<AtomicBool>,
     /// If a shared store was opened from its local copy, when that was last current. Unset also if
     /// the host's clock has been set back to before then.
@@ -123,7 +122,6 @@ impl Store {
             database,
             change_listener: ChangeListener::default(),
             health: watch::Sender::default(),
-            audit_file: Arc::default(),
             has_successor: Arc::default(),
             copy_read_at: Arc::default(),
             retention_clock: Arc::default(),

@@ -101,6 +101,20 @@ impl From<CustomerRecord> for CustomerRef {
 }
 
 impl GroupRecord {
+    /// Describes the changes to the metadata and expected size. `old` is `None` for a new group.
+    pub fn diff_from(&self, old: Option<&Self>) -> Vec<String> {
+        let mut lines = old
+            .map_or(&Metadata::default(), |old| &old.metadata)
+            .diff(&self.metadata);
+        let old = old.map_or(0, |old| old.expected_agents);
+        let new = self.expected_agents;
+        let counts = [('-', old), ('+', new)]
+            .into_iter()
+            .filter(|(_, count)| old != new && *count > 0);
+        lines.extend(counts.map(|(sign, count)| format!("{sign} expected_agents {count}")));
+        lines
+    }
+
     /// Creates a group in its first token generation, without metadata.
     pub fn new(id: GroupId, name: Name, customer: Option<CustomerRef>, created_s: u64) -> Self {
         Self {
@@ -223,6 +237,11 @@ pub struct ForgottenAgent {
 }
 
 impl AgentRecord {
+    /// Returns what identifies the agent in logs and audit entries.
+    pub const fn subject(&self) -> (GroupId, AgentId, &Name) {
+        (self.group, self.id, &self.name)
+    }
+
     /// Returns whether this agent has the site key of `other`, or `other` has none.
     pub fn has_site_key_of(&self, other: &Self) -> bool {
         other.history.proven_site_key.is_empty()

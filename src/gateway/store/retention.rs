@@ -6,7 +6,11 @@ use tokio::time::sleep;
 use tracing::info;
 use warren_net::sampled;
 
-use crate::{Result, Store, audit_writer, repository::daily_usage::SECONDS_PER_DAY};
+use crate::{
+    Result, Store,
+    audit_writer::{AuditRecorder, new_entry},
+    repository::daily_usage::SECONDS_PER_DAY,
+};
 
 /// Number of rows deleted per statement, which keeps other writers waiting only for milliseconds.
 pub(crate) const DELETE_BATCH_SIZE: u64 = 1_000;
@@ -86,7 +90,7 @@ impl Store {
             .map(drop)
     }
 
-    /// Runs `delete_batch` until a batch is not full. Records the total, also after an error.
+    /// Runs `delete_batch` until a batch is not full. Logs the total, also after an error.
     pub(crate) async fn purge<F: Future<Output = Result<u64>>>(
         &self,
         records: &str,
@@ -95,24 +99,21 @@ impl Store {
     ) -> Result<()> {
         let mut total = 0;
         let result = loop {
-            match delete_batch().await.inspect(|count| total += count) {
+            let deleted = match record {
+                PurgeRecord::Log => delete_batch().await,
+                PurgeRecord::LogAndAudit => {
+                    let entry = new_entry("gateway", "retention.purge", records, "ok");
+                    let recorder = AuditRecorder::counting_rows();
+                    recorder.run(entry, delete_batch()).await
+                }
+            };
+            match deleted.inspect(|count| total += count) {
                 Ok(DELETE_BATCH_SIZE) => {}
                 other => break other.map(drop),
             }
             sleep(BATCH_PAUSE).await;
         };
         log_purge(records, total);
-        if total > 0 && record == PurgeRecord::LogAndAudit {
-            let subject = format!("{total} {records}");
-            Box::pin(audit_writer::write(
-                self,
-                "gateway",
-                "retention.purge",
-                &subject,
-                "ok",
-            ))
-            .await;
-        }
         result
     }
 }

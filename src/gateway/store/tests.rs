@@ -1647,12 +1647,13 @@ async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
         key: [1; 32],
         request: [2; 32],
     };
+    let keys = store.idempotency_keys();
     let begin = async |change, hours: u64| {
-        store
-            .idempotency_keys()
-            .claim(&change, (NOW + hours * 3_600) * 1_000)
-            .await
-            .unwrap()
+        let now_ms = (NOW + hours * 3_600) * 1_000;
+        match keys.claim(&change, now_ms).await {
+            Err(StoreError::IdempotencyKeyInUse) => keys.get(&change, now_ms).await.unwrap(),
+            claimed => claimed.map(|()| IdempotencyState::New).unwrap(),
+        }
     };
     let both = <[_; 2]>::from(tokio::join!(begin(change, 0), begin(change, 0)));
     assert!(
@@ -1681,15 +1682,11 @@ async fn idempotency_key_is_claimed_once_per_day(fixture: TestStore) {
         .await,
         IdempotencyState::New
     );
-    store
-        .idempotency_keys()
-        .complete_or_release(&change, None, None)
-        .await
-        .unwrap();
+    store.idempotency_keys().release(&change).await.unwrap();
     assert_eq!(begin(change, 0).await, IdempotencyState::New);
     store
         .idempotency_keys()
-        .complete_or_release(&change, Some("done"), None)
+        .complete(&change, Some("done"), None)
         .await
         .unwrap();
     assert_eq!(
@@ -1728,7 +1725,7 @@ async fn leases_leave_nothing_behind_and_displace_nothing(fixture: TestStore) {
         };
         store.audit_log().append(&entry).await.unwrap();
         let expires_ms = Some((start_s + 600) * 1_000);
-        keys.complete_or_release(&request(number), Some("lease"), expires_ms)
+        keys.complete(&request(number), Some("lease"), expires_ms)
             .await
             .unwrap();
         if number % 2 == 0 {

@@ -16,9 +16,7 @@ use warren_core::{
 };
 use warren_gateway_config::config::IngressConfig;
 use warren_proxy::ingress::{IngressError, bind::parse_listen_address};
-use warren_store::{
-    AuditRecord, GroupRecord, Scope, StoreError, UserRecord, UserRole, audit_writer,
-};
+use warren_store::{GroupRecord, Scope, UserRecord, UserRole};
 
 use super::ScopedApi;
 use crate::error::Problem;
@@ -107,17 +105,8 @@ impl<'a> ConfigEditor<'a> {
                 is_rollback: self.is_rollback,
                 is_required: self.requires_ports,
             };
-            if let Some((config, entry)) = editor
-                .commit(&base, settings, ports, self.audit_entry())
-                .await?
-            {
-                self.api.audit.set_provisional_entry(entry);
-                self.api.audit.record_commit();
-                self.api
-                    .audit
-                    .record_line(audit_writer::revision_line(config.revision()));
-                self.api.audit.record_lines(config.diff_from(&base));
-            }
+            let author = self.api.user.label();
+            editor.commit(&base, settings, ports, &author).await?;
         }
     }
 
@@ -143,15 +132,6 @@ impl<'a> ConfigEditor<'a> {
             }
         }
         Ok(())
-    }
-
-    fn audit_entry(&self) -> AuditRecord {
-        let user = &self.api.user;
-        AuditRecord {
-            actor_id: user.id.to_string(),
-            group: Some(self.group.id),
-            ..audit_writer::new_entry(&user.label(), "config.write", &self.group.label(), "ok")
-        }
     }
 }
 
@@ -264,12 +244,7 @@ impl From<CommitError> for Problem {
         let error = match error {
             CommitError::Edit(error) => error,
             CommitError::Port(error) => return error.into(),
-            CommitError::Read(error) | CommitError::Write(error @ StoreError::QuotaExceeded(_)) => {
-                return error.into();
-            }
-            // A read-only database has certainly not committed anything.
-            CommitError::Write(error) if error.is_read_only() => return error.into(),
-            CommitError::Write(error) => return Self::from(error).after_possible_change(),
+            CommitError::Read(error) | CommitError::Write(error) => return error.into(),
         };
         let code = match error {
             EditError::NoQuorum { .. }

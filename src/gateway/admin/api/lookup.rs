@@ -27,7 +27,7 @@ impl ScopedApi {
         let found = found
             .pop()
             .ok_or_else(|| Problem::not_found("customer", text))?;
-        self.audit.set_scope(Scope::Customer(CustomerRef {
+        self.audit.set_scope(&Scope::Customer(CustomerRef {
             id: found.id,
             name: found.name.clone(),
         }));
@@ -66,7 +66,7 @@ impl ScopedApi {
                 group
             }
         };
-        self.audit.set_scope(Scope::from(&group));
+        self.audit.set_scope(&Scope::from(&group));
         Ok(group)
     }
 
@@ -202,7 +202,7 @@ impl ScopedApi {
         let id: TokenId = text.parse().map_err(|_| unknown())?;
         let token = self.store.token(id).await?.ok_or_else(unknown)?;
         let group = self.store.group(token.group).await?.ok_or_else(unknown)?;
-        self.audit.set_scope(Scope::from(&group));
+        self.audit.set_scope(&Scope::from(&group));
         Ok((token, group))
     }
 
@@ -211,7 +211,7 @@ impl ScopedApi {
         let caller =
             resolve_in_scope::find_by_scoped_name(self.store.callers(), text, self.store.scope())
                 .await?;
-        self.audit.set_scope(caller.scope.clone());
+        self.audit.set_scope(&caller.scope);
         Ok(caller)
     }
 
@@ -222,7 +222,7 @@ impl ScopedApi {
             .webhook(text.parse().map_err(|_| unknown())?)
             .await?
             .ok_or_else(unknown)?;
-        self.audit.set_scope(webhook.scope());
+        self.audit.set_scope(&webhook.scope());
         Ok(webhook)
     }
 
@@ -231,7 +231,7 @@ impl ScopedApi {
         let user =
             resolve_in_scope::find_by_scoped_name(self.store.users(), text, self.store.scope())
                 .await?;
-        self.audit.set_scope(user.scope.clone());
+        self.audit.set_scope(&user.scope);
         Ok(user)
     }
 }

@@ -8,7 +8,7 @@ use warren_core::{
     id::{GroupId, Name},
     metadata::{Metadata, MetadataUpdate},
 };
-use warren_store::{GroupRecord, StoreError, Updated};
+use warren_store::{GroupRecord, StoreError};
 
 use super::ScopedApi;
 use crate::error::Problem;
@@ -77,7 +77,6 @@ pub(crate) async fn update_resource_metadata(
     let view = api.routing_table(group);
     let exists = |other: &Name| view.resources.contains_key(other);
     let rows = api.store.checked_for_group(group)?.resource_metadata();
-    let Updated { old, new } = rows.update(group.id, name, update, exists).await?;
-    api.audit.record_lines(old.diff(&new));
+    rows.update(group.id, name, update, exists).await?;
     Ok(())
 }

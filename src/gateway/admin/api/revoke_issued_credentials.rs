@@ -76,13 +76,13 @@ pub(crate) async fn list_or_revoke_issued_credentials(
     for caller in api.store.callers().created_by(user).all().await? {
         if !caller.is_expired(trusted_s) {
             if revoke {
+                api.audit
+                    .record_old_value(format_args!("caller {}", caller.id));
                 api.store
                     .checked_for_scope(&caller.scope)?
                     .callers()
                     .delete(caller.id)
                     .await?;
-                api.audit
-                    .record_old_value(format_args!("caller {}", caller.id));
             }
             response.callers.push(caller.label());
         }
@@ -99,26 +99,26 @@ pub(crate) async fn list_or_revoke_issued_credentials(
     for token in tokens {
         if let Some(group) = groups.get(&token.group) {
             if revoke {
+                api.audit
+                    .record_old_value(format_args!("token {}", token.id));
                 api.store
                     .checked_for_group(group)?
                     .tokens()
                     .revoke(token.id, now_s())
                     .await?;
-                api.audit
-                    .record_old_value(format_args!("token {}", token.id));
             }
             response.registration_tokens.push(token.id.to_string());
         }
     }
     for webhook in api.store.webhooks().created_by(user).all().await? {
         if revoke {
+            api.audit
+                .record_old_value(format_args!("webhook {}", webhook.id));
             api.store
                 .checked_for_scope(&webhook.scope())?
                 .webhooks()
                 .delete(webhook.id)
                 .await?;
-            api.audit
-                .record_old_value(format_args!("webhook {}", webhook.id));
         }
         response.webhooks.push(webhook.id.to_string());
     }

@@ -283,6 +283,11 @@ impl MethodSpec {
         ))
     }
 
+    /// Whether the method's effect is not a change to the store, and so has no transaction.
+    pub(crate) fn acts_outside_store(&self) -> bool {
+        self.concerns_sessions || self.method.ends_with("/Test")
+    }
+
     /// Returns the method's name in the audit log, such as `agents.set-weight`.
     pub(crate) fn audit_action(&self) -> String {
         let mut action = String::new();

@@ -30,10 +30,12 @@ use warren_identity::bearer_secret;
 use warren_net::sampled;
 use warren_proxy::client::info::ClientInfo;
 use warren_store::{
-    Scope, StoreError, UserRecord, UserToken, audit_writer::with_client_address, clock::now_s,
+    Scope, StoreError, UserToken,
+    audit_writer::{audited, new_entry, with_client_address},
+    clock::now_s,
 };
 
-use crate::{audit::AuditDetails, console, limits::preauth_limits::ApiState};
+use crate::{console, limits::preauth_limits::ApiState};
 
 mod attempt;
 mod claim_mapping;
@@ -226,7 +228,8 @@ impl SsoService {
                 Scope::All,
                 placeholder_token(),
             );
-            self.audit_sign_in(&denied_user, Err(&error.to_string()))
+            self.api_state
+                .audit_failure(&denied_user, "users.sign-in", "viewer", &error.to_string())
                 .await;
             self.end_sessions(&identity).await?;
             return Err(error);
@@ -254,42 +257,20 @@ impl SsoService {
                 expires_s,
             },
         );
-        self.api_state
-            .context
-            .store
-            .console_sessions()
-            .start_with_sso(&user)
-            .await?;
-        self.audit_sign_in(&user, Ok(())).await;
+        let sessions = self.api_state.context.store.console_sessions();
+        let start = Box::pin(sessions.start_with_sso(&user));
+        self.api_state.audit_sign_in(&user, start).await?;
         Ok(token)
     }
 
     /// Ends the earlier sessions of a user to whom the provider's claims no longer give access.
     async fn end_sessions(&self, identity: &SsoIdentity) -> Result<(), StoreError> {
-        match Box::pin(
-            self.api_state
-                .context
-                .store
-                .users()
-                .delete(identity.id, now_s()),
-        )
-        .await
-        {
+        let users = self.api_state.context.store.users();
+        let entry = new_entry("gateway", "users.delete", &identity.name, "ok");
+        match audited(entry, users.delete(identity.id, now_s())).await {
             Err(StoreError::NotFound { .. }) => Ok(()),
             result => result,
         }
-    }
-
-    async fn audit_sign_in(&self, user: &UserRecord, outcome: Result<(), &str>) {
-        self.api_state
-            .audit_user_action(
-                user,
-                AuditDetails::default(),
-                "users.sign-in",
-                user.role.into_str(),
-                outcome,
-            )
-            .await;
     }
 
     async fn resolve_scope(&self, rule: &RoleRule) -> Result<Scope, SignInError> {

@@ -17,7 +17,7 @@ use warren_net::sampled;
 use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_store::{UserToken, audit_writer::with_client_address, clock::now_s};
 
-use crate::{audit::AuditDetails, auth, error::Problem, limits::preauth_limits::ApiState};
+use crate::{auth, error::Problem, limits::preauth_limits::ApiState};
 
 const PATH: &str = "/console/session";
 /// How long a session lasts, unless its API token expires sooner.
@@ -60,21 +60,11 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         expires_s,
     };
     let sessions = state.context.store.console_sessions();
-    if !sessions
-        .start_with_token(user.id, &parent_hash, &session)
-        .await?
-    {
+    let start = sessions.start_with_token(user.id, &parent_hash, &session);
+    if !with_client_address(address, Box::pin(state.audit_sign_in(&user, start))).await? {
         let message = "this token belongs to a console session; sign in with an API token";
         return Err(Problem::permission_denied("permission_denied", message));
     }
-    let audit = state.audit_user_action(
-        &user,
-        AuditDetails::default(),
-        "users.sign-in",
-        user.role.into_str(),
-        Ok(()),
-    );
-    with_client_address(address, Box::pin(audit)).await;
     Ok((
         [(CACHE_CONTROL, "no-store")],
         Json(json!({ "token": token })),

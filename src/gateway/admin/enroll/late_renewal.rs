@@ -20,9 +20,9 @@ use warren_store::{
 };
 
 use super::{
-    AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, awaiting_approval_error,
-    certificate_error, cloned_error, identity_error, parse_agent_name, revoked_error, swept_error,
-    unix_seconds, unknown_agent_error,
+    AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, agent_entry,
+    awaiting_approval_error, certificate_error, cloned_error, identity_error, parse_agent_name,
+    revoked_error, swept_error, unix_seconds, unknown_agent_error,
 };
 use crate::error::Problem;
 
@@ -128,18 +128,8 @@ impl EnrollmentService {
 
     /// Records that an agent needs approval to renew, and returns the error that makes it retry.
     async fn request_approval(&self, agent: &AgentRecord) -> Result<Problem, StoreError> {
-        if self.store.agents().request_renewal(agent.id).await? {
-            let actor = format!("agent {}", agent.id);
-            let subject = format!("{} {}", agent.id, agent.name);
-            audit_writer::write(
-                &self.store,
-                &actor,
-                "agents.renew",
-                &subject,
-                "awaiting approval",
-            )
-            .await;
-        }
+        let entry = agent_entry(agent, "agents.renew", "awaiting approval");
+        audit_writer::audited(entry, self.store.agents().request_renewal(agent.id)).await?;
         let message = format!(
             "an admin must approve agent {} because its certificate is unknown, or expired longer ago than the grace period ({})",
             agent.id,
@@ -168,49 +158,48 @@ impl EnrollmentService {
             allow_relay,
         } = attributes;
         let name = parse_agent_name(name)?;
-        let is_group_forgotten = self.store.groups().get(group).await?.is_none();
-        if is_group_forgotten {
+        let subject = (group, id, &name);
+        if self.store.groups().get(group).await?.is_none() {
             let record = GroupRecord {
                 is_adopted: true,
                 ..GroupRecord::new(group, group_name, customer, now_s())
             };
-            if let Err(problem) = self.adopt_group(&record).await {
-                self.audit_rejection(&format!("agent {id}"), "renew", &record.label(), &problem)
-                    .await;
+            let event = IdentityEvent::GroupAdopted;
+            let detail = "recreated the agent's group, which the store had forgotten; approve the agent, or delete \
+                          the group if it was deleted after the backup";
+            let adopt = Box::pin(self.adopt_group(&record));
+            if let Err(problem) = self.tracker.record(event, subject, detail, adopt).await {
+                self.audit_rejection(
+                    group,
+                    &format!("agent {id}"),
+                    "renew",
+                    &record.label(),
+                    &problem,
+                )
+                .await;
                 return Err(problem);
             }
         }
         let forgotten = ForgottenAgent {
             id,
             group,
-            name,
+            name: name.clone(),
             key_hash: request.key_hash(),
             ephemeral,
             allow_relay,
         };
-        let is_new = self.store.agents().adopt(&forgotten, now_s()).await?;
-        let agent = self
-            .store
-            .agents()
-            .get(id)
-            .await?
-            .ok_or_else(|| unknown_agent_error(id))?;
-        if is_group_forgotten {
-            let detail = "recreated the agent's group, which the store had forgotten; approve the agent, or delete \
-                          the group if it was deleted after the backup";
-            self.tracker
-                .report(IdentityEvent::GroupAdopted, &agent, detail)
-                .await;
-        } else if is_new {
-            let detail = "recreated the record of an agent that has a valid certificate";
-            self.tracker
-                .report(IdentityEvent::AgentAdopted, &agent, detail)
-                .await;
-        }
-        Ok(agent)
+        let event = IdentityEvent::AgentAdopted;
+        let detail = "recreated the record of an agent that has a valid certificate";
+        let adopt = self.store.agents().adopt(&forgotten, now_s());
+        self.tracker.record(event, subject, detail, adopt).await?;
+        let agent = self.store.agents().get(id).await?;
+        agent.ok_or_else(|| unknown_agent_error(id))
     }
 
     async fn adopt_group(&self, group: &GroupRecord) -> Result<(), Problem> {
+        // The entry may commit with the customer, before the store knows the group.
+        let customer = group.customer.as_ref().map(|owner| owner.id);
+        audit_writer::amend_entry(|entry| entry.customer = customer);
         let create = async {
             if let Some(owner) = &group.customer
                 && self.store.customers().get(owner.id).await?.is_none()

@@ -27,7 +27,7 @@ use warren_identity::{
 };
 use warren_net::kubernetes::{KubernetesApi, KubernetesError};
 use warren_store::{
-    Store, Subscription, Table,
+    AuditRecord, Store, Subscription, Table,
     audit_writer::{self, AuditDropReason, count_dropped_entries},
 };
 
@@ -284,21 +284,19 @@ impl ServiceAccountVerifier {
         } else {
             ANONYMOUS_ACTOR.to_owned()
         };
-        let subject = match rejection {
+        let outcome = rejection.to_string();
+        let entry = match rejection {
             PodRejection::WrongAudience { group, .. } | PodRejection::Lifetime { group, .. } => {
-                group.to_string()
+                let subject = group.to_string();
+                audit_writer::group_entry(*group, &actor, "agents.enroll", &subject, &outcome)
             }
-            _ => "ServiceAccount token".to_owned(),
+            _ => AuditRecord {
+                source: actor.clone(),
+                ..audit_writer::new_entry(&actor, "agents.enroll", "ServiceAccount token", &outcome)
+            },
         };
         warn!(actor, remote_addr = %from, reason = rejection.reason(), "ServiceAccount token rejected");
-        audit_writer::write(
-            &self.store,
-            &actor,
-            "agents.enroll",
-            &subject,
-            &rejection.to_string(),
-        )
-        .await;
+        audit_writer::append(&self.store, entry).await;
     }
 }
 

@@ -23,7 +23,11 @@ use warren_core::{
     metadata::MetadataUpdate,
 };
 use warren_proxy::registry::RoutingTable;
-use warren_store::{AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated, clock::now_s};
+use warren_store::{
+    AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated,
+    audit_writer::{audited, group_entry},
+    clock::now_s,
+};
 use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult};
@@ -138,8 +142,7 @@ async fn update_agent(api: ScopedApi, params: UpdateAgentRequest) -> Result<Agen
         &params.labels,
     );
     let store = api.store.checked_for_group(&overview.group)?;
-    let Updated { old, new } = store.agents().update_metadata(agent.id, &update).await?;
-    api.audit.record_lines(old.diff(&new));
+    let Updated { new, .. } = store.agents().update_metadata(agent.id, &update).await?;
     Ok(agent_to_proto(
         &api,
         &overview,
@@ -231,6 +234,9 @@ async fn clear_clone_flag(
     params: ClearAgentCloneRequest,
 ) -> Result<ClearAgentCloneResponse, Problem> {
     let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+    if agent.cloned_s.is_some() {
+        api.audit.record_old_value("cloned");
+    }
     if api
         .store
         .checked_for_group(&group)?
@@ -239,7 +245,6 @@ async fn clear_clone_flag(
         .await?
     {
         info!(agent = %agent.id, name = %agent.name, actor = api.user.label(), "clone flag cleared");
-        api.audit.record_old_value("cloned");
     }
     Ok(ClearAgentCloneResponse {})
 }
@@ -290,11 +295,9 @@ async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Pr
             ephemeral: false,
             allow_relay: false,
         };
-        api.store
-            .checked_for_group(&record)?
-            .agents()
-            .adopt(&forgotten, now_s())
-            .await?;
+        let agents = api.store.checked_for_group(&record)?.agents();
+        let entry = group_entry(group, "gateway", "agents.adopt", text, "ok");
+        audited(entry, agents.adopt(&forgotten, now_s())).await?;
     }
     Ok(())
 }
@@ -398,7 +401,7 @@ async fn load_agent_group(api: &ScopedApi, agent: &AgentRecord) -> Result<GroupR
         let message = format!("agent {} was revoked when its group was deleted", agent.id);
         Problem::new(Code::NotFound, "group_deleted", message)
     })?;
-    api.audit.set_scope(Scope::from(&group));
+    api.audit.set_scope(&Scope::from(&group));
     Ok(group)
 }
 

@@ -31,7 +31,7 @@ use warren_proxy::{
     registry::Registry,
 };
 use warren_store::{
-    CallerRecord, PortOwner, Scope, UserRecord, audit_writer::MAYBE_APPLIED_LINE, clock::now_s,
+    CallerRecord, PortOwner, Scope, UserRecord, audit_writer::amend_entry, clock::now_s,
 };
 
 use super::callers::derive_scram_verifier;
@@ -171,9 +171,9 @@ async fn load_and_plan(
 /// Carries out a step and writes its audit entry.
 async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Result<(), Problem> {
     let api = ScopedApi::new(&state.context, user);
-    let result = Box::pin(carry_out(&api, step)).await;
     let action = method_table::find_spec(step.operation.method())
-        .map(method_table::MethodSpec::audit_action);
+        .map(method_table::MethodSpec::audit_action)
+        .unwrap_or_default();
     let subject = match &step.operation {
         Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => {
             group.label()
@@ -185,21 +185,9 @@ async fn run_step(state: &ApiState, user: &UserRecord, step: &mut Step) -> Resul
             .map(|change| change.name.clone())
             .unwrap_or_default(),
     };
-    if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
-        api.audit.record_line(MAYBE_APPLIED_LINE.to_owned());
-    }
-    let outcome = result
-        .as_ref()
-        .copied()
-        .map_err(|problem| problem.message.as_str());
-    state
-        .audit_user_action(
-            user,
-            api.audit.take(),
-            &action.unwrap_or_default(),
-            &subject,
-            outcome,
-        )
+    let change = Box::pin(carry_out(&api, step));
+    let result = state
+        .run_audited(user, &api.audit, &action, &subject, change)
         .await;
     result.map_err(|problem| {
         let message =
@@ -287,11 +275,15 @@ async fn free_port_of_another_group(
             .collect())
     };
     let api = ScopedApi::new(&state.context, user);
-    ConfigEditor::new(&api, &owner.record)
-        .deferred()
-        .run(&changes)
+    let edit = Box::pin(async {
+        api.audit.set_scope(&Scope::from(&owner.record));
+        let editor = ConfigEditor::new(&api, &owner.record).deferred();
+        editor.run(&changes).await.map(drop)
+    });
+    let subject = owner.record.label();
+    state
+        .run_audited(user, &api.audit, "config.write", &subject, edit)
         .await
-        .map(drop)
 }
 
 /// Returns the labels of those `groups` that have pending changes, in order.
@@ -448,7 +440,23 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
     };
     let store = api.store.checked_for_scope(&scope)?;
-    api.audit.set_scope(scope);
+    api.audit.set_scope(&scope);
+    let records_own_diff = matches!(
+        operation,
+        Operation::UpdateCustomer(..)
+            | Operation::UpdateGroup(..)
+            | Operation::UpdateResourceMetadata(..)
+            | Operation::SetConfig { .. }
+    );
+    for change in changes.iter().filter(|_| !records_own_diff) {
+        for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
+            api.audit.record_line(format!(
+                "{sign} {} {} {value}",
+                change.kind().json_name(),
+                change.name
+            ));
+        }
+    }
     match &*operation {
         Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
         Operation::CreateGroup(group) => {
@@ -457,7 +465,10 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
             store.view().refresh().await?;
         }
         Operation::UpdateCustomer(customer, update) => {
-            drop(store.customers().update(customer.id, update).await?)
+            store
+                .customers()
+                .update(customer.id, update, &Default::default())
+                .await?;
         }
         Operation::UpdateGroup(group, update) => {
             store
@@ -467,6 +478,7 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         }
         Operation::UpdateResourceMetadata(group, updates) => {
             for (name, update) in updates {
+                amend_entry(|entry| entry.subject = format!("{}/{name}", group.label()));
                 // The plan has checked that the current owner of the external ID is releasing it.
                 store
                     .resource_metadata()
@@ -488,12 +500,10 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
             let changes = |config: &SignedConfig| {
                 Ok(patch.to_settings(config, listen, api.context.config.ingress.host))
             };
-            // The edit records its own diff.
-            return ConfigEditor::new(api, group)
+            ConfigEditor::new(api, group)
                 .deferred()
                 .run(&changes)
-                .await
-                .map(drop);
+                .await?;
         }
         Operation::CreateCaller(caller, declared) => {
             api.check_quota(Quota::Callers, 1).await?;
@@ -512,7 +522,6 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
             api.enforce_quota(Quota::Callers)?;
             // Narrow the grants before a new token can use them.
             store.callers().update(caller).await?;
-            api.audit.record_commit();
             if let Some(token) = token {
                 store
                     .callers()
@@ -534,15 +543,6 @@ async fn carry_out(api: &ScopedApi, Step { operation, changes }: &mut Step) -> R
         }
         Operation::DeleteCustomer(customer) => {
             store.customers().delete(customer.id, now_s()).await?
-        }
-    }
-    for change in &*changes {
-        for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-            api.audit.record_line(format!(
-                "{sign} {} {} {value}",
-                change.kind().json_name(),
-                change.name
-            ));
         }
     }
     Ok(())

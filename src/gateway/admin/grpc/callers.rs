@@ -134,16 +134,7 @@ async fn create_caller(
         creator: Some(Creator::from(&api.user)),
         dedicated_port: parse_port_sources(&params)?,
     };
-    let ports = save_caller(&api, None, &caller)
-        .await
-        .map_err(|mut problem| {
-            let name = caller.label();
-            if problem.code == Code::AlreadyExists {
-                problem.message = format!("caller `{name}` already exists");
-            }
-            problem
-        })?;
-    api.audit.set_scope(caller.scope.clone());
+    api.audit.set_scope(&caller.scope);
     api.audit.record_new_value(format_args!(
         "caller {}, {}",
         caller.id,
@@ -159,8 +150,17 @@ async fn create_caller(
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
     if caller.is_lease() {
-        RequestAccount::mark_lease();
+        RequestAccount::mark_lease("leases.create");
     }
+    let ports = save_caller(&api, None, &caller)
+        .await
+        .map_err(|mut problem| {
+            let name = caller.label();
+            if problem.code == Code::AlreadyExists {
+                problem.message = format!("caller `{name}` already exists");
+            }
+            problem
+        })?;
     Ok(build_token_response(&api, &caller, &groups, &ports, token))
 }
 
@@ -187,13 +187,11 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
         api.audit
             .record_new_value(describe_expiry(caller.expires_s));
     }
+    for grant in caller_to_proto(&api, &caller, &groups, &[]).allow {
+        api.audit.record_new_value(format_args!("allow {grant}"));
+    }
     let ports = save_caller(&api, Some(&previous), &caller).await?;
-    let caller = caller_to_proto(&api, &caller, &groups, &ports);
-    caller
-        .allow
-        .iter()
-        .for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
-    Ok(caller)
+    Ok(caller_to_proto(&api, &caller, &groups, &ports))
 }
 
 async fn rotate_caller(
@@ -218,9 +216,9 @@ async fn rotate_caller(
     caller.is_token_declared = false;
     caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
-    let ports = save_caller(&api, Some(&previous), &caller).await?;
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
+    let ports = save_caller(&api, Some(&previous), &caller).await?;
     Ok(build_token_response(&api, &caller, &groups, &ports, token))
 }
 
@@ -230,12 +228,12 @@ async fn delete_caller(
 ) -> Result<DeleteCallerResponse, Problem> {
     let caller = api.find_caller(&params.caller).await?;
     let store = api.store.checked_for_scope(&caller.scope)?;
-    store.callers().delete(caller.id).await?;
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
     if caller.is_lease() {
-        RequestAccount::mark_lease();
+        RequestAccount::mark_lease("leases.release");
     }
+    store.callers().delete(caller.id).await?;
     Ok(DeleteCallerResponse {})
 }
 
@@ -386,7 +384,7 @@ async fn parse_grants(
         };
         // The lookup assigned the audit entry to the group, whose users must not see the other
         // grants.
-        api.audit.set_scope(scope.clone());
+        api.audit.set_scope(&scope);
         if !scope.contains_group(&group) {
             let message = format!(
                 "group `{}` does not belong to the same customer as the caller",

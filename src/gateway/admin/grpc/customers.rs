@@ -109,15 +109,15 @@ async fn create_customer(
         metadata,
         ..CustomerRecord::new(id, name, now_s())
     };
+    api.audit
+        .record_new_value(format_args!("customer {}", customer.id));
+    api.audit
+        .record_lines(Metadata::default().diff(&customer.metadata));
     api.store
         .checked_for_scope(&Scope::All)?
         .customers()
         .create(&customer)
         .await?;
-    api.audit
-        .record_new_value(format_args!("customer {}", customer.id));
-    api.audit
-        .record_lines(Metadata::default().diff(&customer.metadata));
     Ok(customer_to_proto(&api, customer, &GroupNames::new()))
 }
 
@@ -134,23 +134,8 @@ async fn update_customer(
     );
     let quotas = parse_quotas(&params.quotas)?;
     let store = api.store.checked_for_scope(&Scope::All)?;
-    let Updated { old, mut new } = store.customers().update(id, &update).await?;
-    api.audit.record_lines(old.metadata.diff(&new.metadata));
-    if !quotas.0.is_empty() {
-        new = store.customers().update_quotas(id, &quotas).await?.new;
-        api.audit.record_commit();
-        for quota in quotas.0.keys() {
-            let lines = [('-', &old), ('+', &new)]
-                .into_iter()
-                .filter_map(|(sign, customer)| {
-                    Some(format!(
-                        "{sign} quota {quota} {}",
-                        customer.quotas.0.get(quota)?
-                    ))
-                });
-            api.audit.record_lines(lines.collect());
-        }
-    }
+    let Updated { new, .. } = store.customers().update(id, &update, &quotas).await?;
+
     Ok(customer_to_proto(&api, new, &groups))
 }
 
@@ -159,13 +144,13 @@ async fn delete_customer(
     params: DeleteCustomerRequest,
 ) -> Result<DeleteCustomerResponse, Problem> {
     let customer = api.find_customer(&params.customer).await?;
+    api.audit
+        .record_old_value(format_args!("customer {}", customer.id));
     api.store
         .checked_for_scope(&Scope::All)?
         .customers()
         .delete(customer.id, now_s())
         .await?;
-    api.audit
-        .record_old_value(format_args!("customer {}", customer.id));
     Ok(DeleteCustomerResponse {})
 }
 

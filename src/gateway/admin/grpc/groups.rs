@@ -8,10 +8,7 @@ use warren_api::v1::{
     UpdateGroupRequest, groups_server::Groups,
 };
 use warren_core::{
-    id::GroupId,
-    limits::quota::Quota,
-    metadata::{Metadata, MetadataUpdate},
-    status::MAX_EXPECTED_AGENTS,
+    id::GroupId, limits::quota::Quota, metadata::MetadataUpdate, status::MAX_EXPECTED_AGENTS,
 };
 use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
 
@@ -142,15 +139,15 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
         ..GroupRecord::new(id, name, customer, now_s())
     };
     api.check_quota(Quota::Groups, 1).await?;
+    api.audit.set_scope(&Scope::from(&group));
+    api.audit
+        .record_new_value(format_args!("group {}", group.id));
+    api.audit.record_lines(group.diff_from(None));
     api.store
         .checked_for_group(&group)?
         .groups()
         .create(&group)
         .await?;
-    api.audit.set_scope(Scope::from(&group));
-    api.audit
-        .record_new_value(format_args!("group {}", group.id));
-    api.audit.record_lines(diff_settings(None, &group));
     api.context.store.view().refresh().await?;
     Ok(api.build_overview(group, Vec::new()).to_summary())
 }
@@ -168,11 +165,10 @@ async fn update_group(api: ScopedApi, params: UpdateGroupRequest) -> Result<Grou
     );
     let store = api.store.checked_for_group(&group)?;
     let agents = store.agents().list_in_group(group.id).await?;
-    let Updated { old, new } = store
+    let Updated { new, .. } = store
         .groups()
         .update(group.id, &update, expected_agents)
         .await?;
-    api.audit.record_lines(diff_settings(Some(&old), &new));
     Ok(api.build_overview(new, agents).to_summary())
 }
 
@@ -191,11 +187,11 @@ pub(super) async fn delete_group(
         );
         return Err(Problem::failed_precondition("group_has_agents", message));
     }
+    api.audit
+        .record_old_value(format_args!("group {}, agents {active_agents}", group.id));
     // Update the store first. From then on the group's agents are rejected, even if this process
     // dies.
     store.groups().delete(group.id, now_s()).await?;
-    api.audit
-        .record_old_value(format_args!("group {}, agents {active_agents}", group.id));
     store.view().refresh().await?;
     api.context.control.remove_group(group.id);
     api.context
@@ -213,18 +209,4 @@ fn check_expected_agents(count: u32) -> Result<u32, Problem> {
         ));
     }
     Ok(count)
-}
-
-/// Describes the changes to a group's metadata and expected size. `old` is `None` for a new group.
-pub(super) fn diff_settings(old: Option<&GroupRecord>, new: &GroupRecord) -> Vec<String> {
-    let mut lines = old
-        .map_or(&Metadata::default(), |old| &old.metadata)
-        .diff(&new.metadata);
-    let old = old.map_or(0, |old| old.expected_agents);
-    let new = new.expected_agents;
-    let counts = [('-', old), ('+', new)]
-        .into_iter()
-        .filter(|(_, count)| old != new && *count > 0);
-    lines.extend(counts.map(|(sign, count)| format!("{sign} expected_agents {count}")));
-    lines
 }

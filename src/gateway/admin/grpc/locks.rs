@@ -94,9 +94,8 @@ async fn create_lock(api: ScopedApi, request: CreateLockRequest) -> Result<Lock,
                 created_by: api.user.label(),
                 created_s: now_s(),
             };
-            store.locks().create(&lock).await?;
-            api.audit.record_commit();
             api.audit.record_new_value(describe(&lock));
+            store.locks().create(&lock).await?;
             lock
         }
     };
@@ -137,14 +136,13 @@ async fn delete_locks(
         return Err(Problem::permission_denied("permission_denied", message));
     }
     let store = api.store.checked_for_scope(api.store.scope())?;
+    locks
+        .iter()
+        .for_each(|lock| api.audit.record_old_value(describe(lock)));
     store
         .locks()
         .delete(&locks.iter().map(|lock| lock.id).collect::<Vec<_>>())
         .await?;
-    api.audit.record_commit();
-    locks
-        .iter()
-        .for_each(|lock| api.audit.record_old_value(describe(lock)));
     store.view().refresh().await?;
     Ok(DeleteLockResponse {})
 }

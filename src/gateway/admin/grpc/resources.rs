@@ -121,7 +121,6 @@ async fn delete_resource(
 ) -> Result<ChangeResponse, Problem> {
     let name: Name = validate::parse_field("name", &params.name)?;
     let group = api.find_group(&params.group).await?;
-    let address = api.context.ingress.address(group.id, &name);
     let changes = |config: &SignedConfig| match config.resource(&name) {
         Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
         None => Err(Problem::not_found("resource", name.as_str())),
@@ -130,9 +129,6 @@ async fn delete_resource(
         .expecting(params.expected_revision)
         .run(&changes)
         .await?;
-    if let Some(address) = address {
-        api.audit.record_old_value(format_args!("listen {address}"));
-    }
     Ok(ChangeResponse {
         revision: outcome.config.revision(),
         outdated_sessions: 0,
@@ -201,10 +197,6 @@ async fn create_resource(api: ScopedApi, request: v1::Resource) -> Result<v1::Re
     }
     let config = outcome?.config;
     let resource = routed_resource(&config, &name)?;
-    api.audit.record_new_value(format_args!(
-        "listen {}",
-        resource.listen.with_default_host(host)
-    ));
     let described = describe_after_first_probe(&api, group, &name, &resource, &metadata).await?;
     Ok(v1::Resource {
         config_revision: config.revision(),

@@ -16,7 +16,7 @@ use warren_core::{
     id::Name,
     secret_policy::sealed_secret_format::SealedSecret,
 };
-use warren_identity::{SitePublicKey, bearer_secret::hash_secret};
+use warren_identity::SitePublicKey;
 use warren_store::{GroupRecord, clock::now_ms};
 
 use super::{AdminServices, RpcResult};
@@ -70,7 +70,7 @@ async fn set_secret(api: ScopedApi, params: SetSecretRequest) -> Result<Secret, 
         sealed.fingerprint,
         &api.load_overview(group.clone()).await?.site_keys(),
     )?;
-    retire_current_value(&api, &group, &name, Some(&params.sealed_value)).await?;
+    reject_retired_value(&api, &group, &name, &params.sealed_value).await?;
     let secret = Arc::new(StoredSecret {
         text: params.sealed_value,
         author: api.user.label(),
@@ -87,7 +87,6 @@ async fn delete_secret(
 ) -> Result<DeleteSecretResponse, Problem> {
     let group = api.find_group(&params.group).await?;
     let name: Name = validate::parse_field("name", &params.name)?;
-    retire_current_value(&api, &group, &name, None).await?;
     let deleted = Setting::Secret(name.clone(), None);
     let key = deleted.key();
     let exists =
@@ -103,26 +102,19 @@ async fn delete_secret(
     Ok(DeleteSecretResponse {})
 }
 
-/// Keeps the current value from being set again later, which would bring back its policy. Fails if
-/// `new` is such a value.
-async fn retire_current_value(
+/// Rejects a value that was replaced or deleted before, which would bring back its policy.
+async fn reject_retired_value(
     api: &ScopedApi,
     group: &GroupRecord,
     name: &Name,
-    new: Option<&str>,
+    sealed: &str,
 ) -> Result<(), Problem> {
     let config = api.read_config(group).await?;
-    let old = config
+    let is_current = config
         .secrets()
-        .find(|(known, _)| *known == name)
-        .map(|(_, secret)| hash_secret(&secret.text));
-    if api
-        .store
-        .checked_for_group(group)?
-        .revocations()
-        .retire_sealed_secret(old, new.map(hash_secret))
-        .await?
-    {
+        .any(|(known, secret)| known == name && secret.text == sealed);
+    let revocations = api.store.checked_for_group(group)?.revocations();
+    if is_current || !revocations.is_secret_retired(sealed).await? {
         return Ok(());
     }
     let message = "this value was replaced or deleted before; encrypt the secret again";

@@ -93,10 +93,6 @@ async fn rotate_tokens(
         .tokens()
         .invalidate_all(group.id)
         .await?;
-    api.audit
-        .record_old_value(format_args!("generation {}", group.generation));
-    api.audit
-        .record_new_value(format_args!("generation {generation}"));
     Ok(RotateTokensResponse { generation })
 }
 
@@ -184,7 +180,6 @@ async fn create_token(
         );
         Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
     })?;
-    store.tokens().create(&record).await?;
     let uses = record
         .max_uses
         .map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
@@ -199,6 +194,7 @@ async fn create_token(
             ""
         },
     ));
+    store.tokens().create(&record).await?;
     let expected_agents = group.expected_agents;
     let has_site_key = request.site_key_placeholder;
     let install = InstallRequest {

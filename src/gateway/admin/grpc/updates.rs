@@ -71,18 +71,19 @@ async fn set_version(
         let groups = Some(&groups[..]).filter(|_| !request.all_groups);
         rollout.set_version(groups, version.as_ref())
     };
-    let rollout = change_rollout(store, change).await?.ok_or_else(|| {
-        let message = "the version has stopped, and this would also resume it for other groups; \
-                       hold those first, or set it for all groups";
-        Problem::new(Code::FailedPrecondition, "rollout_stopped", message)
-    })?;
-    api.audit.record_commit();
-    let action = version.map_or("hold".to_owned(), |version| format!("version {version}"));
+    let action = version
+        .as_ref()
+        .map_or("hold".to_owned(), |version| format!("version {version}"));
     let scope = match request.all_groups {
         true => "all groups".to_owned(),
         false => request.groups.join(", "),
     };
     api.audit.record_new_value(format!("{action} for {scope}"));
+    let rollout = change_rollout(store, change).await?.ok_or_else(|| {
+        let message = "the version has stopped, and this would also resume it for other groups; \
+                       hold those first, or set it for all groups";
+        Problem::new(Code::FailedPrecondition, "rollout_stopped", message)
+    })?;
     describe(&api, &rollout).await
 }
 

@@ -152,15 +152,15 @@ async fn create_user(
         creator: Some(Creator::from(&api.user)),
     };
     api.check_quota(Quota::Users, 1).await?;
+    api.audit.set_scope(&user.scope);
+    let expiry = describe_expiry(user.token.expires_s);
+    api.audit
+        .record_new_value(format_args!("user {}, token {expiry}", user.id));
     api.store
         .checked_for_scope(&user.scope)?
         .users()
         .create(&user)
         .await?;
-    api.audit.set_scope(user.scope.clone());
-    let expiry = describe_expiry(user.token.expires_s);
-    api.audit
-        .record_new_value(format_args!("user {}, token {expiry}", user.id));
     Ok(CreateUserResponse {
         user: Some(user_to_proto(&user, now_s())),
         token: secret,
@@ -204,15 +204,15 @@ async fn renew_user(
     if api.user.id != user.id {
         user.creator = Some(Creator::from(&api.user));
     }
+    api.audit.record_new_value(format_args!(
+        "token {}",
+        describe_expiry(user.token.expires_s)
+    ));
     api.store
         .checked_for_scope(&user.scope)?
         .users()
         .update_token(&user)
         .await?;
-    api.audit.record_new_value(format_args!(
-        "token {}",
-        describe_expiry(user.token.expires_s)
-    ));
     Ok(RenewUserResponse {
         user: Some(user_to_proto(&user, now_s())),
         token: secret,
@@ -225,13 +225,13 @@ async fn delete_user(
 ) -> Result<DeleteUserResponse, Problem> {
     let id = match api.find_user(&params.user).await {
         Ok(user) => {
+            api.audit
+                .record_old_value(format_args!("user {}, {}", user.id, user.role));
             api.store
                 .checked_for_scope(&user.scope)?
                 .users()
                 .delete(user.id, now_s())
                 .await?;
-            api.audit
-                .record_old_value(format_args!("user {}, {}", user.id, user.role));
             user.id
         }
         Err(problem) if params.revoke_tokens && problem.code == Code::NotFound => {

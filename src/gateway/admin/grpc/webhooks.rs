@@ -145,12 +145,12 @@ async fn create_webhook(
         previous_expires_s: 0,
         creator: Some(Creator::from(&api.user)),
     };
+    api.audit.record_new_value(audit_summary(&api, &webhook));
     api.store
         .checked_for_scope(&webhook.scope())?
         .webhooks()
         .create(&webhook)
         .await?;
-    api.audit.record_new_value(audit_summary(&api, &webhook));
     Ok(WebhookSecret {
         webhook: Some(webhook_to_proto(&api, webhook, 0)),
         secret: secret.plaintext,
@@ -170,14 +170,18 @@ async fn update_webhook(api: ScopedApi, params: UpdateWebhookRequest) -> Result<
         description: params.description.map(parse_description).transpose()?,
         paused: params.paused,
     };
+    let mut new = old.clone();
+    new.url = change.url.clone().unwrap_or(new.url);
+    new.event_types = change.event_types.clone().unwrap_or(new.event_types);
+    new.paused = change.paused.unwrap_or(new.paused);
+    api.audit.record_old_value(audit_summary(&api, &old));
+    api.audit.record_new_value(audit_summary(&api, &new));
     api.store
         .checked_for_scope(&old.scope())?
         .webhooks()
         .update(old.id, &change, now_ms())
         .await?;
     let new = api.find_webhook(&params.webhook).await?;
-    api.audit.record_old_value(audit_summary(&api, &old));
-    api.audit.record_new_value(audit_summary(&api, &new));
     describe(&api, new).await
 }
 
@@ -186,12 +190,12 @@ async fn delete_webhook(
     params: DeleteWebhookRequest,
 ) -> Result<DeleteWebhookResponse, Problem> {
     let webhook = api.find_webhook(&params.webhook).await?;
+    api.audit.record_old_value(audit_summary(&api, &webhook));
     api.store
         .checked_for_scope(&webhook.scope())?
         .webhooks()
         .delete(webhook.id)
         .await?;
-    api.audit.record_old_value(audit_summary(&api, &webhook));
     Ok(DeleteWebhookResponse {})
 }
 

@@ -11,6 +11,7 @@ use std::{
 
 use tokio::task::{JoinError, spawn_blocking};
 use warren_proxy::cpu_time::thread_cpu_time;
+use warren_store::audit_writer::amend_entry;
 
 use crate::limits::api_quotas::ApiPermit;
 
@@ -32,9 +33,10 @@ impl RequestAccount {
         ACCOUNT.try_with(Self::clone).ok()
     }
 
-    /// Records that the current request has created or released a lease. That is traffic rather than
+    /// Records that the current request creates or releases a lease. That is traffic rather than
     /// administration, so its audit entry and its idempotency key are kept only briefly.
-    pub(crate) fn mark_lease() {
+    pub(crate) fn mark_lease(audit_action: &str) {
+        amend_entry(|entry| entry.action = audit_action.to_owned());
         if let Some(account) = Self::current() {
             account.is_lease.store(true, Relaxed);
         }

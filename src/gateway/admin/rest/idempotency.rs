@@ -1,6 +1,9 @@
 //! Applies a request with an `Idempotency-Key` header only once, even if it is retried on another
 //! gateway.
 //!
+//! The transaction that makes the change also claims the key, so the store has both or neither. The
+//! response is saved afterward.
+//!
 //! A response may contain a new token. It is therefore stored encrypted with a key derived from the
 //! request's bearer token, of which the store has only a hash.
 
@@ -9,7 +12,7 @@ use std::{error::Error, sync::Arc};
 use axum::{
     body::{Body, to_bytes},
     extract::{Request, State},
-    http::{HeaderName, HeaderValue, StatusCode, header::IF_MATCH},
+    http::{HeaderName, HeaderValue, header::IF_MATCH},
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -17,15 +20,19 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, metadata::MetadataMap};
 use tracing::warn;
+use warren_core::id::UserId;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
-use warren_store::{IdempotencyState, IdempotentRequest, clock::now_ms};
+use warren_store::{IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms};
 
 use super::RestOperation;
 use crate::{
-    auth,
-    error::{NO_AGENT_AVAILABLE, Problem},
+    auth::{
+        self,
+        method_table::{MethodSpec, find_spec},
+    },
+    error::Problem,
     framing::{MAX_REQUEST_BYTES, unreadable_body_error},
     limits::preauth_limits::ApiState,
     limits::request_account::RequestAccount,
@@ -39,17 +46,21 @@ const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
 const MAX_SAVED_BYTES: usize = 64 << 10;
 /// How long the key of a lease is kept, in milliseconds. The SDKs retry for less than a minute.
 const LEASE_KEY_RETENTION_MS: u64 = 600_000;
-/// The reasons of the server errors that refuse a request for now, so that its retry must run
-/// again.
-const REFUSALS: [&str; 7] = [
-    NO_AGENT_AVAILABLE,
-    "no_quorum",
-    "no_leader",
-    "config_rolled_back",
-    "busy",
-    "recovering",
-    "gateway_not_responding",
-];
+/// Carries a [`KeyToClaim`] to the gRPC method, which may run on a peer gateway. A client that sends
+/// it can only use up its own keys.
+pub(super) const CLAIM_HEADER: &str = "warren-idempotency-claim";
+
+/// A request extension with the hashes of the key and the request, in Base64.
+#[derive(Clone)]
+pub(super) struct KeyToClaim(pub(super) HeaderValue);
+
+/// Returns the key that the change of a gRPC request has to claim.
+pub(crate) fn key_to_claim(metadata: &MetadataMap, user: UserId) -> Option<IdempotentRequest> {
+    let hashes = STANDARD.decode(metadata.get(CLAIM_HEADER)?).ok()?;
+    let (&key, request) = hashes.split_first_chunk()?;
+    let request = request.try_into().ok()?;
+    Some(IdempotentRequest { user, key, request })
+}
 
 pub(super) async fn idempotency_middleware(
     State((state, operation)): State<(ApiState, Arc<RestOperation>)>,
@@ -105,48 +116,107 @@ async fn run_or_replay(
     };
     let seal_key =
         OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
-    let store = state.context.store.clone();
-    let tenant = user.scope.tenant();
-    let quotas = state.quotas.clone();
-    head.extensions.insert(auth::Actor(user));
+    let claims_first = find_spec(&operation.name).is_some_and(MethodSpec::acts_outside_store);
+    if !claims_first {
+        let hashes = STANDARD.encode([keyed.key, keyed.request].concat());
+        let value = hashes.try_into().map_err(internal_error)?;
+        head.extensions.insert(KeyToClaim(value));
+    }
+    head.extensions.insert(auth::Actor(user.clone()));
     let request = Request::from_parts(head, body.into());
+    let threads = state.context.threads.clone();
+    let attempt = KeyedAttempt {
+        state,
+        user,
+        keyed,
+        seal_key,
+        claims_first,
+    };
     // Use a separate task, so that the response is saved even if the client disconnects.
-    let task = state.context.threads.spawn(async move {
-        match store.idempotency_keys().claim(&keyed, now_ms()).await? {
-            IdempotencyState::New => {}
-            IdempotencyState::Completed(sealed) => return replay_response(&seal_key, &sealed),
+    let task = threads.spawn(attempt.run(request, next));
+    task.await.map_err(internal_error)?
+}
+
+/// One of the attempts to make a request with an idempotency key.
+struct KeyedAttempt {
+    state: ApiState,
+    user: UserRecord,
+    keyed: IdempotentRequest,
+    seal_key: OperatorKey,
+    /// Whether the request has no transaction that could claim the key.
+    claims_first: bool,
+}
+
+impl KeyedAttempt {
+    async fn run(self, request: Request, next: Next) -> Result<Response, Problem> {
+        let keys = self.state.context.store.idempotency_keys();
+        if let Some(response) = self.replay().await? {
+            return Ok(response);
+        }
+        if self.claims_first {
+            keys.claim(&self.keyed, now_ms()).await?;
+        }
+        let response = SavedResponse::capture(next.run(request).await).await?;
+        if response.may_have_changed() {
+            let json = serde_json::to_vec(&response).map_err(internal_error)?;
+            let sealed = self.seal_key.seal(SEAL_CONTEXT, &json);
+            if let Err(error) = self.save(&response, &sealed.map_err(internal_error)?).await {
+                warn!(
+                    error = &error as &dyn Error,
+                    "failed to save the response for an idempotency key"
+                );
+            }
+        } else if self.claims_first {
+            keys.release(&self.keyed).await?;
+        } else if let Some(response) = self.replay().await? {
+            // A concurrent attempt has made the change, which may be why this one failed.
+            return Ok(response);
+        }
+        response.try_into_response()
+    }
+
+    /// Returns the response of the attempt that has claimed the key, if any has.
+    async fn replay(&self) -> Result<Option<Response>, Problem> {
+        let keys = self.state.context.store.idempotency_keys();
+        match keys.get(&self.keyed, now_ms()).await? {
+            IdempotencyState::New => Ok(None),
+            IdempotencyState::Completed(sealed) => {
+                replay_response(&self.seal_key, &sealed).map(Some)
+            }
             IdempotencyState::Conflict => {
                 let message = "this idempotency key was already used for a different request or with a different token; use a new key";
-                return Err(Problem::new(Code::AlreadyExists, "idempotency_key_reused", message));
+                Err(Problem::new(
+                    Code::AlreadyExists,
+                    "idempotency_key_reused",
+                    message,
+                ))
             }
             IdempotencyState::InProgress => {
                 let message = "a request with this idempotency key is still in progress or finished without a saved response; retry later or check whether the change was applied";
-                return Err(Problem {
+                Err(Problem {
                     maybe_applied: true,
                     ..Problem::new(Code::Aborted, "idempotency_key_in_use", message)
-                });
+                })
             }
         }
-        let saved = SavedResponse::capture(next.run(request).await).await?;
-        if saved.body.len() <= MAX_SAVED_BYTES || !saved.may_have_changed() {
-            let sealed = seal_key
-                .seal(SEAL_CONTEXT, &serde_json::to_vec(&saved).map_err(internal_error)?)
-                .map_err(internal_error)?;
-            let response = saved.may_have_changed().then_some(sealed.as_str());
-            // No key is evicted, so this quota is what bounds a tenant's keys.
-            if let (Some(tenant), Some(text)) = (tenant, response)
-                && !RequestAccount::is_lease()
-            {
-                quotas.charge_audit_entry(tenant, text.len());
-            }
-            let expires_ms = RequestAccount::is_lease().then(|| now_ms() + LEASE_KEY_RETENTION_MS);
-            if let Err(error) = store.idempotency_keys().complete_or_release(&keyed, response, expires_ms).await {
-                warn!(error = &error as &dyn Error, "failed to save the response for an idempotency key");
-            }
+    }
+
+    async fn save(&self, response: &SavedResponse, sealed: &str) -> Result<(), StoreError> {
+        let keys = self.state.context.store.idempotency_keys();
+        let sealed = (response.body.len() <= MAX_SAVED_BYTES).then_some(sealed);
+        let expires_ms = RequestAccount::is_lease().then(|| now_ms() + LEASE_KEY_RETENTION_MS);
+        // No key is evicted, so this quota is what bounds a tenant's keys.
+        if let (Some(text), None) = (sealed, expires_ms) {
+            self.state.charge_audit_bytes(&self.user, text.len());
         }
-        saved.try_into_response()
-    });
-    task.await.map_err(internal_error)?
+        let is_saved = keys.complete(&self.keyed, sealed, expires_ms).await?;
+        // The request had nothing to change, but a later retry might.
+        if !is_saved && response.status < 400 {
+            keys.claim(&self.keyed, now_ms()).await?;
+            keys.complete(&self.keyed, sealed, expires_ms).await?;
+        }
+        Ok(())
+    }
 }
 
 fn replay_response(seal_key: &OperatorKey, sealed: &str) -> Result<Response, Problem> {
@@ -191,14 +261,11 @@ impl SavedResponse {
         })
     }
 
-    /// Whether the request may have changed anything. If it has not, its key is released for a
-    /// retry.
+    /// Whether the request may have changed anything.
     fn may_have_changed(&self) -> bool {
         let json: Value = serde_json::from_str(&self.body).unwrap_or_default();
-        let is_rejected = StatusCode::from_u16(self.status)
-            .is_ok_and(|status| status.is_client_error())
-            || REFUSALS.iter().any(|reason| json["reason"] == *reason);
-        !(is_rejected && json["maybe_applied"] == false)
+        // After a panic or a timeout, nobody knows.
+        json["maybe_applied"] != false || matches!(self.status, 500 | 504)
     }
 
     fn try_into_response(self) -> Result<Response, Problem> {

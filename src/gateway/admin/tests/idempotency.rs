@@ -4,7 +4,7 @@ use axum::body::{Body, to_bytes};
 use serde_json::{Value, json};
 use warren_store::{AuditFilter, Scope};
 
-use super::{gateway::TestGateway, rest::send_rest};
+use super::{add_group, atomicity::while_failing, gateway::TestGateway, rest::send_rest};
 
 /// Creates a registration token, always with the same idempotency key. Returns the status, whether
 /// the response is a replay, and the body.
@@ -145,4 +145,54 @@ async fn lease_is_replayed_and_has_its_own_audit_log() {
         list("callers").await,
         ["callers.create etl", "callers.create lease-2"]
     );
+}
+
+async fn count_tokens(gateway: &TestGateway) -> usize {
+    let tokens = gateway.context.store.select_tokens(&Scope::All).all().await;
+    tokens.unwrap().len()
+}
+
+#[tokio::test]
+async fn retry_after_a_store_failure_makes_the_change_once() {
+    for (event, statuses) in [
+        ("INSERT ON tokens", [503, 201]),
+        ("INSERT ON audit", [503, 201]),
+        ("INSERT ON idempotency_keys", [503, 201]),
+        ("UPDATE ON idempotency_keys", [201, 409]),
+    ] {
+        let gateway = TestGateway::new().await;
+        add_group(&gateway.admin(), "site", "").await;
+        let create = || create_token_with_key(&gateway, gateway.admin_token(), "site");
+        let first = while_failing(&gateway, event, create()).await;
+        assert_eq!([first.0, create().await.0], statuses, "{event}");
+        assert_eq!(count_tokens(&gateway).await, 1, "{event}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_attempts_make_the_change_once() {
+    let gateway = TestGateway::new().await;
+    add_group(&gateway.admin(), "site", "").await;
+    let create = |_| create_token_with_key(&gateway, gateway.admin_token(), "site");
+    for (status, _, body) in futures_util::future::join_all((0..4).map(create)).await {
+        assert!(status == 201 || body["reason"] == "idempotency_key_in_use");
+    }
+    assert_eq!(count_tokens(&gateway).await, 1);
+}
+
+#[tokio::test]
+async fn forwarded_edit_commits_with_its_key() {
+    let gateway = TestGateway::new().await;
+    let site = gateway.start_site("site").await;
+    let peer = gateway.start_peer().await;
+    let edit = async || {
+        let request = hyper::Request::put(format!("/v1/agents/{}/weight", site.agent))
+            .header("authorization", format!("Bearer {}", gateway.admin_token()))
+            .header("idempotency-key", "run-7")
+            .body(Body::from(r#"{"weight": 7}"#));
+        peer.handle_http(request.unwrap()).await.status()
+    };
+    let first = while_failing(&gateway, "INSERT ON idempotency_keys", edit()).await;
+    assert_eq!(first, 503);
+    assert_eq!(edit().await, 200);
 }

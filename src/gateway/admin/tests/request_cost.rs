@@ -21,7 +21,7 @@ const PAGE_SIZE: u32 = 20;
 /// request passes if any one of this many walks is within the limit.
 const MAX_WALKS: usize = 5;
 /// The methods that remove what others need, in an order in which they succeed.
-const LAST_METHODS: [&str; 9] = [
+pub(super) const LAST_METHODS: [&str; 9] = [
     "Locks/Delete",
     "Callers/Delete",
     "Webhooks/Delete",

@@ -70,17 +70,9 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
     if store.users().list().await?.iter().any(has_token) {
         return Ok(());
     }
-    match store.users().upsert(&new_admin_record(hash)).await {
+    match replace_admin_token(store, hash).await {
         Ok(()) => {
             info!(path = %path.display(), "set the admin user's token from a file");
-            audit_writer::write(
-                store,
-                LOCAL_ADMIN_ACTOR,
-                "users.reset-token",
-                ADMIN_NAME,
-                "ok",
-            )
-            .await;
         }
         // Another gateway on the same store has just done this.
         Err(StoreError::AlreadyExists { .. }) => {}
@@ -113,18 +105,14 @@ pub async fn reset_admin_token(config: &GatewayConfig) -> Result<PathBuf, SetupE
     }
     let store = Store::open_existing(&config.store).await?;
     let token_path = config.data_dir.join(TOKEN_FILE);
-    let user = new_admin_record(write_new_token(&token_path)?);
-    store.users().upsert(&user).await?;
-    audit_writer::write(
-        &store,
-        LOCAL_ADMIN_ACTOR,
-        "users.reset-token",
-        ADMIN_NAME,
-        "ok",
-    )
-    .await;
+    replace_admin_token(&store, write_new_token(&token_path)?).await?;
     store.close().await;
     Ok(token_path)
+}
+
+async fn replace_admin_token(store: &Store, hash: [u8; 32]) -> Result<(), StoreError> {
+    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok");
+    audit_writer::audited(entry, store.users().upsert(&new_admin_record(hash))).await
 }
 
 /// Generates a token, writes it to `path` and returns its hash.

@@ -147,19 +147,17 @@ async fn run_rotation_command(
             ("ca.finish-rotation", updated)
         }
     };
-    if !store
-        .settings()
-        .compare_and_swap(CA_SETTING, &text, &updated.to_json()?)
-        .await?
-    {
-        return Err(SetupError::ConcurrentUpdate);
-    }
     let audit_subject = if command == (RotationCommand::Finish { force: true }) {
         "forced"
     } else {
         ""
     };
-    audit_writer::write(store, LOCAL_ADMIN_ACTOR, action, audit_subject, "ok").await;
+    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, action, audit_subject, "ok");
+    let json = updated.to_json()?;
+    let swap = store.settings().compare_and_swap(CA_SETTING, &text, &json);
+    if !audit_writer::audited(entry, swap).await? {
+        return Err(SetupError::ConcurrentUpdate);
+    }
     RotationStatus::load(store, &updated).await
 }
 

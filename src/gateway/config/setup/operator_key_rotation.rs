@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use warren_identity::{CertificateAuthority, OperatorKey, SealedCa, TokenKey};
-use warren_store::{Store, audit_writer};
+use warren_store::{Store, StoreError, StoreLocation, audit_writer};
 
 use super::{
     SetupError, TOKEN_KEY_SETTING,
@@ -27,28 +27,36 @@ use crate::config::GatewayConfig;
 pub async fn add_operator_key(config: &GatewayConfig, path: &Path) -> Result<String, SetupError> {
     let key = load_operator_key(&config.operator_key, true)?;
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
+    seal_with_new_key(&config.store, &key, &new_key).await?;
+    Ok(new_key.fingerprint())
+}
+
+pub(super) async fn seal_with_new_key(
+    location: &StoreLocation,
+    key: &OperatorKey,
+    new_key: &OperatorKey,
+) -> Result<(), SetupError> {
     let seal = |root: SealedCa| {
-        let added = CertificateAuthority::import(&root, &key)?
-            .export(&new_key)?
+        let added = CertificateAuthority::import(&root, key)?
+            .export(new_key)?
             .sealed_key;
         Ok(SealedCa {
-            sealed_key: append_ciphertext(&root.sealed_key, &new_key, &added),
+            sealed_key: append_ciphertext(&root.sealed_key, new_key, &added),
             ..root
         })
     };
     let seal_token_key = |sealed: &str| {
-        let added = TokenKey::import(sealed, &key)?.export(&new_key)?;
-        Ok(append_ciphertext(sealed, &new_key, &added))
+        let added = TokenKey::import(sealed, key)?.export(new_key)?;
+        Ok(append_ciphertext(sealed, new_key, &added))
     };
     update_secrets(
-        config,
+        location,
         "operator-key.add",
         &new_key.fingerprint(),
         seal,
         seal_token_key,
     )
-    .await?;
-    Ok(new_key.fingerprint())
+    .await
 }
 
 /// Removes the copies of the store's secrets that are encrypted with any key but the configured
@@ -73,7 +81,7 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
         Ok(current_ciphertext(sealed))
     };
     update_secrets(
-        config,
+        &config.store,
         "operator-key.drop-others",
         &key.fingerprint(),
         keep,
@@ -95,17 +103,17 @@ fn append_ciphertext(sealed: &str, new_key: &OperatorKey, added: &str) -> String
 /// Transforms every encrypted secret and writes an audit entry. Nothing is written unless all
 /// transforms succeed.
 async fn update_secrets(
-    config: &GatewayConfig,
+    location: &StoreLocation,
     action: &str,
     key: &str,
     change_root: impl Fn(SealedCa) -> Result<SealedCa, SetupError>,
     change_token_key: impl Fn(&str) -> Result<String, SetupError>,
 ) -> Result<(), SetupError> {
-    let store = Store::open_existing(&config.store).await?;
+    let store = Store::open_existing(location).await?;
     let read = async |name| {
         let text = store.settings().get(name).await?;
-        text.ok_or_else(|| SetupError::NotInitialized {
-            path: config.data_dir.clone(),
+        text.ok_or_else(|| StoreError::NotInitialized {
+            path: location.to_string(),
         })
     };
     let authority = read(CA_SETTING).await?;
@@ -123,17 +131,17 @@ async fn update_secrets(
             change_token_key(&token_key)?,
         ),
     ];
-    for (name, before, after) in changed {
-        if before != after
-            && !store
-                .settings()
-                .compare_and_swap(name, &before, &after)
-                .await?
-        {
-            return Err(SetupError::ConcurrentUpdate);
+    let save = async {
+        for (name, before, after) in changed {
+            let swap = store.settings().compare_and_swap(name, &before, &after);
+            if !swap.await? {
+                return Err(SetupError::ConcurrentUpdate);
+            }
         }
-    }
-    audit_writer::write(&store, LOCAL_ADMIN_ACTOR, action, key, "ok").await;
+        Ok(())
+    };
+    let entry = audit_writer::new_entry(LOCAL_ADMIN_ACTOR, action, key, "ok");
+    audit_writer::audited(entry, save).await?;
     store.close().await;
     Ok(())
 }

@@ -5,9 +5,7 @@ use std::time::Duration;
 use tracing::warn;
 use warren_core::id::GroupId;
 use warren_proxy::metrics::count_config_restore;
-use warren_store::{
-    AuditRecord, StoreError, clock::now_s, repository::group_states::CommitOutcome,
-};
+use warren_store::{AuditRecord, StoreError, clock::now_s};
 
 use crate::runtime::audit::{ACTOR, describe_revision, entry};
 use crate::runtime::group::{GroupHandle, commit_result};
@@ -23,13 +21,8 @@ impl GroupHandle {
         let outcome = self
             .store()
             .group_states()
-            .commit(self.id, &write.base, &write.next, entries.clone())
+            .commit(self.id, &write.base, &write.next, entries)
             .await?;
-        if matches!(outcome, CommitOutcome::Committed { .. }) {
-            entries
-                .iter()
-                .for_each(|entry| warren_store::audit_writer::copy_to_file(self.store(), entry));
-        }
         let result = commit_result(&outcome);
         report_repair(self.id, write, &result);
         self.update(|controller, _| controller.on_config_saved(write, &result));

@@ -27,15 +27,13 @@ pub(crate) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec
 /// Returns an entry about a group. The store adds the customer.
 pub(crate) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) -> AuditRecord {
     AuditRecord {
-        actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
-        group: Some(group),
         // An agent can declare any number of changes.
         source: if actor.starts_with("agent ") {
             group.to_string()
         } else {
             String::new()
         },
-        ..audit_writer::new_entry(actor, action, &group.to_string(), outcome)
+        ..audit_writer::group_entry(group, actor, action, &group.to_string(), outcome)
     }
 }
 
@@ -89,6 +87,7 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
             return info!(%group, epoch, "learned the group's voters from an agent");
         }
     };
-    audit_writer::write_entry_with_changes(store, ACTOR, action, &subject, "ok", vec![change])
-        .await;
+    let mut entry = audit_writer::group_entry(group, ACTOR, action, &subject, "ok");
+    entry.changes.push(change);
+    audit_writer::append(store, entry).await;
 }

@@ -20,8 +20,8 @@ use warren_proxy::{
     metrics::{count_config_failure, count_exceeded_quota, count_rejected_request},
 };
 use warren_store::{
-    AuditRecord, StoreError,
-    audit_writer::{self, ProvisionalEntry},
+    StoreError,
+    audit_writer::{amend_entry, audited},
     repository::group_states::CommitOutcome,
     with_tenant_account,
 };
@@ -112,9 +112,8 @@ impl<'a> Editor<'a> {
         }
     }
 
-    /// Binds the ports that `settings` need, and commits them with the entry `audit`, whose actor
-    /// is the author. Returns the new config and the written entry, or `None` if nothing was
-    /// committed.
+    /// Binds the ports that `settings` need, and commits them with the current action's audit
+    /// entry. Returns whether anything was committed.
     ///
     /// # Errors
     ///
@@ -124,8 +123,8 @@ impl<'a> Editor<'a> {
         base: &Arc<SignedConfig>,
         mut settings: Vec<Setting>,
         ports: PortPolicy,
-        mut audit: AuditRecord,
-    ) -> Result<Option<(Arc<SignedConfig>, ProvisionalEntry)>, CommitError> {
+        author: &str,
+    ) -> Result<bool, CommitError> {
         let handle = self.handle;
         let ingress = &handle.services.ingress;
         // A port cannot be bound in a transaction, so it is bound first, and accepts callers
@@ -133,20 +132,23 @@ impl<'a> Editor<'a> {
         let reservations = ingress
             .reserve_ports(handle.id, base, &mut settings, ports)
             .await?;
-        let write = handle.update(|controller, now| {
-            self.edit
-                .propose(controller, base, settings, &audit.actor, now)
-        });
-        let Some(write) = write else { return Ok(None) };
-        audit.changes = audit::describe_revision(base, &write.next);
+        let address_line = self.describe_address(base, &settings);
+        let write = handle
+            .update(|controller, now| self.edit.propose(controller, base, settings, author, now));
+        let Some(write) = write else { return Ok(false) };
+        let mut changes = audit::describe_revision(base, &write.next);
+        changes.extend(address_line);
+        amend_entry(|entry| entry.changes = changes);
         let outcome = handle
             .store()
             .group_states()
-            .commit(handle.id, base, &write.next, vec![audit])
+            .commit(handle.id, base, &write.next, Vec::new())
             .await;
         let outcome =
             outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
         let outcome = outcome.map_err(CommitError::Write)?;
+        // After a conflict, the lines describe a change that was not made.
+        amend_entry(|entry| entry.changes.clear());
         let result = commit_result(&outcome);
         handle.update(|controller, _| self.edit.on_saved(controller, &write, &result));
         if let CommitResult::AddressesTaken(names) = &result {
@@ -157,22 +159,31 @@ impl<'a> Editor<'a> {
                     address: ingress.local_address(taken.listen),
                 }
                 .into()),
-                None => Ok(None),
+                None => Ok(false),
             };
         }
         drop(reservations);
-        let CommitOutcome::Committed {
-            audit,
-            has_released_ports,
-        } = outcome
-        else {
-            return Ok(None);
+        let CommitOutcome::Committed { has_released_ports } = outcome else {
+            return Ok(false);
         };
         self.turn = None;
         ingress
             .wait_for_port_changes(handle.id, has_released_ports)
             .await;
-        Ok(Some((write.next, audit)))
+        Ok(true)
+    }
+
+    /// Returns the audit line with the address of the one resource that an edit creates or deletes.
+    fn describe_address(&self, base: &SignedConfig, settings: &[Setting]) -> Option<String> {
+        let (sign, listen) = match settings {
+            [Setting::Resource(name, None)] => ('-', base.resource(name)?.listen),
+            [Setting::Resource(name, Some(new))] if base.resource(name).is_none() => {
+                ('+', new.listen)
+            }
+            _ => return None,
+        };
+        let address = self.handle.services.ingress.local_address(listen);
+        (listen.port != 0).then(|| format!("{sign} listen {address}"))
     }
 }
 
@@ -189,14 +200,8 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
                 return Ok(false);
             }
             let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
-            let committed = editor
-                .commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry.clone())
-                .await?;
-            has_changed = committed.is_some();
-            if let Some((config, _)) = committed {
-                let changes = audit::describe_revision(&base, &config);
-                audit_writer::copy_to_file(handle.store(), &AuditRecord { changes, ..entry });
-            }
+            let commit = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, &edit.author);
+            has_changed = audited(entry, commit).await?;
         }
         Ok::<_, CommitError>(has_changed)
     };

@@ -44,6 +44,7 @@ use warren_proxy::{
 };
 use warren_store::{
     Store, StoreError,
+    audit_writer::amend_entry,
     repository::group_states::{CommitOutcome, StoredGroup},
 };
 use warren_tunnel::Liveness;
@@ -187,6 +188,14 @@ impl GroupHandle {
                 .filter(|_| epochs(controller.site()) == epochs(&evidence.site))
         });
         let Some(write) = write else { return Ok(None) };
+        if let Some(grant) = write
+            .grant
+            .as_ref()
+            .filter(|_| reason == GrantReason::Admin)
+        {
+            let line = format!("+ epoch {}, only voter {seed}", grant.epoch);
+            amend_entry(|entry| entry.changes.push(line));
+        }
         Ok(if self.save_site(&write).await? {
             write.grant.as_deref().copied()
         } else {

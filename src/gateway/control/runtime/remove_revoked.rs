@@ -96,14 +96,10 @@ impl RevokedMemberRemover {
         match remove_member(&self.registry, &*self.key, group, member).await {
             Ok(()) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
-                audit_writer::write(
-                    &self.store,
-                    AUTHOR,
-                    "agents.remove",
-                    &member.to_string(),
-                    "ok",
-                )
-                .await;
+                let subject = member.to_string();
+                let entry =
+                    audit_writer::group_entry(group, AUTHOR, "agents.remove", &subject, "ok");
+                audit_writer::append(&self.store, entry).await;
             }
             Err(error) => {
                 warn!(%group, agent = %member, error, "failed to remove a revoked agent from its group, retrying");

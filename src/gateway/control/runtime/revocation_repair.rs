@@ -3,13 +3,10 @@
 use std::error::Error;
 
 use futures_util::future::BoxFuture;
-use tracing::warn;
 use warren_core::status::ConditionKind;
 use warren_net::sampled;
 use warren_proxy::{registry::Registry, tunnels::clone_detection::IdentityEvent};
-use warren_store::{
-    Changes, Follower, Result, Store, audit_writer, repository::revocations::ReappliedRevocations,
-};
+use warren_store::{Changes, Follower, Result, Store, audit_writer};
 
 /// The view's repair step, which compares the store with this gateway's revocation journal.
 #[derive(Debug)]
@@ -31,28 +28,17 @@ impl Follower for RevocationRepair {
 impl RevocationRepair {
     async fn reapply(&self, store: &Store, changes: &Changes) -> Result<()> {
         let detail = "revoking credentials again, because the store has forgotten their revocation";
-        let read_at = changes.read_at();
-        let mut is_first_batch = true;
         loop {
-            let ReappliedRevocations { count, changes } =
-                store.revocations().reapply_missing(read_at).await?;
+            let entry = audit_writer::new_entry("gateway", "revocations.reapply", "store", "ok");
+            let reapply = store.revocations().reapply_missing(changes.read_at());
+            let count = audit_writer::audited(entry, reapply).await?.count;
             if count == 0 {
                 return Ok(());
             }
             IdentityEvent::RevocationRelearned.count(count as u64);
-            if is_first_batch {
-                warn!("{detail}");
-                let conditions = self.0.health().gateway_conditions();
-                conditions.raise(ConditionKind::StoreRolledBack, detail);
-            }
-            if is_first_batch || !changes.is_empty() {
-                let action = "revocations.reapply";
-                audit_writer::write_entry_with_changes(
-                    store, "gateway", action, "store", "ok", changes,
-                )
-                .await;
-            }
-            is_first_batch = false;
+            sampled!(warn, count, "{detail}");
+            let conditions = self.0.health().gateway_conditions();
+            conditions.raise(ConditionKind::StoreRolledBack, detail);
         }
     }
 }

@@ -39,7 +39,11 @@ use warren_proxy::{
     metrics::count_agent_updates,
     registry::{ChangedGroups, GroupObservation, Registry},
 };
-use warren_store::{Store, StoreError, Table, audit_writer, clock::now_ms};
+use warren_store::{
+    Store, StoreError, Table,
+    audit_writer::{audited, group_entry},
+    clock::now_ms,
+};
 
 use super::Releases;
 
@@ -225,23 +229,25 @@ impl RolloutTask {
         reason: &str,
     ) -> Result<(), StoreError> {
         let finish = |rollout: &mut Rollout| rollout.finish(group, attempt.id, state, reason);
-        let Some(rollout) = change_rollout(&self.store, finish).await? else {
+        let Attempt { agent, version, .. } = attempt;
+        let result = state.into_str();
+        let reason = warren_core::message_formatting::truncate(reason, 300);
+        let outcome = match state {
+            UpdateState::Installed => "ok".to_owned(),
+            _ => format!("{result}: {reason}"),
+        };
+        let subject = format!("{agent} {version}");
+        let entry = group_entry(group, "gateway", "agents.upgrade", &subject, &outcome);
+        let Some(rollout) = audited(entry, change_rollout(&self.store, finish)).await? else {
             return Ok(());
         };
         self.publish(rollout);
-        let Attempt { agent, version, .. } = attempt;
-        let result = state.into_str();
         count_agent_updates(result, 1);
-        let outcome = if state == UpdateState::Installed {
+        if state == UpdateState::Installed {
             info!(%agent, %version, "agent updated");
-            "ok".to_owned()
         } else {
-            let reason = warren_core::message_formatting::truncate(reason, 300);
             warn!(%agent, %version, result, ?reason, "agent update failed");
-            format!("{result}: {reason}")
-        };
-        let subject = format!("{agent} {version}");
-        audit_writer::write(&self.store, "gateway", "agents.upgrade", &subject, &outcome).await;
+        }
         Ok(())
     }
 

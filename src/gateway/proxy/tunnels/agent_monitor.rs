@@ -294,19 +294,15 @@ impl AgentMonitor {
         }
         // The store was restored while this gateway was running.
         for agent in &agents {
-            if !agent.is_revoked()
-                && self.registry.is_revoked(agent.id)
-                && self
-                    .store
-                    .agents()
-                    .revoke_automatically(agent.id, false, now_s())
-                    .await?
-            {
+            if !agent.is_revoked() && self.registry.is_revoked(agent.id) {
+                let agents = self.store.agents();
+                let revoke = agents.revoke_automatically(agent.id, false, now_s());
+                let event = IdentityEvent::RevocationRelearned;
                 let detail =
                     "revoked the agent again, because the store had forgotten its revocation";
                 self.tracker
-                    .report(IdentityEvent::RevocationRelearned, agent, detail)
-                    .await;
+                    .record(event, agent.subject(), detail, revoke)
+                    .await?;
             }
         }
         Ok(())
@@ -470,19 +466,14 @@ impl AgentMonitor {
             }
         }
         for (agent, reason) in gone {
-            let is_first = self
-                .store
-                .agents()
-                .revoke_automatically(agent.id, true, now_s())
+            let agents = self.store.agents();
+            let revoke = agents.revoke_automatically(agent.id, true, now_s());
+            let detail = format!("removed an ephemeral agent that {reason}");
+            self.tracker
+                .record(IdentityEvent::Swept, agent.subject(), &detail, revoke)
                 .await?;
             self.registry
                 .disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
-            if is_first {
-                let detail = format!("removed an ephemeral agent that {reason}");
-                self.tracker
-                    .report(IdentityEvent::Swept, agent, &detail)
-                    .await;
-            }
         }
         Ok(())
     }

@@ -12,14 +12,14 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 use warren_core::{
     group::instance::{AgentInstance, MAX_BOOT_ID},
-    id::AgentId,
+    id::{AgentId, GroupId, Name},
     status::ConditionKind,
 };
 use warren_identity::{
     PeerIdentity,
     ca::{is_unrecorded_serial, serial_sequence},
 };
-use warren_store::{AgentRecord, Result, Store, audit_writer, clock::now_s};
+use warren_store::{AgentRecord, AuditRecord, Result, Store, audit_writer, clock::now_s};
 use warren_tunnel::{CloseReason, echo::check_echo};
 
 use crate::{
@@ -39,6 +39,9 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 const STORE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
 const MAX_SWAP_ATTEMPTS: usize = 4;
+
+/// See [`AgentRecord::subject`]. An agent that is being adopted has no record yet.
+type Subject<'a> = (GroupId, AgentId, &'a Name);
 
 /// Something that happened to an agent's identity without an admin's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
@@ -83,6 +86,11 @@ impl IdentityEvent {
             Self::RenewedLate => ("renewed_late", "agents.renew-late"),
             Self::Swept => ("swept", "agents.sweep"),
         }
+    }
+
+    fn to_entry(self, (group, agent, name): Subject<'_>, detail: &str) -> AuditRecord {
+        let subject = format!("{agent} {name}");
+        audit_writer::group_entry(group, "gateway", self.names().1, &subject, detail)
     }
 
     const fn shows_store_rollback(self) -> bool {
@@ -188,20 +196,40 @@ impl IdentityTracker {
         self.try_save(&agent, &presented).await.map(drop)
     }
 
-    /// Logs, counts and audits an event. `detail` says what was observed.
+    /// Makes the `change` that `event` stands for, with its audit entry. Logs and counts the event if
+    /// that has changed the store. `detail` says what was observed.
+    pub async fn record<T>(
+        &self,
+        event: IdentityEvent,
+        agent: Subject<'_>,
+        detail: &str,
+        change: impl Future<Output = T>,
+    ) -> T {
+        let recorder = audit_writer::AuditRecorder::default();
+        let output = recorder.run(event.to_entry(agent, detail), change).await;
+        if recorder.has_commit() {
+            self.announce(event, agent, detail);
+        }
+        output
+    }
+
+    /// Like [`Self::record`], for an event that does not change the store.
     pub async fn report(&self, event: IdentityEvent, agent: &AgentRecord, detail: &str) {
-        let (label, action) = event.names();
+        self.announce(event, agent.subject(), detail);
+        audit_writer::append(&self.store, event.to_entry(agent.subject(), detail)).await;
+    }
+
+    fn announce(&self, event: IdentityEvent, (group, agent, name): Subject<'_>, detail: &str) {
+        let (label, _) = event.names();
         event.count(1);
-        warn!(agent = %agent.id, group = %agent.group, name = %agent.name, event = label, "{detail}");
+        warn!(%agent, %group, %name, event = label, "{detail}");
         if event.shows_store_rollback() {
-            let detail = format!("agent {}: {detail}", agent.id);
+            let detail = format!("agent {agent}: {detail}");
             self.registry
                 .health()
                 .gateway_conditions()
                 .raise(ConditionKind::StoreRolledBack, &detail);
         }
-        let subject = format!("{} {}", agent.id, agent.name);
-        audit_writer::write(&self.store, "gateway", action, &subject, detail).await;
     }
 
     /// Returns whether the holder of a cloned identity, if it is not `instance`, has a tunnel to
@@ -248,14 +276,13 @@ impl IdentityTracker {
                 .not_after
                 .duration_since(std::time::UNIX_EPOCH);
             let expires_s = expires.unwrap_or_default().as_secs();
-            if agents
-                .adopt_certificate(agent, &certificate.serial, expires_s)
-                .await?
-                && !is_unrecorded_serial(&certificate.serial)
-            {
+            let adopt = agents.adopt_certificate(agent, &certificate.serial, expires_s);
+            if is_unrecorded_serial(&certificate.serial) {
+                adopt.await?;
+            } else {
+                let event = IdentityEvent::CertificateAdopted;
                 let detail = "adopted a valid certificate that is newer than the store's record";
-                self.report(IdentityEvent::CertificateAdopted, agent, detail)
-                    .await;
+                self.record(event, agent.subject(), detail, adopt).await?;
             }
         }
         let mut agent = agent.clone();
@@ -274,15 +301,10 @@ impl IdentityTracker {
     /// Saves and reports the decision on a request. Returns `false` if `agent` is out of date.
     async fn try_save(&self, agent: &AgentRecord, presented: &PresentedIdentity) -> Result<bool> {
         let decision = classify_identity(agent, presented, now_s());
-        if decision.record != *agent
-            && !self
-                .store
-                .agents()
-                .swap_identity(agent, &decision.record)
-                .await?
-        {
-            return Ok(false);
+        if decision.record == *agent && decision.anomaly.is_none() {
+            return Ok(true);
         }
+        let swap = self.store.agents().swap_identity(agent, &decision.record);
         let (event, detail) = match decision.anomaly {
             Some(IdentityAnomaly::Cloned) => {
                 (IdentityEvent::Cloned, cloned_identity_message(agent.id))
@@ -292,10 +314,9 @@ impl IdentityTracker {
                               after a restore from a backup, or a restart on a full disk";
                 (IdentityEvent::Restored, detail.to_owned())
             }
-            None => return Ok(true),
+            None => return swap.await,
         };
-        self.report(event, agent, &detail).await;
-        Ok(true)
+        self.record(event, agent.subject(), &detail, swap).await
     }
 }
 

@@ -8,7 +8,7 @@ use warren_core::id::GatewayId;
 use warren_net::line_appender::{AppenderOptions, Gap, LineAppender, LineResult, LogRotation};
 
 use super::{AuditDropReason, count_dropped_entries};
-use crate::{AuditRecord, Store};
+use crate::{AuditRecord, Store, db::Database};
 
 /// Starts copying entries to the file at `path`, which an external program rotates.
 pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<()> {
@@ -21,21 +21,22 @@ pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<(
     let file = LineAppender::start(path, options, move |entry, text| {
         format_entry(entry, gateway, text)
     })?;
-    store.audit_file.get_or_init(|| file);
+    store.database.audit_file.get_or_init(|| file);
     Ok(())
 }
 
-/// Adds an entry to the file, if there is one. Only entries that a config change writes by itself
-/// need this call.
-pub fn copy_to_file(store: &Store, entry: &AuditRecord) {
-    if let Some(file) = store.audit_file.get() {
-        file.append(Box::new(entry.clone()));
+impl Database {
+    /// Adds an entry to the file, if there is one.
+    pub(crate) fn copy_to_audit_file(&self, entry: &AuditRecord) {
+        if let Some(file) = self.audit_file.get() {
+            file.append(Box::new(entry.clone()));
+        }
     }
 }
 
 /// Waits until all earlier entries are in the file.
 pub async fn flush_file(store: &Store) {
-    if let Some(file) = store.audit_file.get() {
+    if let Some(file) = store.database.audit_file.get() {
         file.flush().await;
     }
 }

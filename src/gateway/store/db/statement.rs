@@ -77,15 +77,12 @@ impl Statement {
     pub(crate) async fn execute(self, executor: impl Into<SqlExecutor<'_>>) -> Result<u64> {
         match executor.into() {
             SqlExecutor::Database(database) => {
-                let count = database
-                    .acquire_for_write(self.operation)
-                    .await?
-                    .execute(&self)
-                    .await?;
-                database.finish_write(self.operation).await?;
+                let mut tx = database.begin_single(self.operation).await?;
+                let count = self.execute_in(&mut tx).await?;
+                tx.commit().await?;
                 Ok(count)
             }
-            SqlExecutor::Transaction(tx) => tx.guard().execute(&self).await,
+            SqlExecutor::Transaction(tx) => self.execute_in(tx).await,
         }
     }
 
@@ -94,21 +91,34 @@ impl Statement {
         executor: impl Into<SqlExecutor<'_>>,
     ) -> Result<Vec<DbRow>> {
         match executor.into() {
-            SqlExecutor::Database(database) if self.text.trim_start().starts_with("SELECT") => {
-                database.read(&self).await
-            }
+            SqlExecutor::Database(database) if self.is_read() => database.read(&self).await,
             // Writes can return rows too, and need a sync.
             SqlExecutor::Database(database) => {
-                let rows = database
-                    .acquire_for_write(self.operation)
-                    .await?
-                    .fetch_rows(&self)
-                    .await?;
-                database.finish_write(self.operation).await?;
+                let mut tx = database.begin_single(self.operation).await?;
+                let rows = self.fetch_in(&mut tx).await?;
+                tx.commit().await?;
                 Ok(rows)
             }
-            SqlExecutor::Transaction(tx) => tx.guard().fetch_rows(&self).await,
+            SqlExecutor::Transaction(tx) => self.fetch_in(tx).await,
         }
+    }
+
+    async fn execute_in(&self, tx: &mut Transaction) -> Result<u64> {
+        let count = tx.guard.execute(self).await?;
+        tx.changed_rows += count;
+        Ok(count)
+    }
+
+    async fn fetch_in(&self, tx: &mut Transaction) -> Result<Vec<DbRow>> {
+        let rows = tx.guard.fetch_rows(self).await?;
+        if !self.is_read() {
+            tx.changed_rows += rows.len() as u64;
+        }
+        Ok(rows)
+    }
+
+    fn is_read(&self) -> bool {
+        self.text.trim_start().starts_with("SELECT")
     }
 
     /// Runs a statement that returns at most one row.

@@ -19,7 +19,7 @@ pub enum IdempotencyState {
     New,
     /// The key was used for a different request.
     Conflict,
-    /// The request was started, and no response has been saved.
+    /// The key is claimed, and no response has been saved.
     InProgress,
     Completed(String),
 }

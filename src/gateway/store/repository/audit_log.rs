@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use super::{AuditLogRepository, users::scope_columns};
 use crate::{
     AuditFilter, AuditRecord, Result,
-    db::{DbRow, SqlExecutor, Transaction, WriteLock, sql},
+    db::{DbRow, Transaction, WriteLock, sql},
     retention::{BATCH_PAUSE, DELETE_BATCH_SIZE},
 };
 
@@ -31,24 +31,8 @@ const SEARCH: &str = "(lower(actor || ' ' || action || ' ' || subject || ' ' || 
 impl AuditLogRepository<'_> {
     /// Appends an entry.
     pub async fn append(self, entry: &AuditRecord) -> Result<()> {
-        match split_changes(&entry.changes).as_slice() {
-            [changes] => insert_row(self.db, entry, &entry.subject, changes)
-                .await
-                .map(drop),
-            _ => self.replace(&[], entry).await,
-        }
-    }
-
-    /// Atomically deletes the rows with these numbers and appends `entry`.
-    pub(crate) async fn replace(self, numbers: &[u64], entry: &AuditRecord) -> Result<()> {
         let mut tx = self.db.begin(APPEND, WriteLock::None).await?;
-        for number in numbers {
-            sql(APPEND, "DELETE FROM audit WHERE number = $1")
-                .bind(*number)
-                .execute(&mut tx)
-                .await?;
-        }
-        insert(&mut tx, entry).await?;
+        tx.audit_on_commit(vec![entry.clone()]);
         tx.commit().await
     }
 
@@ -205,18 +189,17 @@ fn escape_like(text: &str) -> String {
         .replace('_', "!_")
 }
 
-/// Inserts an entry, as several rows if it has many changes. Returns their numbers.
-pub(super) async fn insert(tx: &mut Transaction, entry: &AuditRecord) -> Result<Vec<u64>> {
+/// Inserts an entry, as several rows if it has many changes. Fills in its group's customer.
+pub(crate) async fn insert(tx: &mut Transaction, entry: &mut AuditRecord) -> Result<()> {
     let parts = split_changes(&entry.changes);
-    let mut numbers = Vec::new();
     for (index, changes) in parts.iter().enumerate() {
         let subject = match parts.len() {
             1 => entry.subject.clone(),
             count => format!("{} (part {} of {count})", entry.subject, index + 1),
         };
-        numbers.push(insert_row(&mut *tx, entry, &subject, changes).await?);
+        insert_row(tx, entry, &subject, changes).await?;
     }
-    Ok(numbers)
+    Ok(())
 }
 
 /// Joins the lines into at least one text, each of about [`MAX_CHANGES_BYTES`] at most. Only a line
@@ -242,11 +225,11 @@ fn split_changes(changes: &[String]) -> Vec<String> {
 }
 
 async fn insert_row(
-    executor: impl Into<SqlExecutor<'_>>,
-    entry: &AuditRecord,
+    tx: &mut Transaction,
+    entry: &mut AuditRecord,
     subject: &str,
     changes: &str,
-) -> Result<u64> {
+) -> Result<()> {
     let table = table_for(&entry.action);
     let (customer, group) = (
         entry.customer.map(|id| id.to_string()),
@@ -259,22 +242,27 @@ async fn insert_row(
             .unwrap_or_default(),
         _ => entry.source.clone(),
     };
-    let number = sql(
-        APPEND,
-        format!("INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) RETURNING number"),
-    )
-    .bind(entry.at_ms)
-    .bind(&entry.actor)
-    .bind(&entry.actor_id)
-    .bind(&entry.address)
-    .bind(&entry.action)
-    .bind(subject)
-    .bind(&entry.outcome)
-    .bind(changes)
-    .bind(customer).bind(group).bind(source).fetch_optional(executor, |row| row.number::<u64>("number"))
-    .await?;
-    Ok(number.unwrap_or_default())
+    let text = format!(
+        "INSERT INTO {table} (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, coalesce($9, (SELECT customer FROM groups WHERE id = $10)), $10, $11) \
+         RETURNING customer"
+    );
+    let customer = sql(APPEND, text)
+        .bind(entry.at_ms)
+        .bind(&entry.actor)
+        .bind(&entry.actor_id)
+        .bind(&entry.address)
+        .bind(&entry.action)
+        .bind(subject)
+        .bind(&entry.outcome)
+        .bind(changes)
+        .bind(customer)
+        .bind(group)
+        .bind(source)
+        .fetch_optional(tx, |row| row.parse_optional("customer"))
+        .await?;
+    entry.customer = customer.flatten();
+    Ok(())
 }
 
 fn entry_from_row(row: &DbRow) -> Result<AuditRecord> {

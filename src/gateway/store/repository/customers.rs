@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     CustomerRecord, Keys, Result, StoreError, Updated,
+    audit_writer::amend_entry,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, map_unique_violation, not_found, sql},
 };
 
@@ -34,7 +35,7 @@ impl CustomerRepository<'_> {
         tx.continue_if_ok(created).await?.0.commit().await
     }
 
-    /// Updates a customer's metadata.
+    /// Updates a customer's metadata and some of its quotas, where a limit of 0 removes one.
     ///
     /// # Errors
     ///
@@ -44,6 +45,7 @@ impl CustomerRepository<'_> {
         self,
         id: CustomerId,
         update: &MetadataUpdate,
+        quotas: &Quotas,
     ) -> Result<Updated<CustomerRecord>> {
         let op = "update a customer";
         let mut tx = self
@@ -63,48 +65,27 @@ impl CustomerRepository<'_> {
                 .map(|()| Updated { old, new })
         }
         .await;
-        let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
+        let (mut tx, Updated { old, mut new }) = tx.continue_if_ok(checked).await?;
+        new.quotas.0.extend(&quotas.0);
+        new.quotas.0.retain(|_, limit| *limit > 0);
         let query = sql(
             op,
-            format!("UPDATE customers SET {SET_METADATA} WHERE id = $4"),
+            format!("UPDATE customers SET {SET_METADATA}, quotas = $5 WHERE id = $4"),
         );
         query
             .bind_metadata(&new.metadata)
             .bind(id)
+            .bind(serde_json::to_string(&new.quotas).map_err(corrupt_quotas)?)
             .execute(&mut tx)
             .await?;
-        tx.commit().await?;
-        Ok(Updated { old, new })
-    }
-
-    /// Sets some of a customer's quotas, where a limit of 0 removes one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the customer does not exist, or the database operation fails.
-    pub async fn update_quotas(
-        self,
-        id: CustomerId,
-        update: &Quotas,
-    ) -> Result<Updated<CustomerRecord>> {
-        let op = "update a customer's quotas";
-        let mut tx = self
-            .db
-            .begin(op, WriteLock::Exclusive(Owner::Customer(id)))
-            .await?;
-        let old = fetch(&mut tx, id)
-            .await?
-            .ok_or_else(|| not_found("customer", id));
-        let (mut tx, old) = tx.continue_if_ok(old).await?;
-        let mut new = old.clone();
-        new.quotas.0.extend(&update.0);
-        new.quotas.0.retain(|_, limit| *limit > 0);
-        let text = serde_json::to_string(&new.quotas).map_err(corrupt_quotas)?;
-        sql(op, "UPDATE customers SET quotas = $1 WHERE id = $2")
-            .bind(text)
-            .bind(id)
-            .execute(&mut tx)
-            .await?;
+        let mut lines = old.metadata.diff(&new.metadata);
+        for quota in quotas.0.keys() {
+            for (sign, customer) in [('-', &old), ('+', &new)] {
+                let limit = customer.quotas.0.get(quota);
+                lines.extend(limit.map(|limit| format!("{sign} quota {quota} {limit}")));
+            }
+        }
+        amend_entry(|entry| entry.changes.extend(lines));
         tx.commit().await?;
         Ok(Updated { old, new })
     }

@@ -6,6 +6,7 @@ use super::{AgentRepository, agents::approval_from_row, groups, registration_tok
 use crate::{
     Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result,
     StoreError, TokenState,
+    audit_writer::{amend_entry, client_address},
     db::{DbRow, Owner, Transaction, WriteLock, sql},
 };
 
@@ -35,10 +36,7 @@ impl AgentRepository<'_> {
             .begin(OPERATION, WriteLock::Exclusive(Owner::Group(agent.group)))
             .await?;
         let enrolled = enroll_in_transaction(&mut tx, agent, token, now_s).await?;
-        match enrolled {
-            Ok(_) => tx.commit().await?,
-            Err(_) => tx.rollback().await?,
-        }
+        finish(tx, agent, enrolled.as_ref().ok()).await?;
         Ok(enrolled)
     }
 
@@ -92,9 +90,29 @@ impl AgentRepository<'_> {
                 })
             }
         };
-        tx.commit().await?;
+        finish(tx, agent, enrolled.as_ref().ok()).await?;
         Ok(enrolled)
     }
+}
+
+/// Commits an enrollment, whose audit entry names the agent, or rolls back a rejected one.
+async fn finish(
+    tx: Transaction,
+    agent: &NewAgent,
+    enrolled: Option<&EnrollmentResult>,
+) -> Result<()> {
+    let Some(enrolled) = enrolled else {
+        return tx.rollback().await;
+    };
+    amend_entry(|entry| {
+        entry.subject = format!("{} {}", enrolled.agent, agent.name);
+        if enrolled.awaits_approval {
+            let origin = client_address().map(|from| format!(" from {}", from.ip()));
+            entry.subject.extend(origin);
+            entry.outcome = "awaiting approval".to_owned();
+        }
+    });
+    tx.commit().await
 }
 
 async fn enroll_in_transaction(

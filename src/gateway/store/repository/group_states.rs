@@ -10,13 +10,12 @@ use warren_core::{
         signed_config::{ConfigHead, ConfigUpdate, Setting, SignedConfig},
         state::Revision,
     },
-    id::{CustomerId, GroupId, Name},
+    id::{GroupId, Name},
 };
 
-use super::{GroupStateRepository, audit_log, dedicated_ports, listeners, resource_metadata};
+use super::{GroupStateRepository, dedicated_ports, listeners, resource_metadata, revocations};
 use crate::{
     AuditRecord, Keys, Result, StoreError,
-    audit_writer::ProvisionalEntry,
     db::{DbRow, Owner, Statement, Transaction, WriteLock, not_found, sql},
 };
 
@@ -45,8 +44,6 @@ pub struct StoredGroup {
 #[derive(Debug, Clone)]
 pub enum CommitOutcome {
     Committed {
-        /// The first of the audit entries.
-        audit: ProvisionalEntry,
         /// Whether resources that were deleted, or changed their type, had dedicated ports.
         has_released_ports: bool,
     },
@@ -130,8 +127,8 @@ impl GroupStateRepository<'_> {
     }
 
     /// Replaces the config `base` with `next`. The same transaction claims its listen addresses,
-    /// cleans up after deleted resources, and writes the history and the `audit` entries, of which
-    /// there must be at least one.
+    /// cleans up after deleted resources, retires replaced secrets, and writes the history and the
+    /// `audit` entries, in addition to that of the current action.
     ///
     /// # Errors
     ///
@@ -154,8 +151,8 @@ impl GroupStateRepository<'_> {
             false => WriteLock::Exclusive(Owner::Group(group)),
         };
         let mut tx = self.db.begin(COMMIT, lock).await?;
-        let customer = ensure_row(&mut tx, group).await;
-        let (mut tx, customer) = tx.continue_if_ok(customer).await?;
+        let exists = ensure_row(&mut tx, group).await;
+        let (mut tx, ()) = tx.continue_if_ok(exists).await?;
         let replaced = sql(
             COMMIT,
             "UPDATE group_states SET head = $2, change_id = $3 WHERE group_id = $1 AND head = $4",
@@ -187,18 +184,11 @@ impl GroupStateRepository<'_> {
         for name in &removed {
             has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
         }
+        revocations::retire_replaced_secrets(&mut tx, base, next).await?;
         append_history(&mut tx, head, base, next).await?;
-        let mut first = None;
-        for entry in audit {
-            first.get_or_insert(
-                audit_log::insert(&mut tx, &AuditRecord { customer, ..entry }).await?,
-            );
-        }
+        tx.audit_on_commit(audit);
         tx.commit().await?;
-        Ok(CommitOutcome::Committed {
-            audit: ProvisionalEntry::new(first.unwrap_or_default()),
-            has_released_ports,
-        })
+        Ok(CommitOutcome::Committed { has_released_ports })
     }
 
     /// Replaces the site record. Returns `false` if it is no longer at `version`.
@@ -219,7 +209,7 @@ impl GroupStateRepository<'_> {
             .begin(op, WriteLock::Shared(Owner::Group(group)))
             .await?;
         let exists = ensure_row(&mut tx, group).await;
-        let (mut tx, _) = tx.continue_if_ok(exists).await?;
+        let (mut tx, ()) = tx.continue_if_ok(exists).await?;
         let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3, \
                       awaits_report = $5 WHERE group_id = $1 AND site_version = $4";
         if sql(op, update)
@@ -317,21 +307,18 @@ fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> 
     Ok(stored)
 }
 
-/// Creates the group's row if it has none. Returns the group's customer.
-async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<Option<CustomerId>> {
+/// Creates the group's row if it has none. Fails if the group was deleted.
+async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<()> {
     let select = sql(
         COMMIT,
-        "SELECT customer FROM groups WHERE id = $1 AND deleted_s IS NULL",
+        "SELECT id FROM groups WHERE id = $1 AND deleted_s IS NULL",
     )
     .bind(group);
-    let customer = select
-        .fetch_optional(&mut *tx, |row| row.parse_optional("customer"))
-        .await?;
-    let customer = customer.ok_or_else(|| not_found("group", group))?;
+    let row = select.fetch_optional_row(&mut *tx).await?;
+    row.ok_or_else(|| not_found("group", group))?;
     let insert =
         "INSERT INTO group_states (group_id) VALUES ($1) ON CONFLICT (group_id) DO NOTHING";
-    sql(COMMIT, insert).bind(group).execute(tx).await?;
-    Ok(customer)
+    sql(COMMIT, insert).bind(group).execute(tx).await.map(drop)
 }
 
 /// Returns the resources of `base` that `next` deletes or gives another type.

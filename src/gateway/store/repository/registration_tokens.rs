@@ -5,6 +5,7 @@ use warren_core::id::{GroupId, TokenId};
 use super::{TokenRepository, metadata::metadata_from_row, revocations, users};
 use crate::{
     Credential, Result, Revocation, TokenRecord,
+    audit_writer::amend_entry,
     clock::now_ms,
     db::{DbRow, Owner, SqlExecutor, Transaction, WriteLock, not_found, sql},
 };
@@ -86,8 +87,14 @@ impl TokenRepository<'_> {
             self.db.unix_time_sql()
         );
         sql(op, revoke_pending).bind(group).execute(&mut tx).await?;
+        let generation: u32 = generation.ok_or_else(|| not_found("group", group))?;
+        let lines = [
+            format!("- generation {}", generation - 1),
+            format!("+ generation {generation}"),
+        ];
+        amend_entry(|entry| entry.changes.extend(lines));
         tx.commit().await?;
-        generation.ok_or_else(|| not_found("group", group))
+        Ok(generation)
     }
 
     /// Revokes a token, and the agents that enrolled with it and await approval. Returns `false` if

@@ -10,6 +10,7 @@ use warren_core::{
 use super::{ResourceMetadataRepository, metadata::metadata_from_row};
 use crate::{
     Result, StoreError, Updated,
+    audit_writer::amend_entry,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
 };
 
@@ -102,6 +103,7 @@ impl ResourceMetadataRepository<'_> {
                 .execute(&mut tx)
                 .await?;
         }
+        amend_entry(|entry| entry.changes.extend(old.diff(&new)));
         tx.commit().await?;
         Ok(Updated { old, new })
     }

@@ -10,7 +10,12 @@ use std::time::UNIX_EPOCH;
 use warren_core::id::GroupId;
 
 use super::{RestoreRepository, SettingRepository};
-use crate::{Result, clock::now_s, db::sql};
+use crate::{
+    Result,
+    audit_writer::new_entry,
+    clock::now_s,
+    db::{WriteLock, sql},
+};
 
 const OP: &str = "track a restore of the store";
 const RESTORED_KEY: &str = "restored_s";
@@ -66,12 +71,19 @@ impl RestoreRepository<'_> {
     }
 
     async fn set(self, awaits_report: bool, restored_s: u64) -> Result<()> {
-        let settings = SettingRepository { db: self.db };
-        settings.set(RESTORED_KEY, &restored_s.to_string()).await?;
+        let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
+        let save = sql(OP, super::settings::UPSERT).bind(RESTORED_KEY);
+        save.bind(restored_s.to_string()).execute(&mut tx).await?;
         let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
-                      change_id = $2 WHERE site <> '' AND awaits_report <> $1";
-        let update = sql(OP, update).bind(u64::from(awaits_report));
+             change_id = $2 WHERE site <> '' AND awaits_report <> $1";
+        let update = sql(OP, update).bind(awaits_report);
         let update = update.bind(super::group_states::new_change_id());
-        update.execute(self.db).await.map(drop)
+        update.execute(&mut tx).await?;
+        let action = match awaits_report {
+            true => "store.restore-detected",
+            false => "store.accept-restore",
+        };
+        tx.audit_on_commit(vec![new_entry("gateway", action, "store", "ok")]);
+        tx.commit().await
     }
 }

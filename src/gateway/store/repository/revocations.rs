@@ -8,6 +8,8 @@
 //! Unlocking is the exception, and wins over its lock whichever comes first.
 
 use tokio::time::Instant;
+use warren_core::group::signed_config::{Setting, SignedConfig};
+use warren_identity::bearer_secret::hash_secret;
 
 use super::{
     RevocationRepository, agents, callers, groups, locks, registration_tokens, usage, users,
@@ -15,6 +17,7 @@ use super::{
 };
 use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
+    audit_writer::amend_entry,
     clock::now_s,
     db::{DbRow, Owner, Transaction, WriteLock, sql},
     retention::DELETE_BATCH_SIZE,
@@ -76,6 +79,7 @@ impl<'a> RevocationRepository<'a> {
                     .extend(Box::pin(apply(&mut tx, revocation)).await?);
             }
         }
+        amend_entry(|entry| entry.changes.clone_from(&reapplied.changes));
         tx.commit().await?;
         self.journal().add_stored(missing);
         Ok(reapplied)
@@ -96,37 +100,32 @@ impl<'a> RevocationRepository<'a> {
             .await
     }
 
-    /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are
-    /// SHA-256 hashes. Returns `false`, and records nothing, if `new` was itself replaced or
-    /// deleted before.
-    pub async fn retire_sealed_secret(
-        self,
-        old: Option<[u8; 32]>,
-        new: Option<[u8; 32]>,
-    ) -> Result<bool> {
-        if old == new {
-            return Ok(true);
-        }
-        let mut tx = self
-            .db
-            .begin("retire a sealed secret", WriteLock::None)
-            .await?;
-        if let Some(new) = new
-            && exists(&mut tx, &Credential::SealedSecret(new)).await?
-        {
-            return Ok(false);
-        }
-        let credential = old.map(Credential::SealedSecret);
-        let revoke = |credential| Revocation {
-            credential,
-            created_ms: 0,
-            effective_s: 0,
-            expires_s: None,
-        };
-        record(&mut tx, credential.map(revoke)).await?;
-        tx.commit().await?;
-        Ok(true)
+    /// Returns whether a secret has had this sealed value before it was replaced or deleted.
+    pub async fn is_secret_retired(self, sealed: &str) -> Result<bool> {
+        let mut tx = self.db.begin_export("find a retired secret").await?;
+        let is_retired = exists(&mut tx, &Credential::SealedSecret(hash_secret(sealed))).await?;
+        tx.rollback().await?;
+        Ok(is_retired)
     }
+}
+
+/// Keeps the sealed values that `next` replaces or deletes from being set again, which would bring
+/// back their policies.
+pub(super) async fn retire_replaced_secrets(
+    tx: &mut Transaction,
+    base: &SignedConfig,
+    next: &SignedConfig,
+) -> Result<()> {
+    for setting in next.changed_settings(base) {
+        if let Setting::Secret(_, new) = &setting
+            && let Setting::Secret(_, Some(old)) = base.setting(&setting.key())
+            && new.as_ref().is_none_or(|new| new.text != old.text)
+        {
+            let credential = Credential::SealedSecret(hash_secret(&old.text));
+            record(tx, [Revocation::new(credential, None, 0)]).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Records revocations that the rest of the transaction carries out. The commit adds them to the

@@ -3,10 +3,13 @@
 use super::SettingRepository;
 use crate::{
     Result, StoreError,
+    audit_writer::unaudited,
     db::{Database, SqlExecutor, WriteLock, sql},
 };
 
 const DEPLOYMENT_KEY: &str = "deployment_id";
+pub(super) const UPSERT: &str = "INSERT INTO settings (key, value) VALUES ($1, $2) \
+    ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 
 impl SettingRepository<'_> {
     /// Returns the value of `key`.
@@ -28,7 +31,7 @@ impl SettingRepository<'_> {
         .execute(&mut tx)
         .await?;
         let stored = fetch(&mut tx, key).await?;
-        tx.commit().await?;
+        unaudited(tx.commit()).await?;
         stored.ok_or_else(|| StoreError::corrupt("settings", format!("`{key}` is missing")))
     }
 
@@ -45,10 +48,8 @@ impl SettingRepository<'_> {
 
     /// Stores `value`, whatever the key's current value is.
     pub(crate) async fn set(self, key: &str, value: &str) -> Result<()> {
-        let text = "INSERT INTO settings (key, value) VALUES ($1, $2) \
-                    ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-        let save = sql("save a setting", text).bind(key).bind(value);
-        save.execute(self.db).await.map(drop)
+        let save = sql("save a setting", UPSERT).bind(key).bind(value);
+        unaudited(save.execute(self.db)).await.map(drop)
     }
 
     /// Replaces the value `before` with `after`. Returns `false` if the

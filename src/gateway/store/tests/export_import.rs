@@ -26,7 +26,11 @@ async fn populate(store: &Store) {
     store.agents().revoke(two, NOW).await.unwrap();
     store.groups().delete(gone.id, NOW).await.unwrap();
     let update = metadata::identified("x");
-    store.customers().update(acme.id, &update).await.unwrap();
+    store
+        .customers()
+        .update(acme.id, &update, &Default::default())
+        .await
+        .unwrap();
     store
         .groups()
         .update(site.id, &update, Some(3))
@@ -162,6 +166,13 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
         .to_text(NOW);
     let export = StoreExport::from_text(&text).unwrap();
     let target = Store::open(&to.location).await.unwrap();
+    for (from, to) in [
+        (r#""uses":"#, r#""usez":"#),
+        (r#""revoked_s":null"#, r#""revoked_s":"x""#),
+    ] {
+        let mismatched = StoreExport::from_text(&text.replacen(from, to, 1)).unwrap();
+        target.import(&mismatched).await.unwrap_err();
+    }
     target.import(&export).await.unwrap();
     assert_eq!(
         read_everything(&to.store).await,

@@ -25,7 +25,11 @@ pub(super) async fn external_ids_are_unique_per_owner(test: TestStore) {
     let update = identified("x");
     let acme = create_customer(store, 1, "acme").await;
     let zulu = create_customer(store, 2, "zulu").await;
-    let updated = store.customers().update(acme.id, &update).await.unwrap();
+    let updated = store
+        .customers()
+        .update(acme.id, &update, &Default::default())
+        .await
+        .unwrap();
     assert_eq!(
         (&updated.old, &updated.new.metadata),
         (&acme, &update.to_metadata().unwrap())
@@ -35,7 +39,12 @@ pub(super) async fn external_ids_are_unique_per_owner(test: TestStore) {
         Some(updated.new)
     );
     assert_eq!(
-        holder(store.customers().update(zulu.id, &update).await),
+        holder(
+            store
+                .customers()
+                .update(zulu.id, &update, &Default::default())
+                .await
+        ),
         "acme"
     );
 

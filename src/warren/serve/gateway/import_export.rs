@@ -11,7 +11,7 @@ use anyhow::Context;
 use serde::Serialize;
 use warren_gateway::{
     config::StoreLocation,
-    store::{RowCounts, Store, StoreExport, audit_writer, clock::now_s},
+    store::{RowCounts, Store, StoreExport, clock::now_s},
 };
 use warren_identity::{owner_only_file, permissions};
 use warren_net::text_file;
@@ -94,7 +94,6 @@ pub(super) async fn import(
 pub(super) async fn accept_restore(location: &StoreLocation) -> anyhow::Result<()> {
     let store = Store::open_existing(location).await?;
     store.restores().accept().await?;
-    audit_writer::write(&store, "gateway", "store.accept-restore", "store", "ok").await;
     store.close().await;
     print_stderr("Accepted the restore. Config changes and new ports no longer wait.");
     Ok(())

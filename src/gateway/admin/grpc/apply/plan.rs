@@ -30,7 +30,7 @@ use crate::{
     },
     auth::method_table,
     enroll::service_account_rule::ServiceAccountRule,
-    grpc::{callers::cap_expiry, groups::diff_settings},
+    grpc::callers::cap_expiry,
     validate::NAME_IS_ID,
 };
 
@@ -446,7 +446,7 @@ impl Planner<'_> {
             "group",
             others.map(|other| (&other.name, &other.metadata)),
         );
-        let diff = diff_settings(Some(&old), record);
+        let diff = record.diff_from(Some(&old));
         let (action, operation) = match is_new {
             true => (ChangeAction::Create, Operation::CreateGroup(record.clone())),
             false if diff.is_empty() => return,

@@ -56,15 +56,12 @@ pub(super) async fn recover_group(
     if request.dry_run {
         return Ok(plan);
     }
-    let granted = handle.grant(seed, GrantReason::Admin, &evidence).await;
-    let Some(grant) = granted.map_err(|error| Problem::from(error).after_possible_change())? else {
+    api.audit
+        .record_old_value(format_args!("epoch {}", plan.epoch));
+    let Some(grant) = handle.grant(seed, GrantReason::Admin, &evidence).await? else {
         let message = "the group changed while its recovery was being prepared; try again shortly";
         return Err(Problem::unavailable("recovering", message));
     };
-    api.audit
-        .record_old_value(format_args!("epoch {}", plan.epoch));
-    api.audit
-        .record_new_value(format_args!("epoch {}, only voter {seed}", grant.epoch));
     let has_started =
         |controller: &GroupController| controller.site().membership.set.epoch >= grant.epoch;
     if !handle

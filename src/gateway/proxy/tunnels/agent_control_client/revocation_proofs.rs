@@ -54,50 +54,42 @@ pub(super) async fn relearn(registry: &Registry, store: &Store, group: GroupId, 
         else {
             return warn!(%group, "agent sent an invalid proof of revocation");
         };
-        let saved = save_revocation(store, group, agent).await;
+        let saved = save_revocation(registry, store, group, agent).await;
         registry.disconnect_agent(group, agent, CloseReason::Revoked);
-        match saved {
-            Ok(Some(record)) => {
-                let tracker = IdentityTracker::new(registry.clone(), store.clone());
-                let detail =
-                    "revoked the agent again, because the store had forgotten its revocation";
-                tracker
-                    .report(IdentityEvent::RevocationRelearned, &record, detail)
-                    .await;
-            }
-            Ok(None) => {}
-            Err(error) => {
-                warn!(%agent, error = &error as &dyn Error, "failed to store a relearned revocation")
-            }
+        if let Err(error) = saved {
+            warn!(%agent, error = &error as &dyn Error, "failed to store a relearned revocation");
         }
     }
 }
 
-/// Returns the agent's record, unless the store already had the revocation.
 async fn save_revocation(
+    registry: &Registry,
     store: &Store,
     group: GroupId,
     id: AgentId,
-) -> Result<Option<AgentRecord>> {
-    // The store may have forgotten the agent too. Without a record, it would be adopted when it
-    // connects.
-    if let Ok(name) = "unknown".parse::<Name>() {
-        let agent = ForgottenAgent {
-            id,
-            group,
-            name,
-            key_hash: [0; 32],
-            ephemeral: false,
-            allow_relay: false,
-        };
-        store.agents().adopt(&agent, now_s()).await?;
-    }
-    match store
-        .agents()
-        .revoke_automatically(id, false, now_s())
-        .await?
-    {
-        true => store.agents().get(id).await,
-        false => Ok(None),
-    }
+) -> Result<bool> {
+    let name: Name = match store.agents().get(id).await? {
+        Some(known) => known.name,
+        None => "unknown".parse().expect("the placeholder is a valid name"),
+    };
+    let agent = ForgottenAgent {
+        id,
+        group,
+        name,
+        key_hash: [0; 32],
+        ephemeral: false,
+        allow_relay: false,
+    };
+    let revoke = async {
+        // The store may have forgotten the agent too. Without a record, it would be adopted when it
+        // connects.
+        let agents = store.agents();
+        agents.adopt(&agent, now_s()).await?;
+        agents.revoke_automatically(id, false, now_s()).await
+    };
+    let tracker = IdentityTracker::new(registry.clone(), store.clone());
+    let event = IdentityEvent::RevocationRelearned;
+    let subject = (group, id, &agent.name);
+    let detail = "revoked the agent again, because the store had forgotten its revocation";
+    tracker.record(event, subject, detail, revoke).await
 }
