@@ -44,6 +44,10 @@ class Deployment:
         self.wait_for_gateway()
         self.wait_for_agents(3)
 
+    @property
+    def workload(self):
+        return f"{'statefulset' if self.store == 'postgres' else 'deployment'}/{GATEWAY}"
+
     def mark_broken(self):
         """Makes the next scenario install everything again."""
         self.store = self.store and "broken"
@@ -69,7 +73,7 @@ class Deployment:
         group = {**GROUP, "service_accounts": [{"namespace": SITE.name, "name": AGENTS, "issuer": issuer, "keys": keys}]}
         self._install_gateway({**values, "publicUrl": URL, "apply": {"document": {"groups": {"site-1": group}}}})
         self.wait_for_gateway()
-        fingerprint = re.search("sha256:[0-9a-f]*", CLOUD.kubectl("logs", f"deployment/{GATEWAY}"))[0]
+        fingerprint = re.search("sha256:[0-9a-f]*", CLOUD.kubectl("logs", self.workload))[0]
         SITE_KEY.write_text(run(BINARY, "site-key", "new"))
         values = {**AGENT_VALUES, "ca": {"fingerprint": fingerprint}, "siteKey": {"value": SITE_KEY.read_text()}}
         SITE.install("site-1", "warren-agent", values)
@@ -93,13 +97,13 @@ class Deployment:
         login = "user=app,password=secret:orders,database=postgres"
         self.cli("resources", "create", "orders", "--group", "site-1", "--target", target, "--listen", 15432, "--postgres", login)
         token = self.cli_json("callers", "create", "pool", "--allow", "site-1/orders")["token"]
-        CLOUD.kubectl("expose", f"deployment/{GATEWAY}", "--name", "orders", "--port", 5432, "--target-port", 15432)
+        CLOUD.kubectl("expose", f"service/{GATEWAY}", "--name", "orders", "--port", 5432, "--target-port", 15432)
         host, port = CLOUD.service_address("orders")
         return f"host={host} port={port} user=pool dbname=postgres password={token} sslmode=require connect_timeout=10"
 
     def cli(self, *args, stdin=None):
         flags = ["--stdin"] if stdin else []
-        return CLOUD.kubectl("exec", *flags, f"deployment/{GATEWAY}", "--", "warren", *args, stdin=stdin)
+        return CLOUD.kubectl("exec", *flags, self.workload, "--", "warren", *args, stdin=stdin)
 
     def cli_json(self, *args):
         return json.loads(self.cli(*args, "--output", "json"))
@@ -119,7 +123,7 @@ class Deployment:
         self.wait_for_agents(replicas)
 
     def wait_for_gateway(self):
-        CLOUD.kubectl("rollout", "status", f"deployment/{GATEWAY}", "--timeout", "5m")
+        CLOUD.kubectl("rollout", "status", self.workload, "--timeout", "5m")
         wait_for_pods(CLOUD, "gateway", 2 if self.store == "postgres" else 1)
 
     def wait_for_agents(self, count):
@@ -171,16 +175,23 @@ def postgres_values():
         options = "-h 10.99.0.1 -p 5433 -k '' -F"
         run(*as_postgres, tools / "pg_ctl", "start", "-D", data, "-l", data / "server.log", "-o", options)
         run(tools / "createuser", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", "app")
-    database = f"warren_{secrets.token_hex(4)}"
-    run(tools / "createdb", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", database)
     key = run("openssl", "rand", "-base64", 32).strip()
     CLOUD.secret("keys", **{"operator-key": key, "token": f"wrn_{secrets.token_hex(32)}"})
     return {
         "replicas": 2,
-        "store": {"type": "postgres", "postgres": {"url": f"postgres://postgres@db.internal:5433/{database}?sslmode=disable"}},
+        "store": create_store(),
         "operatorKey": {"secret": "keys"},
         "adminToken": {"secret": "keys"},
     }
+
+
+def create_store(backup=""):
+    """Creates a database from the SQL in `backup`, and returns the chart's `store` values for it."""
+    database = f"warren_{secrets.token_hex(4)}"
+    run("createdb", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", database)
+    url = f"postgres://postgres@10.99.0.1:5433/{database}?sslmode=disable"
+    run("psql", url, stdin=backup)
+    return {"type": "postgres", "postgres": {"url": url}}
 
 
 def render(chart, values):

@@ -15,7 +15,8 @@ from datetime import datetime
 import cluster
 from cluster import CHARTS, WORK, CommandError, Namespace, eventually, failure_of, http_get, run
 from deployment import (
-    AGENT_VALUES, AGENTS, CLOUD, GATEWAY, GATEWAY_VALUES, SITE, Deployment, assert_no_restarts, render, wait_for_pods,
+    AGENT_VALUES, AGENTS, CLOUD, GATEWAY, GATEWAY_VALUES, SITE, Deployment, assert_no_restarts, create_store,
+    postgres_values, render, wait_for_pods,
 )
 from load import EchoTarget, query
 from monitoring import duplicate_legends, prometheus
@@ -387,6 +388,38 @@ def custom_resources():
     manifests = run("helm", "template", f"{CHARTS}/warren-gateway", "--values", "helm/warren-gateway/ci/declared.yaml")
     created = run("kubectl", "create", "--dry-run=server", "--validate=strict", "--filename", "-", stdin=manifests)
     assert "tlsroute" in created and "certificate" in created, created
+
+
+@scenario()
+def move_store():
+    """The store moves to PostgreSQL, wrong stores are refused, and a revocation survives a restore."""
+    before, values = member_ids(), postgres_values()
+    warren.cli("callers", "create", "leaked", "--allow", "site-1/db")
+    assert "store.moveFromSqlite" in failure_of(warren.upgrade_gateway, values)
+    with warren.caller("move", outage=True):
+        warren.store = "postgres"
+        warren.upgrade_gateway({**values, "store": {**values["store"], "moveFromSqlite": True}})
+        warren.wait_for_agents(3)
+    assert member_ids() == before
+
+    other = create_store()
+    with warren.caller("wrong stores"):
+        assert "the store is empty" in failure_of(warren.upgrade_gateway, {"store": other})
+        foreign = {**values, "publicUrl": "https://other.example.com", "replicas": 1, "store": other}
+        CLOUD.install("other", "warren-gateway", {**foreign, "service": {"type": "ClusterIP"}}, "--wait")
+        CLOUD.uninstall("other")
+        assert "belongs to another deployment" in failure_of(warren.upgrade_gateway, {"store": other})
+
+    backup = run("pg_dump", values["store"]["postgres"]["url"])
+    warren.cli("callers", "delete", "leaked")
+    CLOUD.upgrade("gateway", "warren-gateway", {"replicas": 0})
+    wait_for_pods(CLOUD, "gateway", 0)
+    warren.upgrade_gateway({"replicas": 2, "store": create_store(backup)})
+    eventually("the caller is deleted again", lambda: "leaked" not in warren.cli("callers", "list"))
+    assert "revocations.reapply" in warren.cli("audit", "list")
+    warren.wait_for_agents(3)
+    # The other scenarios on PostgreSQL need agents with a site key.
+    warren.mark_broken()
 
 
 @scenario(store="postgres")

@@ -31,7 +31,7 @@ apply:
 publishCa: true
 
 # Existing Secret with the token of the user `admin`, such as "wrn_$(openssl rand -hex 32)". Restart the pods after you
-# change it. By default, the first pod generates a token, which a rollout loses with PostgreSQL.
+# change it. By default, the first pod generates a token, which other replicas do not have.
 adminToken: {secret: "", key: token}
 
 # More than one replica requires PostgreSQL. Set to 0 for store maintenance.
@@ -58,6 +58,8 @@ podDisruptionBudget:
 store:
   # sqlite (a file on a volume) or postgres (an external database, which allows rolling upgrades).
   type: sqlite
+  # Set this for the one upgrade that changes `type` to postgres. It moves the data to the empty database.
+  moveFromSqlite: false
   postgres:
     # postgres://USER@HOST:PORT/DATABASE, without a password. To use caSecret, add ?sslrootcert=/etc/warren/store/ca.pem.
     url: ""
@@ -73,14 +75,14 @@ operatorKey:
   secret: ""
   key: operator-key
 
-# Volume for the SQLite store.
+# Each gateway's volume, which has its revocation journal, and the SQLite store or a local copy of the PostgreSQL store.
 persistence:
   size: 1Gi
   # Defaults to the cluster's default StorageClass.
   storageClass: ""
-  # Use this PersistentVolumeClaim instead of creating one.
+  # With SQLite, use this PersistentVolumeClaim instead of creating one.
   existingClaim: ""
-  # Keep the claim after `helm uninstall`. If the store is lost, every agent must enroll again.
+  # Keep the claims after `helm uninstall`. If a SQLite store is lost, every agent must enroll again.
   keep: true
 
 # How long a terminating pod waits for open sessions to finish. The default is 30 with PostgreSQL. With SQLite it is 5,
@@ -235,8 +237,8 @@ test:
 
 # Applies with PostgreSQL. A constraint without a labelSelector selects this release's pods.
 topologySpreadConstraints:
-  - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, matchLabelKeys: [pod-template-hash]}
-  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, matchLabelKeys: [pod-template-hash]}
+  - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
 
 # Extra environment variables and volumes, for example for a proxy or additional CA certificates.
 extraEnv: []

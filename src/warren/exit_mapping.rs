@@ -58,6 +58,7 @@ fn setup_error_exit_code(error: &SetupError) -> Exit {
         SetupError::OperatorKey(_)
         | SetupError::OperatorKeyMissing { .. }
         | SetupError::WrongStore { .. }
+        | SetupError::StoreMoved
         | SetupError::InvalidAdminToken { .. }
         | SetupError::Authority(CaError::Seal(SealError::WrongKey { .. }))
         | SetupError::TokenKey(TokenError::Seal(SealError::WrongKey { .. })) => Exit::Usage,

@@ -114,6 +114,43 @@ in use, so the new user could not open all files.
 {{- default (include "warren-gateway.fullname" .) .Values.persistence.existingClaim }}
 {{- end }}
 
+{{- define "warren-gateway.claimSpec" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ . }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ .Values.persistence.size }}
+{{- end }}
+
+{{/* KIND/NAME of what runs the pods. A StatefulSet's name must leave room for a hash in a label. */}}
+{{- define "warren-gateway.workload" -}}
+{{- $name := include "warren-gateway.fullname" . }}
+{{- eq .Values.store.type "sqlite" | ternary (print "deployment/" $name) (print "statefulset/" (trunc 52 $name | trimSuffix "-")) }}
+{{- end }}
+
+{{/* The environment variables that open the store. */}}
+{{- define "warren-gateway.storeEnv" -}}
+{{- with .Values.operatorKey }}
+{{- if .secret }}
+- name: WARREN_OPERATOR_KEY
+  valueFrom:
+    secretKeyRef: {name: {{ .secret }}, key: {{ .key }}}
+{{- end }}
+{{- end }}
+{{- if eq .Values.store.type "postgres" }}
+{{- with .Values.store.postgres }}
+- {name: WARREN_STORE, value: {{ .url | quote }}}
+{{- if .passwordSecret }}
+- name: WARREN_STORE_PASSWORD
+  valueFrom:
+    secretKeyRef: {name: {{ .passwordSecret }}, key: {{ .passwordKey }}}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "warren-gateway.metrics" -}}
 {{ include "warren-gateway.fullname" . | trunc 55 | trimSuffix "-" }}-metrics
 {{- end }}

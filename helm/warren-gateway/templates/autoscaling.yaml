@@ -9,8 +9,8 @@ metadata:
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
-    kind: Deployment
-    name: {{ include "warren-gateway.fullname" $ }}
+    kind: StatefulSet
+    name: {{ include "warren-gateway.workload" $ | base }}
   minReplicas: {{ .minReplicas }}
   maxReplicas: {{ .maxReplicas }}
   metrics:

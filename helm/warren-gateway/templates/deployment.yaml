@@ -4,9 +4,9 @@
 {{- $callerSecret := include "warren-gateway.callerSecret" . }}
 {{- $usesApi := or .Values.publishCa (contains `"cluster":"local"` (toJson .Values.apply.document)) }}
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ ternary "Deployment" "StatefulSet" $sqlite }}
 metadata:
-  name: {{ include "warren-gateway.fullname" . }}
+  name: {{ include "warren-gateway.workload" . | base }}
   labels:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 spec:
@@ -20,10 +20,17 @@ spec:
       maxUnavailable: 1
       maxSurge: 1
   {{- else }}
-  strategy:
-    rollingUpdate:
-      maxUnavailable: 0
-      maxSurge: 1
+  serviceName: {{ include "warren-gateway.ports" . }}
+  podManagementPolicy: Parallel
+  # Each gateway's revocation journal has to outlive its pod, because a restore of the store stops all pods.
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        {{- include "warren-gateway.claimSpec" . | nindent 8 }}
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: {{ ternary "Retain" "Delete" .Values.persistence.keep }}
+    whenScaled: Retain
   # Gateways discover new peers every 2 seconds. Wait for that before stopping an old pod.
   minReadySeconds: 5
   {{- end }}
@@ -82,29 +89,15 @@ spec:
             {{- end }}
             {{- end }}
             {{- end }}
-            {{- with .Values.operatorKey }}
-            {{- if .secret }}
-            - name: WARREN_OPERATOR_KEY
-              valueFrom:
-                secretKeyRef: {name: {{ .secret }}, key: {{ .key }}}
-            {{- end }}
-            {{- end }}
+            {{- include "warren-gateway.storeEnv" . | trim | nindent 12 }}
             {{- if not $sqlite }}
             # Peer gateways connect to the pod IP and verify the gateway ID in the certificate.
             - name: POD_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
             - {name: WARREN_INTERNAL_URL, value: "https://{{ ternary "[$(POD_IP)]" "$(POD_IP)" (eq .Values.bindAddress "[::]") }}:8443"}
-            {{- with .Values.store.postgres }}
-            - {name: WARREN_STORE, value: {{ .url | quote }}}
-            {{- if .passwordSecret }}
-            - name: WARREN_STORE_PASSWORD
-              valueFrom:
-                secretKeyRef: {name: {{ .passwordSecret }}, key: {{ .passwordKey }}}
             {{- end }}
-            {{- end }}
-            {{- end }}
-            # Credentials for the CLI: kubectl exec deployment/{{ include "warren-gateway.fullname" . }} -- warren ...
+            # Credentials for the CLI: kubectl exec {{ include "warren-gateway.workload" . }} -- warren ...
             - {name: WARREN_API, value: "https://localhost:8443"}
             - {name: WARREN_TOKEN, value: "@{{ if .Values.adminToken.secret }}/etc/warren/admin/token{{ else }}/var/lib/warren/gateway/admin.token{{ end }}"}
             - {name: WARREN_CA, value: /var/lib/warren/gateway/ca.pem}
@@ -158,15 +151,11 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
+        {{- if $sqlite }}
         - name: data
-          {{- if $sqlite }}
           persistentVolumeClaim:
             claimName: {{ include "warren-gateway.claim" . }}
-          {{- else }}
-          emptyDir:
-            # Leaves room for two versions of the local copy of the store.
-            sizeLimit: 1Gi
-          {{- end }}
+        {{- end }}
         - name: settings
           configMap:
             name: {{ include "warren-gateway.fullname" . }}

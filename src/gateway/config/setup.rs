@@ -32,6 +32,7 @@ mod ca_rotation;
 mod caller_facing_certificate;
 mod deployment;
 mod operator_key_rotation;
+mod store_move;
 
 pub use admin_user::reset_admin_token;
 use admin_user::{TOKEN_FILE, create_initial_admin, set_admin_token};
@@ -44,8 +45,9 @@ pub use caller_facing_certificate::{
     CallerCertificate, CallerCertificateError, CertificateProblem, check_certificate,
 };
 use deployment::KnownDeployment;
-pub use deployment::{DEPLOYMENT_ID_KEY, deployment_id};
+pub use deployment::{DEPLOYMENT_ID_KEY, check_store, deployment_id};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
+pub use store_move::move_store;
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
 const REVOCATION_JOURNAL_FILE: &str = "revocations.journal";
@@ -74,7 +76,7 @@ pub enum SetupError {
     NotInitialized { path: PathBuf },
     #[error(
         "the store {problem}, so this gateway's agents could not connect; correct the `store` setting, or \
-         copy the previous store to an empty one with --export and --import; to give up the previous \
+         fill an empty store with --move-from (in Helm, store.moveFromSqlite) or --import; to give up the previous \
          deployment and enroll its agents again, stop its gateways and delete {record}"
     )]
     WrongStore {
@@ -85,6 +87,8 @@ pub enum SetupError {
         "the store is empty, and the ConfigMap that shows whether this is a new deployment cannot be read"
     )]
     DeploymentUnknown(#[source] Box<KubernetesError>),
+    #[error("this SQLite store has moved to another database; set `store` to that database")]
+    StoreMoved,
     #[error(
         "an operator key rotation is in progress; finish it first with --drop-other-operator-keys"
     )]
@@ -176,6 +180,9 @@ impl GatewayState {
         config: &GatewayConfig,
         now: SystemTime,
     ) -> Result<Self, SetupError> {
+        if store.has_moved().await? {
+            return Err(SetupError::StoreMoved);
+        }
         let mut known = Box::pin(KnownDeployment::read(config)).await?;
         if store.settings().get(TOKEN_KEY_SETTING).await?.is_none() {
             known.require_none()?;

@@ -28,6 +28,7 @@ mod import_export;
 mod location;
 mod model;
 mod monitor;
+mod relocate;
 pub mod repository;
 mod retention;
 mod retention_clock;

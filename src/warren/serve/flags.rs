@@ -53,6 +53,12 @@ pub(crate) struct GatewayArgs {
     /// exit
     #[arg(long, conflicts_with_all = ["import", "export"], help_heading = "Maintenance")]
     pub(super) accept_restore: bool,
+    /// Move the SQLite store in FILE to the configured store, which must be empty, and exit
+    #[arg(long, value_name = "FILE", help_heading = "Maintenance")]
+    pub(super) move_from: Option<PathBuf>,
+    /// Check that the configured store is the one that this gateway has used, and exit
+    #[arg(long, help_heading = "Maintenance")]
+    pub(super) check_store: bool,
     /// Declarative setup to apply at startup and whenever the file changes (see `warren apply`)
     #[arg(
         long,

@@ -89,6 +89,13 @@ async fn serve(
     if args.accept_restore {
         return import_export::accept_restore(&config.store).await;
     }
+    if let Some(file) = &args.move_from {
+        Box::pin(warren_gateway::setup::move_store(&config, file)).await?;
+        output::print_stderr("Moved the store. Restart the gateway to use the new one.");
+    }
+    if args.check_store || args.move_from.is_some() {
+        return Ok(Box::pin(warren_gateway::setup::check_store(&config)).await?);
+    }
     if key_rotation::run_if_requested(&args.keys, &config, format).await? {
         return Ok(());
     }

@@ -10,8 +10,9 @@ use serde_json::Value;
 use tracing::warn;
 use warren_identity::{TokenKey, owner_only_file};
 use warren_net::kubernetes::KubernetesError;
+use warren_store::Store;
 
-use super::{SetupError, io_error};
+use super::{SetupError, TOKEN_KEY_SETTING, io_error, load_operator_key};
 use crate::config::GatewayConfig;
 
 /// The name of the file, and the key in the ConfigMap, that hold the [`deployment_id`].
@@ -21,6 +22,24 @@ pub const DEPLOYMENT_ID_KEY: &str = "deployment_id";
 pub fn deployment_id(key: &TokenKey) -> String {
     let prefix = std::array::from_fn(|index| key.public_key()[index]);
     format!("{:032x}", u128::from_be_bytes(prefix))
+}
+
+/// Checks the configured store as a starting gateway would, but adds no records to it.
+///
+/// # Errors
+///
+/// Fails if a deployment is known, and the store is unavailable, empty or not that deployment's.
+pub async fn check_store(config: &GatewayConfig) -> Result<(), SetupError> {
+    let mut known = KnownDeployment::read(config).await?;
+    if known.records.is_empty() {
+        return known.require_none();
+    }
+    let store = Store::open(&config.store).await?;
+    let Some(sealed) = store.settings().get(TOKEN_KEY_SETTING).await? else {
+        return known.require_none();
+    };
+    let key = TokenKey::import(&sealed, &load_operator_key(&config.operator_key, true)?)?;
+    known.require_same(&deployment_id(&key))
 }
 
 /// The deployment IDs that were recorded before this start.
@@ -82,12 +101,17 @@ impl KnownDeployment {
         }
     }
 
+    fn require_same(&self, id: &str) -> Result<(), SetupError> {
+        match self.records.iter().find(|record| record.id != id) {
+            Some(record) => Err(record.to_error("belongs to another deployment")),
+            None => Ok(()),
+        }
+    }
+
     /// Records the store's `id` in `data_dir`. Fails if another ID is known.
     #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub(super) fn confirm(&self, id: &str, data_dir: &Path) -> Result<(), SetupError> {
-        if let Some(record) = self.records.iter().find(|record| record.id != id) {
-            return Err(record.to_error("belongs to another deployment"));
-        }
+        self.require_same(id)?;
         let path = data_dir.join(DEPLOYMENT_ID_KEY);
         // A gateway must also start on a full disk.
         if !path.exists()

@@ -490,3 +490,39 @@ async fn ca_rotation_waits_for_an_agent_that_looks_expired_after_a_clock_jump() 
     let status = rotate_ca(&config, RotationCommand::Status).await.unwrap();
     assert_eq!(status.pending_agents.len(), 1);
 }
+
+#[tokio::test]
+async fn moved_store_keeps_the_deployment_and_retires_the_original() {
+    let dir = tempfile::tempdir().unwrap();
+    let now = SystemTime::now();
+    let old_config = test_config(&dir.path().join("old"));
+    let old = GatewayState::open(&old_config, now).await.unwrap();
+    let file = old_config.data_dir.join("gateway.db");
+    old.store.restores().detect_copy().await.unwrap();
+    let write = |key| old.store.settings().get_or_insert(key, "1");
+
+    let mut config = test_config(&dir.path().join("foreign"));
+    GatewayState::open(&config, now).await.unwrap();
+    config.data_dir.clone_from(&old_config.data_dir);
+    let refusal = check_store(&config).await.unwrap_err().to_string();
+    assert!(refusal.contains("another deployment"), "{refusal}");
+    move_store(&config, &file).await.unwrap_err();
+    write("before").await.unwrap();
+
+    config.store = warren_store::StoreLocation::Sqlite(dir.path().join("new.db"));
+    let refusal = check_store(&config).await.unwrap_err().to_string();
+    assert!(refusal.contains("is empty"), "{refusal}");
+    move_store(&config, &file).await.unwrap();
+    move_store(&config, &file).await.unwrap();
+    check_store(&config).await.unwrap();
+    let new = GatewayState::open(&config, now).await.unwrap();
+    assert_eq!(new.ca.current().bundle_pem(), old.ca.current().bundle_pem());
+    assert!(new.store.settings().get("before").await.unwrap().is_some());
+
+    new.store.restores().detect_copy().await.unwrap();
+    assert_eq!(new.store.restores().restored_s().await.unwrap(), 0);
+
+    write("after").await.unwrap_err();
+    let restarted = GatewayState::open(&old_config, now).await;
+    assert!(matches!(restarted, Err(SetupError::StoreMoved)));
+}

@@ -1,0 +1,49 @@
+//! Moves a SQLite store to another database while its gateway is running.
+
+use crate::{
+    Result, Store,
+    db::{WriteLock, sql},
+    import_export::TABLES,
+};
+
+const OPERATION: &str = "move the store";
+
+impl Store {
+    /// Copies this SQLite store to the empty `target`, and makes it reject changes for good. Writes wait
+    /// meanwhile, so `target` has every change that was ever acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::import`]. This store then remains writable.
+    pub async fn move_to(&self, target: &Self) -> Result<()> {
+        // Unlike after a restore, clients may still be retrying their requests.
+        let tables = [&TABLES[..], &["idempotency_keys"]].concat();
+        let mut tx = self.database.begin(OPERATION, WriteLock::None).await?;
+        for table in &tables {
+            for event in ["INSERT", "UPDATE", "DELETE"] {
+                let trigger = format!(
+                    "CREATE TRIGGER moved_{table}_{event} BEFORE {event} ON {table} \
+                     BEGIN SELECT RAISE(ABORT, 'the store has moved to another database'); END"
+                );
+                sql(OPERATION, trigger).execute(&mut tx).await?;
+            }
+        }
+        let mut export = self.export_tables(&tables).await?;
+        // Nothing is lost, so the target must not take itself for a restored copy.
+        export
+            .rows
+            .retain(|(table, row)| *table != "settings" || row["key"] != "mark");
+        let imported = target.import(&export).await;
+        tx.continue_if_ok(imported).await?.0.commit().await
+    }
+
+    /// Returns whether [`Self::move_to`] has succeeded for this store.
+    pub async fn has_moved(&self) -> Result<bool> {
+        if self.is_shared() {
+            return Ok(false);
+        }
+        let text = "SELECT name FROM sqlite_schema WHERE name = 'moved_settings_INSERT'";
+        let trigger = sql(OPERATION, text).fetch_optional_row(&self.database);
+        Ok(trigger.await?.is_some())
+    }
+}
