@@ -33,16 +33,15 @@ mod first_join;
 pub(crate) mod group;
 mod releases;
 mod remove_revoked;
-mod revocation_repair;
 mod rollout;
 
+pub use crate::restore::revocations::RevocationRepair;
 pub use agent_requests::{fetch_agent_log, probe_resource};
 pub use editor::{CommitError, Editor, EditorStep, PortPolicy};
 pub use first_join::FirstJoin;
 pub use group::GroupHandle;
 pub use releases::{Releases, checksum};
 pub use remove_revoked::{RevokedMemberRemover, remove_member};
-pub use revocation_repair::RevocationRepair;
 pub use rollout::{RolloutTask, change_rollout, load_rollout};
 
 /// Interval between comparisons of the controllers with the registry. They differ only if a request
