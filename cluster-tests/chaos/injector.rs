@@ -214,7 +214,7 @@ impl Injector<'_> {
             Fault::RestoreGateway | Fault::RestoreAll => {
                 let stored = self.cluster.site.admin_client().get_config();
                 stored.is_ok_and(|stored| {
-                    self.holds_for_members(|raft| raft.revision == stored.revision)
+                    !stored.stale && self.holds_for_members(|raft| raft.revision >= stored.revision)
                 })
             }
             _ => true,

@@ -239,8 +239,12 @@ fn run_matrix(state_during: fn(&str) -> SecondGateway) {
             removal.name,
             removed_at.elapsed()
         );
-        let remaining = open.iter().flatten().count();
         eventually("the agent has closed them too", TIMEOUT, || {
+            // The first gateway may have forwarded a session through the isolated one.
+            for client in open.iter_mut().filter(|_| second.is_isolated) {
+                client.take_if(Client::has_ended);
+            }
+            let remaining = open.iter().flatten().count();
             fixture.has_sessions(remaining).then_some(())
         });
 

@@ -138,7 +138,14 @@ fn merge_has_no_window_and_reports_its_conflicts() {
     describe(&site, "shared", "after the restore");
 
     restore_agents(&mut site, &[(0, &newest)]);
-    let has_conflict = || site.status().to_string().contains("config_conflict");
+    // The new resource may have taken a lost port by chance, which is another conflict.
+    let has_conflict = || {
+        let status = site.status();
+        let conditions = status["conditions"].as_array().unwrap().iter();
+        conditions
+            .map(ToString::to_string)
+            .any(|text| text.contains("config_conflict") && text.contains("resource shared"))
+    };
     eventually("the conflict is a condition", TIMEOUT, || {
         has_conflict().then_some(())
     });

@@ -1504,11 +1504,10 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
         .await
         .unwrap();
     assert_eq!(store.gateways().list().await.unwrap().len(), 1);
-    assert_eq!(
+    assert!(
         change_feed::read(store, &changes)
             .await
-            .affects(Table::Gateways),
-        store.is_shared()
+            .affects(Table::Gateways)
     );
     assert!(
         !GatewayRecord {

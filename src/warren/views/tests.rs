@@ -305,7 +305,7 @@ fn config_history_and_diff_render_as_text_and_json() {
     );
     assert_eq!(
         to_json(&view),
-        json!({"document": document, "revision": 4, "config": {"resources": {}}})
+        json!({"document": document, "revision": 4, "stale": false, "config": {"resources": {}}})
     );
     let diff = vec!["- resource a".into(), "+ resource b".into()];
     let entry = v1::HistoryEntry {

@@ -345,6 +345,10 @@ impl View {
             .pointer(self.pointer)
             .unwrap()
             .clone();
+        // Unpacking the fixture is a restore.
+        if let Some(items) = value.as_array_mut() {
+            items.retain(|item| item["action"] != "store.restore-detected");
+        }
         if !self.fields.is_empty() {
             for item in value.as_array_mut().unwrap() {
                 let item = item.as_object_mut().unwrap();

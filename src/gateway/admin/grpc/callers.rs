@@ -384,7 +384,7 @@ async fn parse_grants(
         };
         // The lookup assigned the audit entry to the group, whose users must not see the other
         // grants.
-        api.audit.set_scope(&scope);
+        api.audit.set_scope(scope);
         if !scope.contains_group(&group) {
             let message = format!(
                 "group `{}` does not belong to the same customer as the caller",

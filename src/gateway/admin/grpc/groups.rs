@@ -143,12 +143,9 @@ async fn create_group(api: ScopedApi, params: CreateGroupRequest) -> Result<Grou
     api.audit
         .record_new_value(format_args!("group {}", group.id));
     api.audit.record_lines(group.diff_from(None));
-    api.store
-        .checked_for_group(&group)?
-        .groups()
-        .create(&group)
-        .await?;
-    api.context.store.view().refresh().await?;
+    let store = api.store.checked_for_group(&group)?;
+    store.groups().create(&group).await?;
+    store.view().try_refresh().await;
     Ok(api.build_overview(group, Vec::new()).to_summary())
 }
 
@@ -192,7 +189,7 @@ pub(super) async fn delete_group(
     // Update the store first. From then on the group's agents are rejected, even if this process
     // dies.
     store.groups().delete(group.id, now_s()).await?;
-    store.view().refresh().await?;
+    store.view().try_refresh().await;
     api.context.control.remove_group(group.id);
     api.context
         .ingress

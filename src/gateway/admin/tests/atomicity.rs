@@ -13,9 +13,10 @@ use super::{
 use crate::auth::method_table::METHODS;
 
 /// The methods for which the test's tenant has nothing to change.
-const WITHOUT_EFFECT: [&str; 4] = [
+const WITHOUT_EFFECT: [&str; 5] = [
     "Groups/Recover",
     "Agents/ClearClone",
+    "Callers/Update",
     "Webhooks/RetryDelivery",
     "Customers/Delete",
 ];

@@ -40,7 +40,6 @@ use warren_proxy::{
     testing,
     tunnels::{AgentTunnels, TunnelLimits},
 };
-use warren_store::Scope;
 use warren_tunnel::Hello;
 
 use super::fake_site::FakeSite;

@@ -187,15 +187,6 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
         "the store is no longer empty"
     );
 
-    // Two SQLite files may have been created in the same tick of the clock.
-    if !(from.store.database.is_sqlite() && target.database.is_sqlite()) {
-        target.restores().detect_copy().await.unwrap();
-        assert_eq!(target.restores().list_unreported().await.unwrap().len(), 1);
-    }
-    target.restores().accept().await.unwrap();
-    target.restores().detect_copy().await.unwrap();
-    assert_eq!(target.restores().list_unreported().await.unwrap(), []);
-
     // The copy is fully usable: sequence numbers continue after the imported rows.
     let one = AgentId::from_random(1);
     assert!(to.store.agents().revoke(one, NOW).await.unwrap());
@@ -209,6 +200,15 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
             .len(),
         3
     );
+
+    // Two SQLite files may have been created in the same tick of the clock.
+    if !(from.store.database.is_sqlite() && target.database.is_sqlite()) {
+        target.restores().detect_copy().await.unwrap();
+        assert_eq!(target.restores().list_unreported().await.unwrap().len(), 1);
+    }
+    target.restores().accept().await.unwrap();
+    target.restores().detect_copy().await.unwrap();
+    assert_eq!(target.restores().list_unreported().await.unwrap(), []);
 }
 
 #[tokio::test]

@@ -69,6 +69,7 @@ async fn sync(store: &Store) -> ReappliedRevocations {
     let subscription = store.changes().subscribe(&[Table::RevokedCredentials]);
     let changes = change_feed::read(store, &subscription).await;
     store.revocations().read_changes(&changes).await.unwrap();
+    store.revocations().journal().save().await;
     store
         .revocations()
         .reapply_missing(changes.read_at())

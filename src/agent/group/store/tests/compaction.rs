@@ -27,13 +27,9 @@ const MAX_FILE_BYTES: u64 = 8 << 20;
 fn config_change_entry(config: &mut SignedConfig, index: u64) -> LogEntry {
     let target = format!("db-{}.corp.example:{}", index % 10, 1 + index % 60_000);
     let resource = Resource::new(target.parse().unwrap());
-    *config = testing::edited(
-        config,
-        vec![testing::resource(
-            format!("db-{}", index % 10).parse().unwrap(),
-            resource,
-        )],
-    );
+    let setting = testing::resource(format!("db-{}", index % 10).parse().unwrap(), resource);
+    // A gateway's edits are on one branch.
+    *config = config.edit(vec![setting], testing::input_at(1)).unwrap();
     let command = GroupCommand::Install {
         update: config.update_since(index).unwrap(),
     };

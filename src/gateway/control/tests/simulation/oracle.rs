@@ -197,8 +197,17 @@ impl Oracle {
     pub(crate) fn excuse_edits_not_in(&mut self, copies: &[&SignedConfig]) -> usize {
         let known = self.known_to(copies);
         let is_lost = |edit: &&mut ObservedEdit| {
-            edit.promised()
-                .is_some_and(|setting| !known.contains(setting))
+            // If a copy includes the edit's revision, a merge has lost the value, not a fault.
+            let is_included = match edit.outcome {
+                Some(Outcome::Acknowledged(version)) => {
+                    copies.iter().any(|copy| copy.follows(version))
+                }
+                _ => false,
+            };
+            !is_included
+                && edit
+                    .promised()
+                    .is_some_and(|setting| !known.contains(setting))
         };
         self.edits
             .iter_mut()

@@ -594,6 +594,7 @@ async fn unregistered_or_expired_peer_is_rejected() {
         "its own id"
     );
     local.store.gateways().deregister(record.id).await.unwrap();
+    local.store.view().refresh().await.unwrap();
     assert_eq!(
         local.peer_listener.check_peer(&identity(2, 60)).await,
         Err("unknown_gateway")
@@ -613,7 +614,8 @@ async fn unregistered_or_expired_peer_is_rejected() {
     );
     assert_eq!(
         local.peer_listener.check_peer(&identity(3, 60)).await,
-        Err("store_unavailable")
+        Err("unknown_gateway"),
+        "the view of a SQLite store is complete"
     );
 }
 
