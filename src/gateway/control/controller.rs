@@ -204,7 +204,7 @@ pub struct GroupController {
     /// The config when the running [`Task::Load`] started.
     version_before_load: Option<ConfigVersion>,
     /// Whether a read has shown that the store lacks something. `stored` alone may just be old.
-    is_store_behind: bool,
+    pub(crate) is_store_behind: bool,
     /// Whether a member with quorum shows that the store has the group's config.
     is_confirmed: bool,
     was_ever_confirmed: bool,

@@ -211,10 +211,14 @@ impl Edit {
         &mut self,
         controller: &mut GroupController,
         base: &Arc<SignedConfig>,
-        settings: Vec<Setting>,
+        mut settings: Vec<Setting>,
         author: &str,
         now: Now,
     ) -> Option<ConfigWrite> {
+        // Otherwise, repeating a value that is in conflict would block all other changes.
+        if self.mode == EditMode::Deferred {
+            settings.retain(|setting| *setting != base.setting(&setting.key()));
+        }
         let mut input = controller.revision_input(author, now);
         if let Some(tip) = controller.branch_tip.filter(|tip| base.follows(*tip)) {
             input.id = tip.id;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::{
     config::ListenAddress,
-    group::signed_config::{Conflict, Setting, SignedConfig},
+    group::signed_config::{Conflict, MAX_BRANCHES, Setting, SignedConfig},
 };
 
 use crate::{ConfigWrite, GroupController, Now, controller::GATEWAY_AUTHOR};
@@ -19,6 +19,15 @@ pub(crate) mod revocations;
 pub(crate) const PORT_WAIT_MS: u64 = 60_000;
 
 impl GroupController {
+    /// Returns when a config was made that the store has certainly lost, in Unix milliseconds.
+    pub fn lost_config_ms(&self) -> Option<u64> {
+        let lost = self.diverged.as_ref().unwrap_or(self.config());
+        // An agent can keep a config until its branch is forgotten, which is no sign of a restore.
+        let age = self.config().revision().saturating_sub(lost.revision());
+        let is_evidence = self.is_store_behind && age < MAX_BRANCHES as u64 / 2;
+        lost.head().filter(|_| is_evidence).map(|head| head.at_ms)
+    }
+
     /// Returns the write that gives a store which went back in time everything that this gateway
     /// has seen.
     pub(crate) fn repair_of(&self, stored: &Arc<SignedConfig>, now: Now) -> ConfigWrite {

@@ -224,6 +224,9 @@ impl Control {
     async fn apply_changes(&self) -> Result<(), StoreError> {
         let mut seen = self.seen.lock().await;
         let changes = self.changes.take();
+        if changes.is_reset() {
+            self.detect_restore().await;
+        }
         let groups = changes
             .keys(Table::Groups)
             .union(changes.keys(Table::GroupStates));

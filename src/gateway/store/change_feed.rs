@@ -96,8 +96,9 @@ pub struct ChangeFeed(Arc<FeedState>);
 #[derive(Debug)]
 struct FeedState {
     db: Database,
-    /// Locked during a read. `None` before the first.
-    cursor: tokio::sync::Mutex<Option<Cursor>>,
+    reading: tokio::sync::Mutex<()>,
+    /// `None` before the first read.
+    cursor: Mutex<Option<Cursor>>,
     /// When the last successful read began.
     read_at: watch::Sender<Option<Instant>>,
     inboxes: Mutex<Vec<Weak<Inbox>>>,
@@ -135,7 +136,8 @@ impl ChangeFeed {
     pub(crate) fn new(db: Database) -> Self {
         Self(Arc::new(FeedState {
             db,
-            cursor: tokio::sync::Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
+            cursor: Mutex::default(),
             read_at: watch::Sender::default(),
             inboxes: Mutex::default(),
         }))
@@ -159,16 +161,17 @@ impl ChangeFeed {
     pub fn poll(&self) -> BoxFuture<'_, Result<()>> {
         let called = Instant::now();
         Box::pin(async move {
-            let mut cursor = self.0.cursor.lock().await;
+            let _reading = self.0.reading.lock().await;
             if self.read_at() > Some(called) {
                 return Ok(());
             }
             let started = Instant::now();
+            let cursor = self.0.cursor.lock().clone();
             let (next, rows) = cursor::read(&self.0.db, cursor.as_ref()).await?;
             if rows.is_reset {
                 crate::repository::settings::check_deployment(&self.0.db).await?;
             }
-            *cursor = Some(next);
+            *self.0.cursor.lock() = Some(next);
             self.0.inboxes.lock().retain(|inbox| {
                 let inbox = inbox.upgrade();
                 inbox.inspect(|inbox| inbox.add(&rows)).is_some()
@@ -181,6 +184,21 @@ impl ChangeFeed {
     /// Returns when the last successful read began.
     pub fn read_at(&self) -> Option<Instant> {
         *self.0.read_at.borrow()
+    }
+
+    /// Returns whether the last read was from a standby, which may lag by any amount.
+    pub fn is_from_standby(&self) -> bool {
+        self.0
+            .cursor
+            .lock()
+            .as_ref()
+            .is_some_and(Cursor::is_standby)
+    }
+
+    /// Returns the ID after that of the last transaction that was read, or 0.
+    pub(crate) fn position(&self) -> u64 {
+        let cursor = self.0.cursor.lock();
+        cursor.as_ref().map_or(0, |cursor| cursor.position().0)
     }
 
     /// Reads the feed after each write of this process, each notification and each poll interval.
@@ -198,7 +216,7 @@ impl ChangeFeed {
             notifications.mark_unchanged();
             let result = async {
                 self.poll().await?;
-                let position = self.0.cursor.lock().await.as_ref().map(Cursor::position);
+                let position = self.0.cursor.lock().as_ref().map(Cursor::position);
                 if has_written && position != announced {
                     announced = position;
                     ChangeListener::notify_others(&self.0.db).await?;
@@ -218,16 +236,19 @@ impl ChangeFeed {
     /// Deletes the changes that no gateway needs anymore. Never returns.
     pub(crate) async fn prune(&self) {
         loop {
-            let earlier = self.0.cursor.lock().await.clone();
+            let earlier = self.0.cursor.lock().clone();
             sleep(Duration::from_secs(2 * cursor::MAX_AGE_S)).await;
             if self.poll().await.is_err() {
                 continue;
             }
-            let current = self.0.cursor.lock().await.clone();
+            let current = self.0.cursor.lock().clone();
             let end = earlier
                 .zip(current)
                 .and_then(|(earlier, current)| earlier.prunable_at(&current));
-            let delete = sql("delete old changes", "DELETE FROM changes WHERE xid < $1");
+            // The latest change shows a starting gateway that the store has not gone back.
+            let text =
+                "DELETE FROM changes WHERE xid < $1 AND xid < (SELECT max(xid) FROM changes)";
+            let delete = sql("delete old changes", text);
             if let Err(error) = delete.bind(end).execute(&self.0.db).await {
                 warn!(
                     error = &error as &dyn Error,

@@ -28,6 +28,7 @@ mod import_export;
 mod location;
 mod model;
 mod monitor;
+mod position_file;
 mod relocate;
 pub mod repository;
 mod retention;

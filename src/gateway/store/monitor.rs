@@ -35,6 +35,7 @@ use crate::{
     cache_file::{CopyLog, StoreCacheConfig},
     clock::{host_time, now_s},
     db::{Database, Replica, with_cached_reads},
+    position_file::PositionFile,
     repository::settings::check_deployment,
 };
 
@@ -105,6 +106,7 @@ struct ReplicaRefresher {
     store: Store,
     cache: StoreCacheConfig,
     unlogged: Arc<Mutex<UnloggedRows>>,
+    position: PositionFile,
     log: Option<Arc<CopyLog>>,
     /// When the file must be written even without changes.
     next_save: Instant,
@@ -287,6 +289,7 @@ impl StoreMonitor {
                 next_write_probe: Instant::now(),
             };
             let mut refresher = ReplicaRefresher {
+                position: PositionFile::new(&store, &cache.path),
                 store,
                 cache,
                 unlogged: Arc::default(),
@@ -296,6 +299,9 @@ impl StoreMonitor {
                 failed: false,
             };
             if !is_down {
+                if let Err(error) = refresher.position.detect_restore(&prober.store).await {
+                    warn!(%error, "failed to check for a restore");
+                }
                 prober.probe().await;
                 // If this fails, subscribers get another reset with the first successful read.
                 drop(prober.store.changes().poll().await);
@@ -357,6 +363,11 @@ impl StoreProber {
             return Ok(());
         }
         self.next_write_probe = Instant::now() + WRITE_PROBE_INTERVAL;
+        if self.store.has_moved().await? {
+            let error = "it has moved to another database; restart the gateway".to_owned();
+            self.store.set_health(StoreHealth::ReadOnly { error });
+            return Ok(());
+        }
         match database.probe_write().await {
             Err(error) if error.is_read_only() => {
                 self.store.set_health(StoreHealth::ReadOnly {
@@ -406,6 +417,7 @@ impl ReplicaRefresher {
     async fn run(mut self) {
         loop {
             self.store.database.journal().save().await;
+            self.position.save(&self.store).await;
             if self.store.database.is_replica_outdated() && !self.store.has_successor.load(Relaxed)
             {
                 // Otherwise, a restart would serve from it again. It may already be gone.

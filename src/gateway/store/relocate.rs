@@ -1,9 +1,12 @@
 //! Moves a SQLite store to another database while its gateway is running.
 
+use std::path::Path;
+
 use crate::{
     Result, Store,
     db::{WriteLock, sql},
     import_export::TABLES,
+    position_file::PositionFile,
 };
 
 const OPERATION: &str = "move the store";
@@ -15,7 +18,12 @@ impl Store {
     /// # Errors
     ///
     /// Fails like [`Self::import`]. This store then remains writable.
-    pub async fn move_to(&self, target: &Self) -> Result<()> {
+    pub async fn move_to(&self, target: &Self, own_file: &Path) -> Result<()> {
+        // The signs of an earlier restore do not move along.
+        PositionFile::new(self, own_file)
+            .detect_restore(self)
+            .await?;
+        self.restores().detect_copy().await?;
         // Unlike after a restore, clients may still be retrying their requests.
         let tables = [&TABLES[..], &["idempotency_keys"]].concat();
         let mut tx = self.database.begin(OPERATION, WriteLock::None).await?;

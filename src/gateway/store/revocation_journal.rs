@@ -29,7 +29,9 @@ use warren_core::id::{LockId, Tenant};
 use warren_identity::owner_only_file::{KeyFileError, write_private};
 use warren_net::sampled;
 
-use crate::{AgentRecord, AgentState, Credential, LockRecord, Revocation, clock::now_s};
+use crate::{
+    AgentRecord, AgentState, CallerRecord, Credential, LockRecord, Revocation, clock::now_s,
+};
 
 /// How long a change waits for the file. The database already has the revocation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -121,6 +123,28 @@ impl RevocationJournal {
             agent.state = AgentState::Revoked { at_s: now_s() };
         }
         agent
+    }
+
+    /// Takes away the grants and lifetimes that a database has brought back, which matters until it
+    /// accepts the repair. `read_at` is `None` for the local copy, which cannot show what it lacks.
+    pub(crate) fn correct_callers(&self, callers: &mut [CallerRecord], read_at: Option<Instant>) {
+        if callers.is_empty() || read_at.is_none() {
+            return;
+        }
+        let mut callers: BTreeMap<_, _> = callers.iter_mut().map(|it| (it.id, it)).collect();
+        for lost in self.list_missing(read_at, now_s(), usize::MAX) {
+            if let Credential::Grant(id, grant) = &lost.credential
+                && let Some(caller) = callers.get_mut(id)
+            {
+                caller.allow.retain(|held| !grant.includes(held));
+            }
+            if let Credential::Lifetime(id) = &lost.credential
+                && let Some(caller) = callers.get_mut(id)
+                && !caller.is_expired(lost.effective_s)
+            {
+                caller.expires_s = Some(lost.effective_s);
+            }
+        }
     }
 
     /// Corrects a list of locks that may be out of date. It has those of `tenant`, or all locks.

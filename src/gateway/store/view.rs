@@ -191,7 +191,7 @@ impl View<'_> {
     }
 
     /// Everything that was committed before this time has been applied.
-    fn read_at(self) -> Option<Instant> {
+    pub fn read_at(self) -> Option<Instant> {
         *self.state.read_at.lock()
     }
 

@@ -53,6 +53,17 @@ impl SourceAcl {
                 .any(|network| network_contains(network, from))
     }
 
+    /// Ranks the kinds of rule. Two lists of networks are not compared.
+    pub(crate) const fn strictness(&self) -> u8 {
+        match self {
+            Self::Open => 0,
+            Self::Auto => 1,
+            Self::Networks(_) => 2,
+            Self::Token => 3,
+            Self::TokenFrom(_) => 4,
+        }
+    }
+
     fn networks(&self) -> &[IpNet] {
         match self {
             Self::Auto | Self::Open | Self::Token => &[],

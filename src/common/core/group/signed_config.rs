@@ -47,7 +47,7 @@ pub const MAX_CONFIG_BYTES: usize = 12 << 20;
 pub const MAX_SECRETS: usize = 200;
 /// How many branches a head lists. The changes of a forgotten one can no longer be ordered, so a
 /// merge takes them for conflicts.
-const MAX_BRANCHES: usize = 1_000;
+pub const MAX_BRANCHES: usize = 1_000;
 const MAX_AUTHOR_BYTES: usize = 256;
 
 /// Identifies one config. The default is the empty config.
@@ -412,7 +412,7 @@ impl SignedConfig {
     fn knows_entry_of(&self, other: &Self, key: &SettingKey) -> bool {
         let can_be_deleted = matches!(key, SettingKey::Resource(_) | SettingKey::Secret(_));
         match other.entry(key) {
-            Some(entry) => self.follows(entry.origin),
+            Some(entry) => self.follows(entry.origin) || self.entry(key) == Some(entry),
             // Its tombstone may have been pruned.
             None if can_be_deleted && other.pruned_revision() > 0 => self.includes(other),
             None => true,

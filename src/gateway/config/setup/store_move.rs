@@ -32,7 +32,7 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
             let previous = find_key_next_to(file, &sealed).ok_or(wrong_key)?;
             seal_with_new_key(&location, &previous, &key).await?;
         }
-        source.move_to(&target).await?;
+        source.move_to(&target, file).await?;
     }
     source.close().await;
     target.close().await;

@@ -9,7 +9,7 @@ use warren_store::{AuditRecord, StoreError, clock::now_s};
 
 use crate::runtime::audit::{ACTOR, describe_revision, entry};
 use crate::runtime::group::{GroupHandle, commit_result};
-use crate::{CommitResult, ConfigWrite};
+use crate::{CommitResult, ConfigWrite, GroupController};
 
 impl GroupHandle {
     pub(crate) async fn save_repair(
@@ -17,6 +17,16 @@ impl GroupHandle {
         write: &ConfigWrite,
         uptime: Duration,
     ) -> Result<(), StoreError> {
+        // A store that has lost one group's changes may have lost those of any other. This comes
+        // first, because the repair removes the evidence.
+        let restores = self.store().restores();
+        if let Some(made_ms) = self.read(GroupController::lost_config_ms)
+            && made_ms > restores.handled_ms().await?
+        {
+            // This process knows the leases that were created since it started.
+            let started_s = now_s().saturating_sub(uptime.as_secs());
+            restores.record(started_s).await?;
+        }
         let entries = repair_entries(self.id, write);
         let outcome = self
             .store()
@@ -26,14 +36,6 @@ impl GroupHandle {
         let result = commit_result(&outcome);
         report_repair(self.id, write, &result);
         self.update(|controller, _| controller.on_config_saved(write, &result));
-        // A store that has lost one group's changes may have lost those of any other.
-        let restores = self.store().restores();
-        if result != CommitResult::Conflict && !restores.list_unreported().await?.contains(&self.id)
-        {
-            // This process knows the leases that were created since it started.
-            let started_s = now_s().saturating_sub(uptime.as_secs());
-            restores.record(started_s).await?;
-        }
         Ok(())
     }
 }

@@ -75,6 +75,10 @@ struct DedicatedState {
     versions: BTreeMap<u16, u64>,
     /// The ports that the store has assigned to a caller, who may have expired.
     leased: BTreeMap<u16, LeasedPort>,
+    /// This process has seen the store lose leases, and has quarantined their ports itself.
+    has_seen_loss: bool,
+    /// The store does not know of that yet, and so neither would a process that starts later.
+    is_loss_unrecorded: bool,
 }
 
 /// A leased port. Dropping it closes the port and ends its sessions.
@@ -139,6 +143,8 @@ impl DedicatedState {
 
             versions: BTreeMap::new(),
             leased: BTreeMap::new(),
+            has_seen_loss: false,
+            is_loss_unrecorded: false,
         }
     }
 
@@ -419,6 +425,7 @@ mod tests {
                 "the previous caller does not get the port back either"
             );
             assert_eq!(state.allocator.counts()[1], ("quarantined", 1));
+            assert!(state.is_loss_unrecorded);
         }
     }
 }

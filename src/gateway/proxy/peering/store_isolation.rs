@@ -113,9 +113,17 @@ impl PeerGateways {
         drain_timeout: Duration,
     ) {
         let mut rule = IsolationRule::default();
+        // Whether a peer has had the store since this gateway last did.
+        let mut is_behind = false;
         loop {
             sleep(CHECK_INTERVAL).await;
-            let reader = self.find_store_reader(&store).await;
+            let is_current = has_store(&store);
+            let mut reader = self.find_store_reader(is_current).await;
+            is_behind = !is_current && (is_behind || reader == StoreReader::OnlyPeer);
+            if reader == StoreReader::Nobody && !is_behind {
+                // It has missed nothing, so a drain that its clock has caused ends.
+                reader = StoreReader::ThisGateway;
+            }
             let isolation = match rule.update(reader, Instant::now()) {
                 None => Isolation::None,
                 Some(time) if time < drain_timeout => Isolation::Draining,
@@ -124,8 +132,8 @@ impl PeerGateways {
             if isolation != *self.inner.isolation.borrow() {
                 self.inner.isolation.send_replace(isolation);
             }
-            let is_only_skewed = has_store(&store) && clock::is_skewed();
-            store.set_copy_outdated(self.is_isolated() && !is_only_skewed);
+            let is_only_skewed = !is_behind && clock::is_skewed();
+            store.set_copy_outdated(self.is_isolated() && is_behind);
             let (store_detail, clock_detail) = match (rule.is_unready(), is_only_skewed) {
                 (false, _) => (None, None),
                 (true, false) => (Some("another gateway can read it"), None),
@@ -137,9 +145,9 @@ impl PeerGateways {
         }
     }
 
-    async fn find_store_reader(&self, store: &Store) -> StoreReader {
+    async fn find_store_reader(&self, is_current: bool) -> StoreReader {
         let has_current_successor = self.inner.has_current_successor.swap(false, Relaxed);
-        if !has_store(store) {
+        if !is_current {
             return match has_current_successor || ask_any(&self.reachable(), HAS_STORE).await {
                 true => StoreReader::OnlyPeer,
                 false => StoreReader::Nobody,
@@ -176,7 +184,7 @@ impl PeerGateways {
 }
 
 pub(super) fn has_store(store: &Store) -> bool {
-    !store.view().is_older_than(MAX_VIEW_AGE)
+    !store.view().is_older_than(MAX_VIEW_AGE) && !store.changes().is_from_standby()
 }
 
 #[cfg(test)]

@@ -33,7 +33,11 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
         StoreHealth::ReadOnly { error } => (Some(error), None),
         StoreHealth::Unreachable { error } => (None, Some(error)),
     };
-    let is_behind = store.view().is_older_than(MAX_VIEW_AGE);
+    let is_behind = read_only.is_none()
+        && store
+            .view()
+            .read_at()
+            .is_some_and(|at| at.elapsed() > MAX_VIEW_AGE);
     let unreachable = unreachable
         .or_else(|| is_behind.then(|| "its changes cannot be read; see the log".to_owned()));
     let conditions = registry.health().gateway_conditions();

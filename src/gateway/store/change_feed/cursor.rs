@@ -112,6 +112,10 @@ impl Cursor {
         (self.lineage == later.lineage && self.next <= later.next).then_some(oldest)
     }
 
+    pub(super) fn is_standby(&self) -> bool {
+        self.lineage.starts_with('t')
+    }
+
     fn is_valid_in(&self, snapshot: &Snapshot) -> bool {
         self.lineage == snapshot.lineage
             && self.next <= snapshot.xmax

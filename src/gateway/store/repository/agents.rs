@@ -43,7 +43,7 @@ impl AgentRepository<'_> {
     pub async fn list_changed(self, groups: &Keys<GroupId>) -> Result<Vec<AgentRecord>> {
         let query = sql("read agent records", "SELECT * FROM agents WHERE true");
         query
-            .fetch_changed(self.db, "group_id", groups, agent_from_row)
+            .fetch_valid(self.db, "group_id", groups, agent_from_row)
             .await
     }
 

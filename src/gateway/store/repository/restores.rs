@@ -2,8 +2,8 @@
 //!
 //! A store recognizes that it is a copy by a mark that copying does not preserve: the creation time
 //! of its SQLite file, or the ID of the PostgreSQL transaction that wrote the mark's row. A disk
-//! snapshot or a base backup preserves both. It shows only when a group has a config that the store
-//! lacks.
+//! snapshot or a base backup preserves both. It shows when a group has a config that the store
+//! lacks, or in a gateway's [`PositionFile`](crate::position_file::PositionFile).
 
 use std::time::UNIX_EPOCH;
 
@@ -13,12 +13,13 @@ use super::{RestoreRepository, SettingRepository};
 use crate::{
     Result,
     audit_writer::new_entry,
-    clock::now_s,
+    clock::{now_ms, now_s},
     db::{WriteLock, sql},
 };
 
 const OP: &str = "track a restore of the store";
 const RESTORED_KEY: &str = "restored_s";
+const HANDLED_KEY: &str = "restore_handled_ms";
 
 impl RestoreRepository<'_> {
     /// [Records](Self::record) a restore if the store was copied since the last call.
@@ -59,7 +60,17 @@ impl RestoreRepository<'_> {
 
     /// Returns the time of the last restore, or 0 if there was none or it was accepted.
     pub async fn restored_s(self) -> Result<u64> {
-        let text = SettingRepository { db: self.db }.get(RESTORED_KEY).await?;
+        self.read_time(RESTORED_KEY).await
+    }
+
+    /// Returns when a restore was last recorded or accepted, in Unix milliseconds, or 0. The loss of an
+    /// earlier change is no sign of another restore.
+    pub async fn handled_ms(self) -> Result<u64> {
+        self.read_time(HANDLED_KEY).await
+    }
+
+    async fn read_time(self, key: &str) -> Result<u64> {
+        let text = SettingRepository { db: self.db }.get(key).await?;
         Ok(text.and_then(|text| text.parse().ok()).unwrap_or(0))
     }
 
@@ -72,8 +83,10 @@ impl RestoreRepository<'_> {
 
     async fn set(self, awaits_report: bool, restored_s: u64) -> Result<()> {
         let mut tx = self.db.begin(OP, WriteLock::Named("settings")).await?;
-        let save = sql(OP, super::settings::UPSERT).bind(RESTORED_KEY);
-        save.bind(restored_s.to_string()).execute(&mut tx).await?;
+        for (key, time) in [(RESTORED_KEY, restored_s), (HANDLED_KEY, now_ms())] {
+            let save = sql(OP, super::settings::UPSERT).bind(key);
+            save.bind(time.to_string()).execute(&mut tx).await?;
+        }
         let update = "UPDATE group_states SET awaits_report = $1, site_version = site_version + 1, \
              change_id = $2 WHERE site <> '' AND awaits_report <> $1";
         let update = sql(OP, update).bind(awaits_report);

@@ -177,3 +177,47 @@ async fn store_that_becomes_empty_is_an_outage() {
     store.settings().pin_deployment("ours").await.unwrap();
     assert_eq!(caller(store, &[1; 32]).await, None);
 }
+
+#[tokio::test]
+async fn grant_that_the_store_has_brought_back_stays_removed_before_the_repair() {
+    let TestStore { store, .. } = &TestStore::sqlite().await;
+    let grant = ResourceGrant {
+        group: GroupId::from_random(1),
+        resource: None,
+    };
+    let granted = CallerRecord {
+        allow: vec![grant.clone()],
+        ..test_caller_record(1)
+    };
+    store.callers().create(&granted).await.unwrap();
+    store
+        .callers()
+        .update(&test_caller_record(1))
+        .await
+        .unwrap();
+    store.callers().update(&granted).await.unwrap();
+    assert_eq!(caller(store, &[1; 32]).await.unwrap().allow, [grant]);
+
+    let restore = db::sql("restore", "DELETE FROM revoked_credentials");
+    restore.execute(&store.database).await.unwrap();
+    assert_eq!(caller(store, &[1; 32]).await.unwrap().allow, []);
+}
+
+#[tokio::test]
+async fn store_that_is_behind_the_position_file_was_restored() {
+    let TestStore { store, .. } = &TestStore::sqlite().await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = position_file::PositionFile::new(store, &cache_in(&dir).path);
+    create_caller(store, 1).await;
+    store.view().refresh().await.unwrap();
+    file.save(store).await;
+    let is_restored = async || {
+        file.detect_restore(store).await.unwrap();
+        store.restores().restored_s().await.unwrap() > 0
+    };
+    assert!(!is_restored().await);
+
+    let revert = db::sql("revert", "DELETE FROM changes WHERE source = 'callers'");
+    revert.execute(&store.database).await.unwrap();
+    assert!(is_restored().await);
+}

@@ -181,8 +181,8 @@ impl Setting {
 
     /// Returns the value to hold until an operator chooses between this one and `other`.
     ///
-    /// A resource is closed meanwhile, so it keeps settings to choose from. Those that require a
-    /// token go first, because any later edit of the resource opens it.
+    /// A resource is closed meanwhile, so it keeps settings to choose from. The stricter access
+    /// rule goes first, because any later edit of the resource opens it.
     pub(super) fn safest_with(&self, other: &Self) -> Self {
         let keeps_other = match (self, other) {
             _ if self == other => false,
@@ -192,8 +192,8 @@ impl Setting {
                 closed.deny.extend("*".parse::<DestinationPattern>());
                 return Self::Destinations(closed);
             }
-            (Self::Resource(_, Some(_)), Self::Resource(_, Some(theirs))) => {
-                theirs.resource.callers.requires_token()
+            (Self::Resource(_, Some(ours)), Self::Resource(_, Some(theirs))) => {
+                theirs.resource.callers.strictness() > ours.resource.callers.strictness()
             }
             (Self::Agent(..), Self::Agent(_, theirs)) => {
                 theirs.admin_state != MemberAdminState::Enabled

@@ -127,7 +127,9 @@ fn oldest_deletions_are_forgotten_and_stay_in_effect() {
     }
 
     let limit = Setting::Bandwidth("1Mbps".parse().unwrap());
-    let merged = site.merge(&at(&backup, 400, limit.clone()), input_at(401)).0;
+    let merged = site
+        .merge(&at(&backup, 400, limit.clone()), input_at(401))
+        .0;
     assert_eq!(
         merged.setting(&limit.key()),
         limit,
@@ -161,6 +163,17 @@ fn later_edit_wins_although_the_clock_went_back() {
     let early = at(&SignedConfig::default(), 1_000, put("a", 1));
     let late = at(&early, 5, put("a", 2));
     assert_eq!(values(&late.merge(&early, input_at(6)).0), [put("a", 2)]);
+}
+
+#[test]
+fn conflict_holds_the_side_that_restricts_networks() {
+    let narrow = Resource {
+        callers: SourceAcl::Networks(vec!["10.0.0.0/8".parse().unwrap()]),
+        ..Resource::new("db:1".parse().unwrap())
+    };
+    let narrow = resource("a".parse().unwrap(), narrow);
+    assert_eq!(put("a", 1).safest_with(&narrow), narrow);
+    assert_eq!(narrow.safest_with(&put("a", 1)), narrow);
 }
 
 #[test]

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use thiserror::Error;
-use warren_core::{config::ResourceType, settings::config_reader::format_duration};
+use warren_core::{
+    config::ResourceType, settings::config_reader::format_duration, status::ConditionKind,
+};
 use warren_gateway_config::config::PortRange;
 use warren_net::sampled;
 use warren_store::{
@@ -114,7 +116,12 @@ impl Ingress {
         let quarantine_s = self.dedicated.quarantine.as_secs();
         // Nobody reports the leases that a restore has lost, so any port counts as just released.
         let restored_s = self.store.restores().restored_s().await?;
-        if !resources.is_empty() && now_s().abs_diff(restored_s) < quarantine_s {
+        let is_held = now_s().abs_diff(restored_s) < quarantine_s
+            && !self.dedicated.state.lock().has_seen_loss;
+        if is_held && !resources.is_empty() {
+            let detail = "new leases are refused for one quarantine period after the restore";
+            let conditions = self.registry.health().gateway_conditions();
+            conditions.raise(ConditionKind::StoreRolledBack, detail);
             return Err(LeaseError::StoreRestored);
         }
 
@@ -141,8 +148,9 @@ impl Ingress {
                 .await?
             {
                 PortSaveOutcome::Saved(records) => {
-                    // The view opens the ports, with the sockets that are reserved until then.
-                    self.store.view().refresh().await?;
+                    // The view opens the ports, with the sockets that are reserved until then. If it is
+                    // late, the caller exists all the same.
+                    let _ = self.store.view().refresh().await;
                     for _ in reservations {
                         count_dedicated_port_event(DedicatedPortEvent::Leased);
                     }

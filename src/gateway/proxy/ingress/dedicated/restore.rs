@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tracing::warn;
 use warren_core::settings::config_reader::format_duration;
-use warren_store::{PortActivity, StoreError, has_read_local_copy};
+use warren_store::{PortActivity, StoreError, clock::now_s, has_read_local_copy};
 
 use super::report_store_error;
 use crate::ingress::Ingress;
@@ -65,6 +65,17 @@ impl Ingress {
             ..suspension
         });
         Ok(())
+    }
+
+    /// Records a restore if the store has lost leases, so that their quarantine outlives this process.
+    pub(super) async fn record_lost_leases(&self) {
+        if !self.dedicated.state.lock().is_loss_unrecorded {
+            return;
+        }
+        match self.store.restores().record(now_s()).await {
+            Ok(()) => self.dedicated.state.lock().is_loss_unrecorded = false,
+            Err(error) => report_store_error(&error),
+        }
     }
 
     /// Marks the table as in use, from the first lease on. Never returns.

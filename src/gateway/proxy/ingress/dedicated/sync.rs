@@ -121,6 +121,7 @@ impl Ingress {
         let mut purged_at = Instant::now();
         loop {
             sleep(RELEASE_INTERVAL).await;
+            self.record_lost_leases().await;
             let is_due = {
                 let state = self.dedicated.state.lock();
                 state
@@ -165,6 +166,8 @@ impl DedicatedState {
             let Some(leased) = self.leased.remove(&port) else {
                 continue;
             };
+            self.has_seen_loss = true;
+            self.is_loss_unrecorded = true;
             self.set_use(
                 port,
                 PortUse::Retired {
