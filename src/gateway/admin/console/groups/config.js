@@ -133,7 +133,7 @@ class ConfigEditor {
       try {
         const { revision } = await put(this.#path, { document }, base.revision);
         // The gateway normalizes the document, for example by adding the ports that it assigned.
-        this.#load(await get(this.#path).catch(() => ({ revision, document })));
+        this.#load(await get(this.#path).catch(() => ({ revision, document, stale: false })));
         toast(t`Saved revision ${revision}.`);
       } catch (failure) {
         if (/** @type {Failure} */ (failure).reason !== 'revision_conflict') throw failure;
