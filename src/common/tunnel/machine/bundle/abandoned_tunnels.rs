@@ -53,6 +53,12 @@ impl AbandonedTunnels {
         drop_oldest_over_limit(&mut self.abandoned_by_peer);
     }
 
+    /// Whether the tunnel has ended in this bundle.
+    pub(super) fn has_ended(&self, connection_seq: u64) -> bool {
+        let mut sets = self.announced.values().chain([&self.unannounced]);
+        sets.any(|set| set.contains(&connection_seq))
+    }
+
     pub(super) fn is_abandoned_by_peer(&self, connection_seq: u64) -> bool {
         self.abandoned_by_peer.contains(&connection_seq)
     }

@@ -214,10 +214,16 @@ impl Bundle {
             .then_some(*key)
         };
         self.abandoned.record_peer_abandoned(connection_seq);
-        let Some(key) = self.tunnels.iter().find_map(is_abandoned) else {
-            return;
-        };
-        self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
+        if let Some(key) = self.tunnels.iter().find_map(is_abandoned) {
+            self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
+        } else if self.role == TunnelRole::Gateway
+            && !self.abandoned.has_ended(connection_seq)
+            && let Some(tunnel) = self.tunnels.get_mut(&sender)
+        {
+            // A bundle is dropped with its last session, so the tunnel may belong to an earlier
+            // one. Without an answer, the peer's sessions would wait out their resume timeout.
+            tunnel.queue_resume_done(connection_seq);
+        }
     }
 
     /// Handles `ResumeDone` on the agent: resets the sessions from tunnel `connection_seq` that the

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     frame::{CloseReason, OpenResult, ResetReason},
-    machine::{Config, Liveness, RecvOutcome, TunnelEvent},
+    machine::{Bundle, Config, Liveness, RecvOutcome, TunnelEvent, TunnelRole},
 };
 
 const MS: Duration = Duration::from_millis(1);
@@ -439,6 +439,17 @@ fn tunnel_abandoned_before_joining_closes_immediately() {
         .iter()
         .any(|event| matches!(event, TunnelEvent::Incoming { .. }));
     assert!(!offered && net.key(AGENT, late).is_none());
+}
+
+#[test]
+fn agent_resets_sessions_of_a_bundle_that_the_gateway_has_dropped() {
+    let mut net = default_network();
+    let link = net.connect(0);
+    net.open_and_accept(link, 1);
+    net.disconnect(link);
+    net.hosts[GATEWAY].bundle = Bundle::new(Config::default(), TunnelRole::Gateway);
+    net.connect(0);
+    assert_eq!(net.take_resets(AGENT), [ResetReason::Unknown]);
 }
 
 #[test]
