@@ -7,14 +7,13 @@ use thiserror::Error;
 
 use crate::id::GroupId;
 
-/// Maximum length of an encoded statement with its signature, in bytes.
-const MAX_SIGNED_BYTES: usize = 16 << 10;
-
 /// Something that a gateway says about one group.
 pub trait Statement: Serialize + DeserializeOwned {
     /// Part of the signed bytes, so that a signature of one kind of statement is no good for
     /// another.
     const PURPOSE: &'static str;
+    /// Maximum length of the encoded statement with its signature, in bytes.
+    const MAX_BYTES: usize = 16 << 10;
 
     fn group(&self) -> GroupId;
 }
@@ -113,7 +112,7 @@ impl<T: Statement> FromStr for Signed<T> {
         let parse = || {
             let (signature, json) = text
                 .split_once(' ')
-                .filter(|_| text.len() <= MAX_SIGNED_BYTES)?;
+                .filter(|_| text.len() <= T::MAX_BYTES)?;
             let statement = serde_json::from_str(json).ok()?;
             Some(SignedParts {
                 statement,

@@ -437,7 +437,7 @@ impl SignedConfig {
             entries.insert(key, Arc::new(entry));
         }
         let mut lineage = self.lineage();
-        if lineage.branches.len() >= MAX_BRANCHES {
+        while lineage.branches.len() >= MAX_BRANCHES {
             let oldest = lineage.branches.values().copied().min();
             lineage.branches.retain(|_, latest| Some(*latest) > oldest);
         }
@@ -492,6 +492,8 @@ fn digest(entries: &BTreeMap<SettingKey, Arc<Entry>>) -> String {
 
 impl Statement for ConfigHead {
     const PURPOSE: &'static str = "config";
+    // A branch takes up to 44 bytes, and a merge lists the branches of both sides.
+    const MAX_BYTES: usize = 256 * MAX_BRANCHES;
 
     fn group(&self) -> GroupId {
         self.group

@@ -328,3 +328,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn head_with_the_most_branches_can_be_read_back() {
+    let [one, other] = [u64::MAX, u64::MAX / 2].map(|first_id| {
+        let mut config = SignedConfig::default();
+        for edit in 0..MAX_BRANCHES as u64 {
+            let settings = vec![put("a", (edit + 1).try_into().unwrap())];
+            config = config.edit(settings, input_at(first_id - edit)).unwrap();
+        }
+        config
+    });
+    let (merged, _) = one.merge(&other, input_at(1));
+    let json = serde_json::to_string(&merged).unwrap();
+    assert_eq!(serde_json::from_str::<SignedConfig>(&json).unwrap(), merged);
+}
