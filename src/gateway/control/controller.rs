@@ -1128,18 +1128,18 @@ impl GroupController {
 
     /// Returns whether a voter is stuck with a log that the store has forgotten. That is another
     /// log of the same epoch, if the store was restored to before the group's first agent, or a
-    /// learner's copy of a later epoch that has no leader.
+    /// copy of a later epoch that has no leader.
     fn has_conflicting_log(&self) -> bool {
         let known = &self.site.membership;
         reports(&self.surroundings.local)
             .filter(|(agent, _)| self.proven_voters.contains(agent))
             .any(|(agent, report)| {
                 let own_voters = &report.raft.voters;
-                let is_learner = !own_voters.is_empty() && !own_voters.contains(&agent);
+                let is_leaderless = !own_voters.is_empty() && !report.has_quorum;
                 let is_outsider =
                     !known.contains(agent) && own_voters.is_disjoint(&known.set.voters);
                 report.epoch == known.set.epoch && is_outsider
-                    || report.epoch > known.set.epoch && is_learner && !report.has_quorum
+                    || report.epoch > known.set.epoch && is_leaderless
             })
     }
 

@@ -414,25 +414,27 @@ fn conflicting_log_of_the_same_epoch_calls_for_a_new_epoch_whichever_is_longer()
 }
 
 #[test]
-fn learner_of_a_forgotten_epoch_gets_a_later_one_but_is_not_its_seed() {
-    let mut controller = controller_of(&[1, 2, 3]);
-    let mut working = report(11, &[1, 2, 3]);
-    working.raft.log_id = 1;
-    let mut stuck = AgentReport {
-        epoch: 1_000_007,
-        has_quorum: false,
-        ..working.clone()
-    };
-    stuck.raft.voters = [agent(2)].into();
-    controller.observe(
-        connected(vec![(1, working.clone()), (2, working), (3, stuck)]),
-        at(0),
-    );
-    assert_eq!(
-        controller.evidence().automatic_seed(),
-        Some((agent(1), GrantReason::Rollback))
-    );
-    assert!(controller.evidence().next_epoch(0) > 1_000_007);
+fn member_of_a_forgotten_epoch_gets_a_later_one_but_is_not_its_seed() {
+    for voters in [[1, 2], [2, 3]] {
+        let mut controller = controller_of(&[1, 2, 3]);
+        let mut working = report(11, &[1, 2, 3]);
+        working.raft.log_id = 1;
+        let mut stuck = AgentReport {
+            epoch: 1_000_007,
+            has_quorum: false,
+            ..working.clone()
+        };
+        stuck.raft.voters = voters.map(agent).into();
+        controller.observe(
+            connected(vec![(1, working.clone()), (2, working), (3, stuck)]),
+            at(0),
+        );
+        assert_eq!(
+            controller.evidence().automatic_seed(),
+            Some((agent(1), GrantReason::Rollback))
+        );
+        assert!(controller.evidence().next_epoch(0) > 1_000_007);
+    }
 }
 
 fn is_rolled_back(controller: &GroupController, ms: u64) -> bool {
