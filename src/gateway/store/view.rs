@@ -192,7 +192,8 @@ impl View<'_> {
 
     /// Everything that was committed before this time has been applied.
     pub fn read_at(self) -> Option<Instant> {
-        *self.state.read_at.lock()
+        let of_copy = self.store.copy_read_at.get().copied();
+        self.state.read_at.lock().or(of_copy)
     }
 
     /// Applies each read of the feed. Never returns.
@@ -243,7 +244,7 @@ impl View<'_> {
             for follower in followers {
                 follower.apply(store, &changes).await?;
             }
-            *state.read_at.lock() = changes.read_at().or(store.copy_read_at.get().copied());
+            *state.read_at.lock() = changes.read_at();
             state.is_stuck.store(false, Relaxed);
             changes.finish();
             Ok(())

@@ -44,7 +44,12 @@ impl Follower for PortFollower {
             let mut state = ingress.dedicated.state.lock();
             state.allocator.now_s = now_s();
             state.replace(&records, &ports);
-            ingress.bind_leased_ports(&mut state, records.iter().map(|record| record.port.port));
+            // The ports in an old local copy may have gone to other resources.
+            let max_age = ingress.dedicated.max_unverified_age();
+            if changes.read_at().is_some() || !store.view().is_older_than(max_age) {
+                ingress
+                    .bind_leased_ports(&mut state, records.iter().map(|record| record.port.port));
+            }
             Ok(())
         })
     }
