@@ -6,6 +6,9 @@
 //! An address on which the gateway has received tokens never becomes a TCP port of the same tenant,
 //! whose site would receive them.
 //!
+//! The top tenth of the listen range is a reserve, which is assigned last. After a restore, any other
+//! port may belong to a group that the backup lacks, so only the reserve is not quarantined.
+//!
 //! For listen addresses, users with global scope are exempt from these rules, and from the quota
 //! that leaves ports for other tenants.
 
@@ -86,18 +89,36 @@ impl PortAllocator {
     }
 
     /// Returns the free ports on `host`: first those that were never used, then those retired
-    /// longest ago.
+    /// longest ago. The reserve comes just before those in quarantine.
     pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
-        let mut free: Vec<_> = self
-            .ports_from(random)
+        let PortRange { low, high } = self.range;
+        let (reserve, regular) = (low..=high).partition(|port| self.is_reserve(*port));
+        let from_random_port = |mut ports: Vec<u16>| {
+            let start = usize::from(random) % ports.len().max(1);
+            ports.rotate_left(start);
+            ports
+        };
+        let mut free: Vec<_> = [regular, reserve]
+            .into_iter()
+            .flat_map(from_random_port)
             .filter(|port| !self.is_used((host, *port).into()))
             .collect();
         free.sort_by_cached_key(|port| {
-            self.overlapping((host, *port).into())
-                .map(|(_, at_s)| at_s)
-                .max()
+            let uses = self.overlapping((host, *port).into());
+            let retired_s = uses.map(|(_, at_s)| at_s).max();
+            let is_quarantined = retired_s.is_some_and(|at_s| self.is_quarantined(at_s));
+            (is_quarantined, self.is_reserve(*port), retired_s)
         });
         free
+    }
+
+    /// Whether `port` may have an owner that a store which was restored at `restored_s` has lost.
+    pub(super) fn may_be_lost(&self, port: u16, restored_s: u64) -> bool {
+        self.is_quarantined(restored_s) && !self.is_reserve(port)
+    }
+
+    fn is_reserve(&self, port: u16) -> bool {
+        self.range.contains(port) && usize::from(self.range.high - port) < self.size() / 10
     }
 
     /// Checks that a tenant's own users may give `address` to `owner`.
@@ -315,6 +336,18 @@ mod tests {
         let port = ports.choose_dedicated(&request, HOST, &BTreeSet::new())?;
         ports.set((HOST, port).into(), PortUse::Active(request.owner.tenant));
         Ok(port)
+    }
+
+    #[test]
+    fn restored_store_assigns_only_ports_that_come_last_otherwise() {
+        let ports = allocator(20, &[], 2 * QUARANTINE_S);
+        for random in 0..20 {
+            let candidates = ports.candidate_ports(HOST, random);
+            let may_be_lost = |port: &u16| ports.may_be_lost(*port, QUARANTINE_S + 1);
+            assert!(candidates[..18].iter().all(may_be_lost));
+            assert!(!candidates[18..].iter().any(may_be_lost));
+        }
+        assert!(!ports.may_be_lost(1, QUARANTINE_S));
     }
 
     #[test]

@@ -51,6 +51,7 @@ pub struct PortBinder {
     allocator: PortAllocator,
     /// The groups that may hold any port that seems to be free.
     unreported: Vec<GroupId>,
+    restored_s: u64,
     /// The ports on each host that have not been tried yet. Listing them takes too long to do for
     /// each resource.
     free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
@@ -214,6 +215,7 @@ impl Ingress {
             ingress: self.clone(),
             allocator,
             unreported: self.store.restores().list_unreported().await?,
+            restored_s: self.store.restores().restored_s().await?,
             free: BTreeMap::new(),
         })
     }
@@ -290,7 +292,9 @@ impl PortBinder {
         has_quota: bool,
     ) -> Result<Reservation, IngressError> {
         let is_named_by_admin = !has_quota && requested.port() != 0;
-        if !is_named_by_admin && self.unreported.iter().any(|group| *group != owner.group) {
+        let awaits_others = self.unreported.iter().any(|group| *group != owner.group);
+        let may_be_lost = requested.port() != 0 && self.may_be_lost(requested.port());
+        if !is_named_by_admin && (awaits_others || may_be_lost) {
             return Err(IngressError::StoreRestored);
         }
         let socket = match requested.port() {
@@ -305,6 +309,10 @@ impl PortBinder {
             address,
             socket,
         ))
+    }
+
+    fn may_be_lost(&self, port: u16) -> bool {
+        self.allocator.may_be_lost(port, self.restored_s)
     }
 
     fn bind_exact(
@@ -346,6 +354,7 @@ impl PortBinder {
         has_quota: bool,
     ) -> Result<Listener, IngressError> {
         let previous = self.allocator.previous_port(owner, host);
+        let previous = previous.filter(|port| !self.may_be_lost(*port));
         if let Some(socket) =
             previous.and_then(|port| self.bind_exact(owner, (host, port).into(), has_quota).ok())
         {
@@ -357,6 +366,9 @@ impl PortBinder {
                 .into_iter()
         });
         while let Some(port) = self.free.get_mut(&host).and_then(Iterator::next) {
+            if self.may_be_lost(port) {
+                continue;
+            }
             match self.bind_exact(owner, (host, port).into(), has_quota) {
                 Err(
                     IngressError::InUse { .. }
@@ -368,6 +380,9 @@ impl PortBinder {
             }
         }
         let PortRange { low, high } = self.ingress.range;
+        if self.may_be_lost(low) {
+            return Err(IngressError::StoreRestored);
+        }
         Err(IngressError::NoFreePort { low, high })
     }
 }
