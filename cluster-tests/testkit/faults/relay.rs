@@ -191,8 +191,10 @@ impl RelayInner {
                 .and(configure_socket(&agent))
                 .map(|()| gateway)
         });
+        // One that was accepted just before `refuse_connections` must not escape the cut that follows.
+        let listener = lock(&self.listener);
         match ready {
-            Ok(gateway) => {
+            Ok(gateway) if listener.is_some() => {
                 let faults = lock(&self.faults);
                 let mut connections = lock(&self.connections);
                 connections.retain(RelayConnection::is_open);
@@ -203,7 +205,7 @@ impl RelayInner {
                     *faults,
                 ));
             }
-            Err(_) => pump::reset_on_close(&agent),
+            _ => pump::reset_on_close(&agent),
         }
     }
 }
