@@ -129,9 +129,10 @@ async fn create_user(
     api: ScopedApi,
     params: CreateUserRequest,
 ) -> Result<CreateUserResponse, Problem> {
+    let limit_s = own_expiry(&api).await?;
     let scope = resolve_new_user_scope(&api, &params).await?;
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
-    let (secret, token) = generate_token(ttl.unwrap_or_default(), now_s());
+    let (secret, token) = generate_token(limit_s, ttl, None)?;
     let user = UserRecord {
         id: UserId::from_random(rand::random()),
         name: validate::parse_field("name", &params.name)?,
@@ -173,6 +174,7 @@ async fn renew_user(
 ) -> Result<RenewUserResponse, Problem> {
     let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
     let overlap = validate::duration_seconds("overlap", params.overlap, MAX_TOKEN_OVERLAP)?;
+    let limit_s = own_expiry(&api).await?;
     let mut user = api.find_user(&params.user).await?;
     if user.sso_name.is_some() {
         let message = format!(
@@ -189,16 +191,7 @@ async fn renew_user(
         .token
         .expires_s
         .map(|expires_s| expires_s.saturating_sub(user.token.created_s));
-    let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
-    let is_longer =
-        previous_ttl_s.is_some_and(|previous_s| lifetime_s == 0 || lifetime_s > previous_s);
-    if is_longer && api.user.id == user.id {
-        return Err(Problem::invalid_field(
-            "ttl",
-            "only another admin can make your token last longer",
-        ));
-    }
-    let (secret, token) = generate_token(lifetime_s, now_s());
+    let (secret, token) = generate_token(limit_s, ttl, previous_ttl_s)?;
     user.rotate_token(token, overlap.unwrap_or_default());
     // The token's holder could otherwise hide its origin by renewing it.
     if api.user.id != user.id {
@@ -268,16 +261,41 @@ fn bearer_token<T>(request: &Request<T>) -> &str {
     auth::parse_bearer_token(header).unwrap_or_default()
 }
 
-/// Generates a bearer token and its stored form. A `lifetime_s` of 0 means that it never expires.
-fn generate_token(lifetime_s: u64, now_s: u64) -> (String, UserToken) {
+/// Returns when the access of the requesting user ends, in Unix seconds.
+async fn own_expiry(api: &ScopedApi) -> Result<Option<u64>, Problem> {
+    if api.user.sso_name.is_some() || api.user.token.expires_s.is_none() {
+        return Ok(api.user.token.expires_s);
+    }
+    // The request may be from a console session, which ends sooner than its user's token.
+    let stored = api.find_user(&api.user.id.to_string()).await?;
+    Ok(stored.token.expires_s)
+}
+
+/// Generates a bearer token and its stored form. A `ttl_s` of 0 means that it never expires.
+///
+/// It cannot outlive `limit_s`, or else its issuer could make temporary access permanent.
+fn generate_token(
+    limit_s: Option<u64>,
+    ttl_s: Option<u64>,
+    default_s: Option<u64>,
+) -> Result<(String, UserToken), Problem> {
+    let now_s = now_s();
+    let wanted_s = ttl_s
+        .or(default_s)
+        .filter(|ttl_s| *ttl_s > 0)
+        .map(|ttl_s| now_s + ttl_s);
+    let expires_s = wanted_s.into_iter().chain(limit_s).min();
+    if ttl_s.is_some() && expires_s != wanted_s {
+        let message = "the token would outlive your own access; use a shorter lifetime, or an admin token that does not expire";
+        return Err(Problem::invalid_field("ttl", message));
+    }
     let secret = bearer_secret::generate_secret();
-    let expires_s = (lifetime_s > 0).then_some(now_s + lifetime_s);
     let token = UserToken {
         hash: bearer_secret::hash_secret(&secret),
         created_s: now_s,
         expires_s,
     };
-    (secret, token)
+    Ok((secret, token))
 }
 
 fn user_to_proto(user: &UserRecord, now_s: u64) -> User {

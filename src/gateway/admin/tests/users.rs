@@ -165,7 +165,7 @@ async fn admin_manages_only_users_in_own_scope() {
 }
 
 #[tokio::test]
-async fn user_cannot_lengthen_own_token() {
+async fn api_token_cannot_outlive_its_issuer() {
     let gateway = TestGateway::new().await;
     let request = CreateUserRequest {
         ttl: Some(time::seconds(60)),
@@ -183,7 +183,19 @@ async fn user_cannot_lengthen_own_token() {
             Code::InvalidArgument
         );
     }
-    ann.users().renew(renewal(60)).await.unwrap();
+    let bob = ann
+        .users()
+        .create(admin_user_request("bob", "", ""))
+        .await
+        .unwrap()
+        .into_inner();
+    let by_default = RenewUserRequest {
+        ttl: None,
+        ..renewal(0)
+    };
+    let renewed = ann.users().renew(by_default).await.unwrap().into_inner();
+    let expiry = renewed.user.unwrap().expire_time;
+    assert!(expiry.is_some() && bob.user.unwrap().expire_time == expiry);
     gateway.admin().users().renew(renewal(0)).await.unwrap();
 }
 
