@@ -9,3 +9,4 @@ mod isolation;
 mod malformed_frames;
 mod rogue_agent;
 mod stalled_handshakes;
+mod stolen_keys;

@@ -61,7 +61,7 @@ fn setup_error_exit_code(error: &SetupError) -> Exit {
         | SetupError::StoreMoved
         | SetupError::InvalidAdminToken { .. }
         | SetupError::Authority(CaError::Seal(SealError::WrongKey { .. }))
-        | SetupError::TokenKey(TokenError::Seal(SealError::WrongKey { .. })) => Exit::Usage,
+        | SetupError::KeyRing(TokenError::Seal(SealError::WrongKey { .. })) => Exit::Usage,
         SetupError::OperatorKeyRotationInProgress
         | SetupError::RotationInProgress
         | SetupError::NoRotation

@@ -17,7 +17,7 @@ use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 use warren_core::id::{CustomerId, GroupId, TokenId};
 use warren_identity::{
-    Jwks, TokenKey, bearer_secret,
+    Jwks, KeyRing, TokenKey, bearer_secret,
     cookie::{BrowserSession, CookieKey},
     oidc_token_validation::ExpectedClaims,
 };
@@ -60,7 +60,7 @@ static KEY: LazyLock<Ed25519KeyPair> =
 
 fn check_caller(input: &[u8]) -> bool {
     static COOKIE_KEY: LazyLock<CookieKey> =
-        LazyLock::new(|| TokenKey::generate().expect("create a key").cookie_key());
+        LazyLock::new(|| KeyRing::generate().expect("create a key").cookie_key());
     let Ok(header) = HeaderValue::from_bytes(input) else {
         return false;
     };
@@ -107,10 +107,8 @@ fn caller_seeds() -> Vec<Vec<u8>> {
 }
 
 fn check_registration(input: &[u8]) -> bool {
-    static TOKEN_KEY: LazyLock<TokenKey> = LazyLock::new(|| {
-        let pkcs8 = KEY.to_pkcs8v1().expect("encode the key");
-        TokenKey::from_pkcs8(pkcs8.as_ref()).expect("a valid key")
-    });
+    static TOKEN_KEY: LazyLock<TokenKey> =
+        LazyLock::new(|| TokenKey::new(&KEY).expect("a valid key"));
     let (token, is_signed) = build_token(Input(input));
     // The gateway formats the error for its response.
     let Ok(claims) = TOKEN_KEY

@@ -3,12 +3,12 @@
 use std::fs;
 
 use serde_json::Value;
-use warren_identity::{OperatorKey, TokenKey};
+use warren_identity::{KeyRing, OperatorKey};
 
 use crate::Site;
 
 /// Loads the signing key of a gateway that keeps its store and operator key in its data directory.
-pub fn gateway_key(site: &Site) -> TokenKey {
+pub fn gateway_key(site: &Site) -> KeyRing {
     let data = site.path("gateway").join("data");
     let store = site.run(&[
         "gateway",
@@ -23,10 +23,10 @@ pub fn gateway_key(site: &Site) -> TokenKey {
         .filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let key = rows
         .map(|line| line["row"].clone())
-        .find(|row| row["key"] == "token_key");
+        .find(|row| row["key"] == "key_ring");
     let key = key.expect("a gateway has a key for its tokens");
     let operator = fs::read_to_string(data.join("operator.key")).expect("an operator key");
     let operator = OperatorKey::from_text(&operator).expect("an operator key");
     let sealed = key["value"].as_str().expect("a sealed key is text");
-    TokenKey::import(sealed, &operator).expect("the key opens")
+    KeyRing::import(sealed, &operator).expect("the key opens")
 }

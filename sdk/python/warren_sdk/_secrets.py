@@ -5,6 +5,7 @@ import hashlib
 import json
 import re
 import secrets
+import time
 from typing import Literal, NotRequired, Self, TypedDict
 
 from pyhpke import AEADId, CipherSuite, KDFId, KEMId, KEMKeyPair
@@ -68,6 +69,8 @@ def seal_json(
     if not json.loads(policy).get("for"):
         raise ValueError("a secret's policy must list at least one server in `for`")
     header = f"warren-secret-1.{fingerprint(public_key)}.{encode(policy.encode())}"
+    if ephemeral is None:  # The test vectors have no counter.
+        header += f".{time.time_ns() // 1_000_000}"
     recipient = SUITE.kem.deserialize_public_key(decode_public_key(public_key))
     encapsulated, sender = SUITE.create_sender_context(recipient, info=b"warren secret 1", eks=ephemeral)
     return f"{header}.{encode(encapsulated + sender.seal(plaintext, aad=f'{header}.{group_id}/{name}'.encode()))}"

@@ -66,7 +66,8 @@ export async function sealJson({ publicKey, groupId, name, value }: Plaintext, p
   const plaintext = Buffer.from(value);
   if (plaintext.length < 1 || plaintext.length > MAX_VALUE_BYTES) throw new TypeError(`a secret must have 1 to ${MAX_VALUE_BYTES} bytes`);
   if (!(JSON.parse(policy) as Partial<Policy>).for?.length) throw new TypeError("a secret's policy must list at least one server in `for`");
-  const header = `warren-secret-1.${fingerprint(publicKey)}.${Buffer.from(policy).toString('base64url')}`;
+  const counter = ephemeral ? '' : `.${Date.now()}`; // The test vectors have none.
+  const header = `warren-secret-1.${fingerprint(publicKey)}.${Buffer.from(policy).toString('base64url')}${counter}`;
   const ekm = ephemeral && {
     privateKey: await SUITE.kem.deserializePrivateKey(ephemeral),
     publicKey: await SUITE.kem.deserializePublicKey(Buffer.from(x25519PublicKey(ephemeral), 'base64url')),

@@ -136,8 +136,9 @@ impl Group {
             if let Some(directory) = directory.clone() {
                 let saved = spawn_blocking(move || config_file::read(&directory, me)).await;
                 let saved = saved.unwrap_or_default();
-                context.trust.set_signers(&saved.gateway_keys);
+                // This comes first, because a key may have been retired since it was verified.
                 context.offer_config(&saved.config);
+                context.trust.set_signers(&saved.gateway_keys);
             }
             let configs = context.config.subscribe();
             let started = supervisor.start().await?;

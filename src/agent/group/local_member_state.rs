@@ -82,10 +82,14 @@ impl MemberContext {
         }
     }
 
-    /// Serves from `offered` if it includes the present config.
+    /// Serves from `offered` if it includes the present config, unless a retired key has signed it.
     pub(crate) fn offer_config(&self, offered: &Arc<SignedConfig>) {
         self.config.send_if_modified(|held| {
-            let is_later = offered.version() != held.version() && offered.includes(held);
+            let is_later = offered.version() != held.version()
+                && offered.includes(held)
+                && !offered
+                    .head()
+                    .is_some_and(|head| head.is_retired(head.group, &*self.trust));
             if is_later {
                 *held = offered.clone();
             }

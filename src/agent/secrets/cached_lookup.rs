@@ -21,6 +21,7 @@ use crate::{
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     local_sources::SourceError,
     release::{Secret, SecretEvent, SecretObserver, SecretValue},
+    sealed_counters::{SealedCounters, counter_of},
     vault::VaultClient,
 };
 
@@ -41,6 +42,10 @@ pub enum SecretError {
         "cannot decrypt secret `{0}`: this agent has no site key; set `site_key` in the agent's config file and reload the agent"
     )]
     NoSiteKey(Name),
+    #[error(
+        "secret `{0}` was sealed before a value that this agent has already seen; set it again, from a machine whose clock is correct"
+    )]
+    RolledBack(Name),
     #[error("failed to decrypt secret `{name}`: {source}")]
     Decrypt { name: Name, source: SiteKeyError },
     #[error("failed to read secret `{name}` from {source_kind}: {cause}")]
@@ -57,9 +62,9 @@ pub struct SecretStore {
     config: CurrentConfig,
     sealed: SealedSecrets,
     cache: Arc<Mutex<BTreeMap<Name, CachedValue>>>,
-    /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much
-    /// as 100 cache lookups.
-    decrypted: Arc<Mutex<BTreeMap<Name, Secret>>>,
+    /// A cache of sealed secrets that have been decrypted, with their counters. Decryption costs
+    /// about as much as 100 cache lookups.
+    decrypted: Arc<Mutex<BTreeMap<Name, (Secret, u64)>>>,
     observer: SecretObserver,
     pub vault_client: VaultClient,
 }
@@ -69,6 +74,7 @@ pub struct SecretStore {
 pub struct SealedSecrets {
     pub group: GroupId,
     pub view: watch::Receiver<Arc<GroupView>>,
+    pub counters: SealedCounters,
 }
 
 impl SealedSecrets {
@@ -242,15 +248,19 @@ impl SecretStore {
             .clone()
             .ok_or_else(|| SecretError::NoSiteKey(name.clone()))?;
         let mut cache = self.decrypted.lock();
-        if let Some(decrypted) = cache
-            .get(name)
-            .filter(|cached| cached.is_decrypted_from(&sealed, key.public()))
-        {
-            return Ok(decrypted.clone());
+        let cached = cache.get(name);
+        if !cached.is_some_and(|(secret, _)| secret.is_decrypted_from(&sealed, key.public())) {
+            let counter = counter_of(&sealed.text);
+            cache.insert(
+                name.clone(),
+                (self.sealed.decrypt(name, sealed, &key)?, counter),
+            );
         }
-        let decrypted = self.sealed.decrypt(name, sealed, &key)?;
-        cache.insert(name.clone(), decrypted.clone());
-        Ok(decrypted)
+        let (secret, counter) = &cache[name];
+        match self.sealed.counters.admit(name, *counter) {
+            true => Ok(secret.clone()),
+            false => Err(SecretError::RolledBack(name.clone())),
+        }
     }
 }
 
@@ -306,6 +316,29 @@ mod tests {
         SealedSecrets {
             group,
             view: watch::channel(Arc::new(view)).1,
+            counters: SealedCounters::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn earlier_sealed_value_is_refused_after_a_restart() {
+        let key = Arc::new(SiteKey::from_text(&SiteKey::generate()).unwrap());
+        let earlier = sealed_secrets(Some(&key));
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        let later = sealed_secrets(Some(&key));
+        let dir = tempfile::tempdir().unwrap();
+        let load = || SealedCounters::load(dir.path().join("counters"));
+        load().await.save_changes(later.view.clone()).await;
+        let config = Arc::new(SecretsConfig {
+            site_key: Some(key),
+            ..SecretsConfig::default()
+        });
+        for (mut sealed, is_accepted) in [(earlier, false), (later, true)] {
+            sealed.counters = load().await;
+            let config = config.clone();
+            let store = SecretStore::new(move || config.clone(), sealed);
+            let found = store.get(&"sealed".parse().unwrap(), false).await;
+            assert_eq!(found.is_ok(), is_accepted, "{found:?}");
         }
     }
 

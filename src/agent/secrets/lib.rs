@@ -15,6 +15,7 @@ mod cached_lookup;
 mod config;
 mod local_sources;
 mod release;
+mod sealed_counters;
 mod vault;
 
 pub use cached_lookup::{SealedSecrets, SecretError, SecretStore};
@@ -28,4 +29,5 @@ pub use release::{
     SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretEvent, SecretPurpose, SecretValue,
     VerifiesServer,
 };
+pub use sealed_counters::SealedCounters;
 pub use vault::VaultClient;

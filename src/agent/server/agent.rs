@@ -21,7 +21,7 @@ use warren_net::{
     drain::serve_until_replaceable,
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
 };
-use warren_secrets::VaultClient;
+use warren_secrets::{SealedCounters, VaultClient};
 
 use crate::{
     audit_log::{AuditEntry, AuditLog, record_config_changes},
@@ -95,6 +95,7 @@ struct BackgroundTasks {
     declaration: DeclarationTask,
     renewal: RenewalTask,
     vault_client: VaultClient,
+    sealed_counters: SealedCounters,
     pause: PauseTask,
     update: UpdateTask,
     /// The config from which the audit log records changes.
@@ -255,6 +256,10 @@ impl Agent {
                     background.initial_config,
                     group.watch_view(),
                 ),
+            ),
+            run_until(
+                &owning,
+                background.sealed_counters.save_changes(group.watch_view()),
             ),
             as_owner(&owning, run_until(&owning, background.pause.run())),
             handover

@@ -11,6 +11,7 @@ mod listener;
 mod path_selector;
 mod paths;
 mod relay_endpoint;
+mod site_key_binding;
 
 pub(crate) use dialer::TlsPeerDialer;
 pub(crate) use listener::PeerListener;

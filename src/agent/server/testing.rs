@@ -22,7 +22,7 @@ use warren_core::{
     id::{AgentId, GroupId},
 };
 use warren_group::{Group, Options, ProposeError, RaftProfile};
-use warren_identity::{AgentCsr, CertificateAuthority, TokenKey};
+use warren_identity::{AgentCsr, CertificateAuthority, KeyRing};
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Bundles, TunnelRole};
 
@@ -154,7 +154,7 @@ impl TestSite {
     }
 }
 
-static GATEWAY_KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::generate().unwrap());
+static GATEWAY_KEY: LazyLock<KeyRing> = LazyLock::new(|| KeyRing::generate().unwrap());
 
 /// Returns the revision after `base` with one more resource, signed as by a gateway of `group`.
 pub(crate) fn with_signed_resource(
@@ -189,6 +189,7 @@ impl TestMember {
     /// Returns a handle to the group's sealed secrets.
     pub(crate) fn sealed_secrets(&self) -> SealedSecrets {
         SealedSecrets {
+            counters: Default::default(),
             group: self.identity.ids.group,
             view: self.group.watch_view(),
         }

@@ -166,19 +166,8 @@ impl CertificateAuthority {
     ///
     /// Fails if the successor's certificate is malformed or signing fails.
     pub fn cross_sign(&self, successor: &Self) -> Result<String, CaError> {
-        let (_, parsed) =
-            X509Certificate::from_der(&successor.certificate).map_err(|_| CaError::InvalidRoot)?;
-        let name = parsed
-            .subject()
-            .iter_common_name()
-            .next()
-            .and_then(|name| name.as_str().ok());
-        let name = name.ok_or(CaError::InvalidRoot)?;
         // No path length limit, because the successor will vouch for its own successor.
-        let mut params = ca_params(name, BasicConstraints::Unconstrained);
-        params.serial_number = Some(serial::generate(successor.validity.not_before, 0));
-        params.not_before = successor.validity.not_before.into();
-        params.not_after = successor.validity.not_after.into();
+        let params = successor.reissue_params(BasicConstraints::Unconstrained)?;
         Ok(to_pem(
             &self.sign_certificate(&params, successor.key.pair())?,
         ))
@@ -215,6 +204,23 @@ impl CertificateAuthority {
     /// Returns the validity period of the active root.
     pub fn validity(&self) -> Validity {
         self.validity
+    }
+
+    /// Returns the parameters for another certificate with this root's name and validity.
+    fn reissue_params(&self, constraints: BasicConstraints) -> Result<CertificateParams, CaError> {
+        let (_, parsed) =
+            X509Certificate::from_der(&self.certificate).map_err(|_| CaError::InvalidRoot)?;
+        let name = parsed
+            .subject()
+            .iter_common_name()
+            .next()
+            .and_then(|name| name.as_str().ok());
+        let name = name.ok_or(CaError::InvalidRoot)?;
+        let mut params = ca_params(name, constraints);
+        params.serial_number = Some(serial::generate(self.validity.not_before, 0));
+        params.not_before = self.validity.not_before.into();
+        params.not_after = self.validity.not_after.into();
+        Ok(params)
     }
 
     fn sign_certificate(

@@ -1,7 +1,7 @@
 //! Credentials and cryptography: the gateway's CA, registration tokens, secrets at rest, and TLS
 //! configuration.
 //!
-//! This crate opens no sockets and never reads the clock; callers pass `now`. It accesses only
+//! This crate opens no sockets and reads the clock only to seal a secret. It accesses only
 //! private key files ([`owner_only_file`]) and the system's root certificates. The TLS provider is
 //! always aws-lc, never the process default.
 //!
@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`registration_token`] | Authorizes a new agent to enroll |
 //! | [`service_account_token`] | Authorizes a Kubernetes pod to enroll |
+//! | [`key_ring`] | Holds the gateways' keys, one for each purpose |
 //! | [`ca`] | Issues agent and gateway certificates |
 //! | [`peer_identity`] | Identifies the peer of a connection |
 //! | [`tls`] | Builds client and server TLS configurations |
@@ -31,6 +32,7 @@ pub mod ca;
 pub mod cookie;
 pub mod gateway_request_signing;
 pub mod gateway_store_encryption;
+pub mod key_ring;
 pub mod oidc_token_validation;
 pub mod owner_only_file;
 pub mod peer_identity;
@@ -47,6 +49,7 @@ pub mod tls;
 pub use ca::{AgentCsr, CaError, CaFingerprint, CertificateAuthority, IssuedCertificate, SealedCa};
 pub use cookie::{BrowserSession, CookieKey};
 pub use gateway_store_encryption::{OperatorKey, SealError};
+pub use key_ring::KeyRing;
 pub use oidc_token_validation::{IdTokenError, Jwks};
 pub use peer_identity::{
     GatewayIdentity, IdentityError, PeerIdentity, UnverifiedCertificate, Validity,

@@ -8,27 +8,19 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use aws_lc_rs::{
-    encoding::AsDer,
-    signature::{Ed25519KeyPair, KeyPair},
-};
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, errors::ErrorKind};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::id::{CustomerId, GroupId, TokenId};
-use zeroize::Zeroizing;
 
-use crate::{
-    gateway_store_encryption::{OperatorKey, SealError},
-    s3_access_key::AccessKeys,
-};
+use crate::gateway_store_encryption::SealError;
 
 /// Maximum size of a token, in bytes.
 pub const MAX_TOKEN_BYTES: usize = 4096;
 
 const ISSUER: &str = "warren-gateway";
 const AUDIENCE: &str = "warren-enroll";
-const SEAL_PURPOSE: &str = "registration token key";
 
 /// An error in issuing or verifying a registration token.
 #[derive(Debug, Error)]
@@ -36,7 +28,7 @@ pub enum TokenError {
     #[error("the registration token is malformed; check that it was copied in full")]
     Malformed,
     #[error(
-        "the registration token was not issued by this gateway; create a token on the gateway that the agent connects to"
+        "the registration token was not issued by this gateway, or predates a rotation of its keys; create a token on the gateway that the agent connects to"
     )]
     BadSignature,
     #[error("the registration token expired at {}; create a new one", warren_core::message_formatting::display_timestamp(*at))]
@@ -47,7 +39,7 @@ pub enum TokenError {
     WrongAudience,
     #[error("a registration token cannot be scoped to both a customer and the organization")]
     ConflictingScope,
-    #[error("failed to generate or load the token signing key")]
+    #[error("failed to generate or load the key ring")]
     Key,
     #[error("failed to sign the registration token")]
     Sign { source: jsonwebtoken::errors::Error },
@@ -108,81 +100,22 @@ struct JwtPayload<'a> {
     claims: &'a TokenClaims,
 }
 
-/// The key that signs registration tokens. Gateways that share a store use the same key, which is
-/// stored [encrypted](Self::export).
+/// The key in the [`KeyRing`](crate::KeyRing) that signs registration tokens.
 pub struct TokenKey {
-    pkcs8: Zeroizing<Vec<u8>>,
-    pair: Ed25519KeyPair,
     encoding_key: EncodingKey,
-    public: [u8; 32],
+    public: Vec<u8>,
 }
 
 impl TokenKey {
-    /// Generates a random key.
-    pub fn generate() -> Result<Self, TokenError> {
-        let pair = Ed25519KeyPair::generate().map_err(|_| TokenError::Key)?;
-        let pkcs8 = AsDer::<aws_lc_rs::encoding::Pkcs8V1Der<'_>>::as_der(&pair)
-            .map_err(|_| TokenError::Key)?;
-        Self::from_pkcs8(pkcs8.as_ref())
-    }
-
-    /// Returns the key for storage, encrypted with the operator key.
-    pub fn export(&self, operator_key: &OperatorKey) -> Result<String, TokenError> {
-        Ok(operator_key.seal(SEAL_PURPOSE, &self.pkcs8)?)
-    }
-
-    /// Loads a key from the output of [`Self::export`].
-    ///
     /// # Errors
     ///
-    /// Fails if the key was encrypted with a different operator key or is corrupt.
-    pub fn import(sealed: &str, operator_key: &OperatorKey) -> Result<Self, TokenError> {
-        Self::from_pkcs8(&operator_key.open(SEAL_PURPOSE, sealed)?)
-    }
-
-    /// Loads a key in PKCS #8 format.
-    ///
-    /// # Errors
-    ///
-    /// Fails if it is not an Ed25519 key.
-    pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, TokenError> {
-        let pair = Ed25519KeyPair::from_pkcs8(pkcs8).map_err(|_| TokenError::Key)?;
-        let public = pair
-            .public_key()
-            .as_ref()
-            .try_into()
-            .map_err(|_| TokenError::Key)?;
+    /// Fails if the key cannot be encoded.
+    pub fn new(pair: &Ed25519KeyPair) -> Result<Self, TokenError> {
+        let pkcs8 = pair.to_pkcs8v1().map_err(|_| TokenError::Key)?;
         Ok(Self {
-            pkcs8: Zeroizing::new(pkcs8.to_vec()),
-            pair,
-            encoding_key: EncodingKey::from_ed_der(pkcs8),
-            public,
+            encoding_key: EncodingKey::from_ed_der(pkcs8.as_ref()),
+            public: pair.public_key().as_ref().to_vec(),
         })
-    }
-
-    /// Derives the key for S3 credentials, which is the same on all gateways that share a store.
-    pub fn access_keys(&self) -> AccessKeys {
-        AccessKeys::new(&self.pkcs8)
-    }
-
-    /// Derives the key for session cookies, which is the same on all gateways that share a store.
-    pub fn cookie_key(&self) -> crate::CookieKey {
-        crate::CookieKey::new(&self.pkcs8)
-    }
-
-    /// Derives the key that encrypts secrets in the store's rows. It is the same on all gateways
-    /// that share a store, and a rotation of the operator key does not change it.
-    pub fn row_key(&self) -> OperatorKey {
-        OperatorKey::derive(&self.pkcs8, "warren store rows 1")
-    }
-
-    pub(crate) const fn pair(&self) -> &Ed25519KeyPair {
-        &self.pair
-    }
-
-    /// Returns the raw Ed25519 public key.
-    pub fn public_key(&self) -> &[u8; 32] {
-        &self.public
     }
 
     /// Returns a signed token with these claims.

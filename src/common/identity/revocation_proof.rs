@@ -7,7 +7,7 @@
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use warren_core::id::{AgentId, GroupId};
 
-use crate::registration_token::TokenKey;
+use crate::KeyRing;
 
 const SIGNATURE_BYTES: usize = 64;
 
@@ -24,7 +24,7 @@ pub fn claimed_agent(proof: &[u8]) -> Option<AgentId> {
         .ok()
 }
 
-impl TokenKey {
+impl KeyRing {
     /// Returns a proof that `agent` was revoked. The result is the same every time.
     pub fn sign_revocation(&self, group: GroupId, agent: AgentId) -> Vec<u8> {
         let signature = self.pair().sign(signing_input(group, agent).as_bytes());
@@ -50,14 +50,14 @@ mod tests {
 
     #[test]
     fn proof_is_bound_to_key_group_and_agent() {
-        let key = TokenKey::generate().unwrap();
+        let key = KeyRing::generate().unwrap();
         let group = GroupId::from_random(1);
         let agent = AgentId::from_random(1);
         let proof = key.sign_revocation(group, agent);
         assert_eq!(key.verify_revocation(group, &proof), Some(agent));
         assert_eq!(key.verify_revocation(GroupId::from_random(2), &proof), None);
         assert_eq!(
-            TokenKey::generate()
+            KeyRing::generate()
                 .unwrap()
                 .verify_revocation(group, &proof),
             None

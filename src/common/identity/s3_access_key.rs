@@ -41,16 +41,16 @@ pub fn token_hash_from_access_key_id(access_key: &str) -> Option<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{OperatorKey, TokenKey};
+    use crate::{KeyRing, OperatorKey};
 
     #[test]
-    fn secret_key_depends_on_token_key_and_token_hash() {
+    fn secret_key_depends_on_key_ring_and_token_hash() {
         let operator = OperatorKey::from_text(&"k".repeat(32)).unwrap();
-        let first = TokenKey::generate().unwrap();
-        let second = TokenKey::import(&first.export(&operator).unwrap(), &operator).unwrap();
-        let secret = |key: &TokenKey| key.access_keys().secret_key_for(&[7; 32]);
+        let first = KeyRing::generate().unwrap();
+        let second = KeyRing::import(&first.export(&operator).unwrap(), &operator).unwrap();
+        let secret = |key: &KeyRing| key.access_keys().secret_key_for(&[7; 32]);
         assert_eq!(secret(&first), secret(&second));
-        assert_ne!(secret(&first), secret(&TokenKey::generate().unwrap()));
+        assert_ne!(secret(&first), secret(&KeyRing::generate().unwrap()));
         assert_ne!(secret(&first), first.access_keys().secret_key_for(&[8; 32]));
     }
 

@@ -160,6 +160,15 @@ impl SiteKey {
         .concat()
     }
 
+    /// Proves to a peer that this agent has this key, on the TLS connection that has exported
+    /// `binding` (RFC 8446, section 7.5).
+    pub fn prove_to_peer(&self, is_client: bool, binding: &[u8]) -> String {
+        hex::encode(self.derive(&format!(
+            "warren peer 1 {is_client} {}",
+            hex::encode(binding)
+        )))
+    }
+
     fn derive(&self, purpose: &str) -> hmac::Tag {
         hmac::sign(
             &hmac::Key::new(hmac::HMAC_SHA256, self.private.secret_bytes()),
@@ -178,6 +187,7 @@ impl SiteKey {
             policy,
             header,
             body,
+            ..
         } = SealedSecret::parse(sealed).map_err(SiteKeyError::NotSealed)?;
         let configured = self.public.fingerprint();
         if fingerprint != configured {
@@ -218,6 +228,11 @@ impl SitePublicKey {
             return Err(SiteKeyError::ValueLength);
         }
         let header = format_header(&self.fingerprint(), policy).map_err(SiteKeyError::Policy)?;
+        let counter = std::time::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_millis();
+        let header = format!("{header}.{counter}");
         let aad = associated_data(&header, secret_path);
         let sealed = hpke_suite().seal(HPKE_INFO, &aad, value, &HpkePublicKey(self.0.to_vec()));
         let (encapsulated_key, ciphertext) = sealed.map_err(|_| SiteKeyError::EncryptionFailed)?;

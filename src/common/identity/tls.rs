@@ -174,7 +174,7 @@ pub fn peer_client_config(
 ///
 /// These are `configured` (the operator's CA file), or else the system's roots. `from_enrollment`,
 /// the bundle received with the agent's certificate, is always added, so a CA rotation needs no
-/// change to the agent's files.
+/// change to the agent's files. It also removes the roots in its [`revocation_lines`].
 ///
 /// # Errors
 ///
@@ -191,9 +191,29 @@ pub fn gateway_roots(
         },
     };
     if let Some(pem) = from_enrollment {
+        roots
+            .roots
+            .retain(|root| !pem.contains(&revocation_line(root)));
         roots.extend(roots_from_pem(pem)?.roots);
     }
     Ok(roots)
+}
+
+/// Returns text for a bundle that withdraws the trust in the roots in `pem`. PEM parsers ignore it.
+///
+/// # Errors
+///
+/// Fails if `pem` is invalid.
+pub fn revocation_lines(pem: &str) -> Result<String, TlsError> {
+    Ok(roots_from_pem(pem)?
+        .roots
+        .iter()
+        .map(revocation_line)
+        .collect())
+}
+
+fn revocation_line(root: &rustls::pki_types::TrustAnchor<'_>) -> String {
+    format!("Revoked: {}\n", hex::encode(&root.subject_public_key_info))
 }
 
 /// Checks a config file's reference to a PEM file with CA certificates.

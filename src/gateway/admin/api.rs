@@ -10,7 +10,7 @@ use warren_core::{
     limits::quota::{Quota, QuotaExceeded},
 };
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 use warren_store::{UserRecord, audit_writer::AuditRecorder};
 
@@ -51,7 +51,7 @@ pub(crate) struct GatewayHandles {
     pub(crate) peers: PeerGateways,
     pub(crate) gateway: GatewayId,
     pub(crate) ca: Ca,
-    pub(crate) token_key: Arc<TokenKey>,
+    pub(crate) key_ring: Arc<KeyRing>,
     pub(crate) config: Arc<GatewayConfig>,
     pub(crate) receivers: Receivers,
     pub(crate) webhooks: WebhookSender,
@@ -66,7 +66,7 @@ impl ScopedApi {
             peers,
             gateway,
             ca,
-            token_key,
+            key_ring,
             config,
             receivers,
             webhooks,
@@ -81,7 +81,7 @@ impl ScopedApi {
                 peers,
                 gateway,
                 ca,
-                token_key,
+                key_ring,
                 config,
                 receivers,
                 webhooks,

@@ -7,7 +7,7 @@ use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_control::runtime::Control;
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 use warren_proxy::{
     ingress::Ingress, peering::PeerGateways, registry::Registry, sessions::SessionLog,
 };
@@ -28,7 +28,7 @@ pub struct AdminContext {
     /// This gateway's ID.
     pub gateway: GatewayId,
     pub ca: Ca,
-    pub token_key: Arc<TokenKey>,
+    pub key_ring: Arc<KeyRing>,
     pub config: Arc<GatewayConfig>,
     /// The receivers of alert notifications.
     pub receivers: Receivers,

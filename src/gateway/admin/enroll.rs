@@ -33,8 +33,8 @@ use warren_core::{
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
-    AgentCsr, CaError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError,
-    TokenKey, service_account_token::ServiceAccountToken, verify_site_key_proof,
+    AgentCsr, CaError, IdentityError, IssuedCertificate, KeyRing, PeerIdentity, TokenClaims,
+    TokenError, service_account_token::ServiceAccountToken, verify_site_key_proof,
 };
 use warren_proxy::{
     client::info::ClientInfo,
@@ -94,7 +94,7 @@ pub(crate) struct EnrollmentService {
     control: Control,
     sessions: SessionLog,
     ca: Ca,
-    token_key: Arc<TokenKey>,
+    key_ring: Arc<KeyRing>,
     certificate_lifetime: Duration,
     certificate_grace_period: Duration,
     /// When this gateway started, in Unix seconds.
@@ -115,7 +115,7 @@ impl EnrollmentService {
             control: context.control.clone(),
             sessions: context.sessions.clone(),
             ca: context.ca.clone(),
-            token_key: context.token_key.clone(),
+            key_ring: context.key_ring.clone(),
             certificate_lifetime: context.config.certificate_lifetime,
             certificate_grace_period: context.config.certificate_grace_period,
             started_s: now_s(),
@@ -298,11 +298,12 @@ impl EnrollmentService {
         text: &str,
         now: SystemTime,
     ) -> Result<(TokenClaims, Option<Problem>), Problem> {
-        match self.token_key.verify(text, now) {
+        match self.key_ring.registration_tokens().verify(text, now) {
             Ok(claims) => Ok((claims, None)),
             Err(TokenError::Expired { at }) => {
                 let claims = self
-                    .token_key
+                    .key_ring
+                    .registration_tokens()
                     .verify(text, at - Duration::from_secs(1))
                     .map_err(token_error)?;
                 Ok((claims, Some(token_error(TokenError::Expired { at }))))
@@ -415,7 +416,12 @@ impl EnrollmentService {
             bootstrap,
             peers: peers.collect(),
             epoch,
-            signers: vec![self.token_key.public_key().to_vec().into()],
+            signers: self
+                .key_ring
+                .public_keys()
+                .iter()
+                .map(|key| key.to_vec().into())
+                .collect(),
             log_holders: to_strings(&log_holders),
         })
     }
@@ -586,7 +592,7 @@ impl EnrollmentService {
                 issued = issue(&request.with_predecessor(&issued.serial).unrecorded())?;
             }
         }
-        Ok((issued, authority.bundle_pem()))
+        Ok((issued, authority.agent_bundle()))
     }
 }
 

@@ -1248,7 +1248,7 @@ async fn revoked_member_is_removed_once_group_has_quorum() {
     let mut remover = RevokedMemberRemover::new(
         registry.clone(),
         gateway.context.store.clone(),
-        gateway.context.token_key.clone(),
+        gateway.context.key_ring.clone(),
     );
     let now = std::time::Instant::now();
     remover.remove_revoked_members(now).await;

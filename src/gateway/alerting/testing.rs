@@ -6,7 +6,7 @@ use warren_core::id::GatewayId;
 use warren_gateway_config::config::notify::{
     ReceiverConfig, ReceiverTransport, WebhookConfig, WebhookFormat, WebhookUrlSource,
 };
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 use warren_store::testing::{name, open_test_store};
 
 use crate::{EventTask, Receivers, lifecycle::WebhookSender};
@@ -31,6 +31,6 @@ pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventTask> {
         gateway: GatewayId::from_random(1),
         peers: Default::default(),
         receivers: Receivers::new(vec![receiver], ""),
-        sender: WebhookSender::new(Default::default(), &TokenKey::generate().unwrap(), ""),
+        sender: WebhookSender::new(Default::default(), &KeyRing::generate().unwrap(), ""),
     })
 }

@@ -18,7 +18,7 @@ use thiserror::Error;
 use tracing::warn;
 use warren_core::{id::GatewayId, net::destination::without_final_dot};
 use warren_identity::{
-    CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey,
+    CaError, KeyRing, OperatorKey, SealError, SwappableKey, TlsError, TokenError,
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
 };
 use warren_net::kubernetes::KubernetesError;
@@ -31,13 +31,14 @@ mod ca;
 mod ca_rotation;
 mod caller_facing_certificate;
 mod deployment;
+mod key_ring_rotation;
 mod operator_key_rotation;
 mod store_move;
 
 pub use admin_user::reset_admin_token;
 use admin_user::{TOKEN_FILE, create_initial_admin, set_admin_token};
 use ca::CA_SETTING;
-pub use ca::{Ca, CaSnapshot};
+pub use ca::{Ca, CaSnapshot, caller_ca};
 pub use ca_rotation::{
     RotationCommand, RotationStage, RotationStatus, advance_rotation, rotate_ca,
 };
@@ -46,12 +47,13 @@ pub use caller_facing_certificate::{
 };
 use deployment::KnownDeployment;
 pub use deployment::{DEPLOYMENT_ID_KEY, check_store, deployment_id};
+pub use key_ring_rotation::{RotatedKeys, rotate_keys};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
 pub use store_move::move_store;
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
 const REVOCATION_JOURNAL_FILE: &str = "revocations.journal";
-const TOKEN_KEY_SETTING: &str = "token_key";
+const KEY_RING_SETTING: &str = "key_ring";
 
 /// Why a gateway's persistent state could not be opened or changed.
 #[derive(Debug, Error)]
@@ -68,8 +70,8 @@ pub enum SetupError {
     OperatorKey(#[source] SealError),
     #[error("failed to load the CA from the store")]
     Authority(#[from] CaError),
-    #[error("failed to load the token signing key from the store")]
-    TokenKey(#[from] TokenError),
+    #[error("failed to load the key ring from the store")]
+    KeyRing(#[from] TokenError),
     #[error("stored setting `{key}` is missing or corrupt")]
     CorruptSetting { key: &'static str },
     #[error("no gateway data found at `{}`; start the gateway once to initialize it", path.display())]
@@ -150,7 +152,7 @@ pub struct GatewayState {
     pub gateway_id: GatewayId,
     pub store: Store,
     pub ca: Ca,
-    pub token_key: Arc<TokenKey>,
+    pub key_ring: Arc<KeyRing>,
     /// Path of the PEM file with the CA certificates that clients should trust.
     pub ca_path: PathBuf,
     /// Path to which the initial admin token was written. An operator may have removed the file.
@@ -184,7 +186,7 @@ impl GatewayState {
             return Err(SetupError::StoreMoved);
         }
         let mut known = Box::pin(KnownDeployment::read(config)).await?;
-        if store.settings().get(TOKEN_KEY_SETTING).await?.is_none() {
+        if store.settings().get(KEY_RING_SETTING).await?.is_none() {
             known.require_none()?;
         }
         let operator_key = load_operator_key(
@@ -196,11 +198,11 @@ impl GatewayState {
             .admin_token_file
             .clone()
             .unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
-        let tokens = load_or_create_token_key(&store, &operator_key).await?;
-        known.confirm(&deployment_id(&tokens), &config.data_dir)?;
+        let key_ring = load_or_create_key_ring(&store, &operator_key).await?;
+        known.confirm(&key_ring, &config.data_dir)?;
         store
             .settings()
-            .pin_deployment(&deployment_id(&tokens))
+            .pin_deployment(&deployment_id(&key_ring))
             .await?;
         let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
         let gateway_id =
@@ -214,7 +216,7 @@ impl GatewayState {
             gateway_id,
             store,
             ca,
-            token_key: Arc::new(tokens),
+            key_ring: Arc::new(key_ring),
             ca_path,
             token_path,
         })
@@ -272,21 +274,26 @@ impl ServerCertificate {
     }
 }
 
-async fn load_or_create_token_key(
+async fn read_setting(store: &Store, key: &'static str) -> Result<String, SetupError> {
+    let text = store.settings().get(key).await?;
+    text.ok_or(SetupError::CorruptSetting { key })
+}
+
+async fn load_or_create_key_ring(
     store: &Store,
     operator_key: &OperatorKey,
-) -> Result<TokenKey, SetupError> {
-    let stored = match store.settings().get(TOKEN_KEY_SETTING).await? {
+) -> Result<KeyRing, SetupError> {
+    let stored = match store.settings().get(KEY_RING_SETTING).await? {
         Some(stored) => stored,
         None => {
-            let generated = TokenKey::generate()?.export(operator_key)?;
+            let generated = KeyRing::generate()?.export(operator_key)?;
             store
                 .settings()
-                .get_or_insert(TOKEN_KEY_SETTING, &generated)
+                .get_or_insert(KEY_RING_SETTING, &generated)
                 .await?
         }
     };
-    Ok(TokenKey::import(&stored, operator_key)?)
+    Ok(KeyRing::import(&stored, operator_key)?)
 }
 
 /// Loads the gateway ID from `path`, or creates it. A store that is not shared also holds the ID,
@@ -359,6 +366,29 @@ fn write_public_file(path: &Path, text: &str) -> Result<(), SetupError> {
     permissions::make_world_readable(&temp_path)
         .map_err(io_error("set the permissions of", path))?;
     fs::rename(&temp_path, path).map_err(io_error("replace", path))
+}
+
+/// Returns the additional names for the gateway's certificate. Ingress addresses and resource
+/// hostnames are included because database clients verify the certificate against them.
+pub fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
+    let addresses = config
+        .ingress
+        .allowed_addresses
+        .iter()
+        .chain([&config.ingress.host]);
+    let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
+    let wildcard = config
+        .domain
+        .iter()
+        .filter_map(|domain| format!("*.{domain}").parse().ok());
+    config
+        .aliases
+        .iter()
+        .chain(&config.advertised_host)
+        .cloned()
+        .chain(addresses)
+        .chain(wildcard)
+        .collect()
 }
 
 fn server_names(public_url: &PublicUrl, aliases: &[Alias], listen: SocketAddr) -> Vec<String> {

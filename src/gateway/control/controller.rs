@@ -184,6 +184,8 @@ pub struct GroupController {
     group: GroupId,
     key: Arc<dyn GatewayKey>,
     config: Arc<SignedConfig>,
+    /// Whether a retired key has signed `config`.
+    is_config_retired: bool,
     /// The entries of `config` that are in conflict.
     conflicts: Vec<SettingKey>,
     /// The last revision on this controller's branch. An edit takes it until the store has
@@ -234,6 +236,7 @@ impl GroupController {
             group,
             key,
             config: Arc::default(),
+            is_config_retired: false,
             conflicts: Vec::new(),
             branch_tip: None,
             diverged: None,
@@ -365,13 +368,14 @@ impl GroupController {
     }
 
     pub fn finish_fetch(&mut self, agent: AgentId, config: Option<SignedConfig>, now: Now) {
-        let is_genuine = |config: &SignedConfig| {
+        let is_recognized = |config: &SignedConfig| {
             config
                 .head()
                 .is_some_and(|head| head.is_valid(self.group, &*self.key))
+                || self.is_retired(config) && config.is_plausible()
         };
         let config = config
-            .filter(is_genuine)
+            .filter(is_recognized)
             .filter(|config| !self.config.follows(config.version()))
             .map(Arc::new);
         if let Some(link) = self.links.get_mut(&agent) {
@@ -382,7 +386,9 @@ impl GroupController {
             }
         }
         let Some(config) = config else { return };
-        self.adopt_if_later(&config);
+        if !self.is_retired(&config) {
+            self.adopt_if_later(&config);
+        }
         // The store may have it already.
         self.is_stored_stale = true;
         if !self.config.includes(&config) {
@@ -432,6 +438,7 @@ impl GroupController {
             return;
         }
         self.config = config.clone();
+        self.is_config_retired = self.is_retired(config);
         self.diverged.take_if(|diverged| config.includes(diverged));
         let conflicts = config.entries().filter(|entry| entry.is_in_conflict);
         self.conflicts = conflicts.map(|entry| entry.setting.key()).collect();
@@ -1143,6 +1150,12 @@ impl GroupController {
             })
     }
 
+    pub(crate) fn is_retired(&self, config: &SignedConfig) -> bool {
+        config
+            .head()
+            .is_some_and(|head| head.is_retired(self.group, &*self.key))
+    }
+
     fn unknown_config(&self, report: &AgentReport) -> Option<ConfigVersion> {
         [report.config, report.replicated_config]
             .into_iter()
@@ -1150,9 +1163,12 @@ impl GroupController {
     }
 
     /// Returns whether the store had every config that this gateway has seen, when it was last read
-    /// or written.
+    /// or written, with a signature that the agents accept.
     fn is_saved(&self) -> bool {
+        // Only agents verify it, so a rotation does not make every gateway write every group.
+        let needs_signature = self.is_config_retired && self.has_local_agents();
         self.diverged.is_none()
+            && !needs_signature
             && self
                 .stored
                 .as_ref()

@@ -24,7 +24,8 @@ impl GroupController {
         let lost = self.diverged.as_ref().unwrap_or(self.config());
         // An agent can keep a config until its branch is forgotten, which is no sign of a restore.
         let age = self.config().revision().saturating_sub(lost.revision());
-        let is_evidence = self.is_store_behind && age < MAX_BRANCHES as u64 / 2;
+        let is_evidence =
+            self.is_store_behind && !self.is_retired(lost) && age < MAX_BRANCHES as u64 / 2;
         lost.head().filter(|_| is_evidence).map(|head| head.at_ms)
     }
 
@@ -37,7 +38,9 @@ impl GroupController {
             conflicts: Vec::new(),
         };
         let input = self.revision_input(GATEWAY_AUTHOR, now);
-        for other in self.diverged.iter().chain([self.config()]) {
+        let (untrusted, trusted): (Vec<_>, Vec<_>) =
+            self.diverged.iter().partition(|it| self.is_retired(it));
+        for other in trusted.into_iter().chain([self.config()]) {
             if other.includes(&write.next) {
                 write.next = other.clone();
             } else if !write.next.includes(other) {
@@ -45,6 +48,14 @@ impl GroupController {
                 write.next = Arc::new(merged);
                 write.conflicts.extend(conflicts);
             }
+        }
+        for other in untrusted {
+            let (merged, conflicts) = write.next.merge_untrusted(other, input);
+            write.next = Arc::new(merged);
+            write.conflicts.extend(conflicts);
+        }
+        if self.is_retired(&write.next) {
+            write.next = Arc::new(write.next.sign_again(input));
         }
         // The resource that has the port in the store keeps it. The other one's clients still
         // dial it, which an operator has to know.

@@ -30,7 +30,7 @@ use warren_core::{
     id::{AgentId, GroupId, Tenant},
     net::tcp_stats::TunnelTcpStats,
 };
-use warren_identity::{PeerIdentity, TokenKey};
+use warren_identity::{KeyRing, PeerIdentity};
 use warren_net::handover::Generation;
 use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
@@ -107,7 +107,7 @@ struct RegistryInner {
     report_budgets: Mutex<BTreeMap<Tenant, Arc<report_budget::TenantReportBudget>>>,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
-    signer: OnceLock<Arc<TokenKey>>,
+    signer: OnceLock<Arc<KeyRing>>,
     /// Set if metrics have no group labels. The counts of deleted groups then remain in the sum.
     shared_session_counters: OnceLock<Arc<SessionCounters>>,
     /// The gateway URLs that are advertised to agents.
@@ -163,7 +163,7 @@ impl Registry {
     }
 
     /// Sets the key that signs this gateway's statements. Only the first call has an effect.
-    pub fn set_signing_key(&self, key: Arc<TokenKey>) {
+    pub fn set_signing_key(&self, key: Arc<KeyRing>) {
         // All gateways that share a store use the same key.
         let _ = self.inner.signer.set(key);
     }
@@ -184,8 +184,8 @@ impl Registry {
     }
 
     /// Returns the Ed25519 public key that verifies what gateways sign.
-    pub(crate) fn signer_public_key(&self) -> Option<[u8; 32]> {
-        self.inner.signer.get().map(|key| *key.public_key())
+    pub(crate) fn signer_public_keys(&self) -> &[[u8; 32]] {
+        self.inner.signer.get().map_or(&[], |key| key.public_keys())
     }
 
     /// Returns the group as this gateway sees it, or `None` if none of its agents has connected
@@ -483,7 +483,7 @@ impl Registry {
     }
 
     /// Returns the key that signs proofs of revocation.
-    pub(crate) fn revocation_signer(&self) -> Option<&TokenKey> {
+    pub(crate) fn revocation_signer(&self) -> Option<&KeyRing> {
         self.inner.signer.get().map(Arc::as_ref)
     }
 

@@ -38,7 +38,7 @@ use warren_core::{
     trace::Tracer,
 };
 use warren_gateway_config::{
-    config::{Alias, GatewayConfig, PublicUrl},
+    config::{GatewayConfig, PublicUrl},
     setup::{CallerCertificate, GatewayState, ServerCertificate, SetupError},
 };
 use warren_identity::{TlsError, tls};
@@ -245,8 +245,12 @@ impl Gateway {
             .public_url
             .clone()
             .unwrap_or_else(|| PublicUrl::from_listen_address(listen));
-        let certificate =
-            state.issue_server_certificate(&url, &certificate_aliases(&config), listen, now)?;
+        let certificate = state.issue_server_certificate(
+            &url,
+            &warren_gateway_config::setup::certificate_aliases(&config),
+            listen,
+            now,
+        )?;
         let info = GatewayInfo {
             id: state.gateway_id,
             listen,
@@ -428,7 +432,7 @@ impl Gateway {
             RevokedMemberRemover::new(
                 registry.clone(),
                 store.clone(),
-                components.state.token_key.clone(),
+                components.state.key_ring.clone(),
             )
             .run()
             .boxed(),
@@ -442,7 +446,7 @@ impl Gateway {
             components.control.clone().run().boxed(),
             background::run_maintenance(components.clone(), advertisement).boxed(),
             background::sample_traffic(components.clone()).boxed(),
-            background::watch_ca(components.clone()).boxed(),
+            background::watch_ca(components.clone(), stop.clone()).boxed(),
             background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
             components
                 .peers
@@ -536,29 +540,6 @@ impl Gateway {
     }
 }
 
-/// Returns the additional names for the gateway's certificate. Ingress addresses and resource
-/// hostnames are included because database clients verify the certificate against them.
-fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
-    let addresses = config
-        .ingress
-        .allowed_addresses
-        .iter()
-        .chain([&config.ingress.host]);
-    let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
-    let wildcard = config
-        .domain
-        .iter()
-        .filter_map(|domain| format!("*.{domain}").parse().ok());
-    config
-        .aliases
-        .iter()
-        .chain(&config.advertised_host)
-        .cloned()
-        .chain(addresses)
-        .chain(wildcard)
-        .collect()
-}
-
 /// The certificates that the gateway presents.
 struct GatewayCertificates {
     certificate: ServerCertificate,
@@ -625,7 +606,7 @@ impl GatewayComponents {
             version: warren_core::release::version().to_owned(),
             heartbeat_age_s: 0,
         };
-        registry.set_signing_key(state.token_key.clone());
+        registry.set_signing_key(state.key_ring.clone());
         sessions.set_registry(registry.clone());
         registry
             .quotas()
@@ -687,8 +668,8 @@ impl GatewayComponents {
         };
         let callers_config = CallersConfig {
             gateway: info.id,
-            access_keys: state.token_key.access_keys(),
-            cookie_key: state.token_key.cookie_key(),
+            access_keys: state.key_ring.access_keys(),
+            cookie_key: state.key_ring.cookie_key(),
             tls: login_tls,
             tunnel: tunnel.clone(),
             tunnel_budget: Budget::new(CALLER_BUDGET_BYTES),
@@ -710,7 +691,7 @@ impl GatewayComponents {
             store.clone(),
             registry.clone(),
             ingress.clone(),
-            state.token_key.clone(),
+            state.key_ring.clone(),
             info.id,
             drain.clone(),
         );
@@ -738,10 +719,10 @@ impl GatewayComponents {
             peers: peers.clone(),
             gateway: info.id,
             ca: state.ca.clone(),
-            token_key: state.token_key.clone(),
+            key_ring: state.key_ring.clone(),
             config: config.clone(),
             receivers: Receivers::new(config.notify.clone(), &record.url),
-            webhooks: WebhookSender::new(config.webhooks.clone(), &state.token_key, &record.url),
+            webhooks: WebhookSender::new(config.webhooks.clone(), &state.key_ring, &record.url),
             threads: api_threads,
             drain: drain.clone(),
         };

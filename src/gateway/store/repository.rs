@@ -18,6 +18,7 @@ pub mod gateways;
 pub mod group_states;
 pub mod groups;
 pub mod idempotency_keys;
+pub mod key_rotation;
 pub mod leases;
 pub mod lifecycle_events;
 pub mod listeners;

@@ -27,7 +27,7 @@ Examples:
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.
 SIGUSR2 starts a hot restart (see `warren gateway upgrade`).
 To supply the operator key without a file, set WARREN_OPERATOR_KEY.
-The maintenance flags, except --import, are safe to use while the gateway is running.")]
+The maintenance flags, except --import and --rotate-keys, are safe to use while the gateway is running.")]
 pub(crate) struct GatewayArgs {
     /// Path to the YAML config file (see docs/reference/configuration.md)
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]

@@ -19,7 +19,7 @@ use warren_core::{
     config::GroupDocument,
     group::signed_config::{RevisionInput, Setting, SignedConfig, StoredSecret, testing},
 };
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 use warren_tunnel::{
     Budget, Config, Hello, OpenRequest, PendingOpen, SessionStream, TunnelHandle, TunnelRole,
     accept_websocket, echo::check_echo,
@@ -37,7 +37,7 @@ pub(super) struct Listener {
 pub(super) struct Gateway {
     tunnel: TunnelHandle,
     control: ControlClient<Channel>,
-    key: TokenKey,
+    key: KeyRing,
     group_id: String,
 }
 
@@ -55,7 +55,7 @@ impl Listener {
     }
 
     /// Waits for a tunnel and opens a control session on it.
-    pub(super) async fn connect(&mut self, key: TokenKey, group_id: String) -> Gateway {
+    pub(super) async fn connect(&mut self, key: KeyRing, group_id: String) -> Gateway {
         let (tunnel, session) = loop {
             let tunnel = timeout(TIMEOUT, self.tunnels.recv())
                 .await

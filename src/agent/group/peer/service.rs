@@ -321,7 +321,10 @@ impl PeerService {
     /// Rejects a config that no gateway has signed, so that a modified leader cannot put one in
     /// this member's log.
     fn check_signature(&self, caller: AgentId, head: &Signed<ConfigHead>) -> Result<(), Status> {
-        if head.is_valid(self.member.options.group, &*self.member.trust) {
+        // The log keeps entries from before a key rotation, but no member starts to serve from one.
+        let group = self.member.options.group;
+        let trust = &*self.member.trust;
+        if head.is_valid(group, trust) || head.is_retired(group, trust) {
             return Ok(());
         }
         let rejection = ProposalRejection::BadGatewaySignature;

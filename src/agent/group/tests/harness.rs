@@ -32,7 +32,7 @@ use warren_core::{
     },
     id::{AgentId, GroupId, Name},
 };
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 
 use crate::{
     Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning,
@@ -58,7 +58,7 @@ pub(super) struct TestCluster {
     /// The flag of the members that start from now on.
     pub(super) may_roll_back: Arc<std::sync::atomic::AtomicBool>,
     /// The gateways' key, and the config in their store.
-    pub(super) key: TokenKey,
+    pub(super) key: KeyRing,
     stored: Mutex<SignedConfig>,
     /// Whether members get the key when they start.
     pub(super) has_gateway: bool,
@@ -99,7 +99,7 @@ impl TestCluster {
             running: BTreeMap::new(),
             tuning: Tuning::default(),
             may_roll_back: Arc::default(),
-            key: TokenKey::generate().unwrap(),
+            key: KeyRing::generate().unwrap(),
             stored: Mutex::default(),
             has_gateway: true,
             isolated: Arc::default(),

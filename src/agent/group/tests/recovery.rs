@@ -10,19 +10,14 @@ use warren_core::{
     },
     status::ConditionKind,
 };
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
 use crate::{TrustUpdate, store::DATABASE_FILE};
 
 const LATER_EPOCH: u64 = 1_000_007;
 
-fn sign_grant(
-    cluster: &TestCluster,
-    key: &TokenKey,
-    seed: u64,
-    reason: GrantReason,
-) -> SignedGrant {
+fn sign_grant(cluster: &TestCluster, key: &KeyRing, seed: u64, reason: GrantReason) -> SignedGrant {
     Signed::new(
         EpochGrant {
             group: cluster.id,
@@ -238,7 +233,7 @@ async fn forged_grant_and_grant_for_another_seed_are_ignored() {
         .await;
     let forged = Some(sign_grant(
         &cluster,
-        &TokenKey::generate().unwrap(),
+        &KeyRing::generate().unwrap(),
         3,
         GrantReason::Admin,
     ));

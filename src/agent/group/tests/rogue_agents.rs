@@ -20,7 +20,7 @@ use warren_core::{
     },
     id::{AgentId, GroupId},
 };
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 
 use super::{
     harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count},
@@ -101,7 +101,7 @@ fn assert_denied<T: std::fmt::Debug>(answer: Result<T, Status>, why: &str) {
     );
 }
 
-fn forge_config(group: GroupId, key: &TokenKey) -> ConfigUpdate {
+fn forge_config(group: GroupId, key: &KeyRing) -> ConfigUpdate {
     let backdoor = testing::resource(
         "backdoor".parse().unwrap(),
         Resource::new("db:1".parse().unwrap()),
@@ -276,7 +276,7 @@ async fn neither_follower_nor_leader_can_forge_a_config() {
     let leader = cluster.leader().await;
     let follower = 3 - leader;
     for (group, key) in [
-        (cluster.id, &TokenKey::generate().unwrap()),
+        (cluster.id, &KeyRing::generate().unwrap()),
         (GroupId::from_random(77), &cluster.key),
     ] {
         let command = GroupCommand::Install {
@@ -321,7 +321,7 @@ async fn neither_follower_nor_leader_can_forge_a_config() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_without_a_log_or_a_gateway_accepts_only_genuine_configs() {
     let mut cluster = TestCluster::with_voters(3).await;
-    let forged = forge_config(cluster.id, &TokenKey::generate().unwrap());
+    let forged = forge_config(cluster.id, &KeyRing::generate().unwrap());
     let rejected = Err(ProposalRejection::BadGatewaySignature);
     cluster.has_gateway = false;
     assert_eq!(

@@ -91,7 +91,7 @@ mod tests {
             state::{FeatureLevel, HealthChange, HealthState, Proposal, RequestId},
         },
     };
-    use warren_identity::TokenKey;
+    use warren_identity::KeyRing;
 
     use super::*;
 
@@ -179,7 +179,7 @@ mod tests {
                 rejected
             );
             assert_eq!(
-                authorize_request(&request, me, group, &TokenKey::generate().unwrap()),
+                authorize_request(&request, me, group, &KeyRing::generate().unwrap()),
                 rejected
             );
         }

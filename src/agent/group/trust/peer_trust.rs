@@ -107,6 +107,10 @@ impl PeerTrust {
         }
         let signers = state.persisted.signers.clone();
         let keys = GatewayKeys(&signers);
+        state
+            .persisted
+            .known_voters
+            .take_if(|known| known.is_retired(group, &keys));
         state.persisted.learn_voters(
             update
                 .signed_voters
@@ -270,5 +274,9 @@ impl VerifyingKey for PeerTrust {
     /// A member without keys accepts no signature. It gets them before it joins.
     fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         GatewayKeys(&self.state.read().persisted.signers).verify(message, signature)
+    }
+
+    fn verify_retired(&self, message: &[u8], signature: &[u8]) -> bool {
+        GatewayKeys(&self.state.read().persisted.signers).verify_retired(message, signature)
     }
 }

@@ -22,7 +22,7 @@ use warren_net::{
     listener::Listener,
     text_file,
 };
-use warren_secrets::{SealedSecrets, SecretStore};
+use warren_secrets::{SealedCounters, SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTIONS, TunnelRole};
 
 use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask};
@@ -147,7 +147,10 @@ pub(super) async fn build(
 
     let (live, _) = watch::channel(Arc::new(config.reloadable.clone()));
     let egress = EgressPolicy::new(live.subscribe());
-    let (relay, relayed_streams) = config.peer_relay.then(RelayEndpoint::new).unzip();
+    let (relay, relayed_streams) = config
+        .peer_relay
+        .then(|| RelayEndpoint::new(live.subscribe()))
+        .unzip();
     let peer_paths = PeerPaths::new(relay.clone());
     let dialer = TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?
         .with_paths(peer_paths.clone());
@@ -190,7 +193,9 @@ pub(super) async fn build(
         sessions: config.limits.sessions,
         pending_dials: MAX_PENDING_DIALS,
     };
+    let sealed_counters = SealedCounters::load(config.data_dir.join("secrets.counters")).await;
     let sealed_secrets = SealedSecrets {
+        counters: sealed_counters.clone(),
         group: info.group,
         view: group.watch_view(),
     };
@@ -275,6 +280,13 @@ pub(super) async fn build(
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
     let (renewed_tx, renewed) = mpsc::channel(1);
     let (certificate_rejected, rejections) = watch::channel(());
+    let tunnel_config = TunnelConfig {
+        resume_timeout: config.resume_timeout,
+        bbr: config.bbr,
+        max_bulk_connections: MAX_BULK_CONNECTIONS,
+        ..TunnelConfig::default()
+    };
+    let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
     let renewal = RenewalTask {
         identity: identity.clone(),
         client: client.clone(),
@@ -285,15 +297,9 @@ pub(super) async fn build(
         conditions: conditions.clone(),
         renewed: renewed_tx,
         swept: CancellationToken::new(),
+        bundles: bundles.clone(),
     };
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
-    let tunnel_config = TunnelConfig {
-        resume_timeout: config.resume_timeout,
-        bbr: config.bbr,
-        max_bulk_connections: MAX_BULK_CONNECTIONS,
-        ..TunnelConfig::default()
-    };
-    let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
     let (expected_agents_tx, expected_agents) = watch::channel(0);
     let (restarts, restart_requests) = mpsc::channel(1);
     let update = UpdateTask {
@@ -412,6 +418,7 @@ pub(super) async fn build(
         declaration,
         renewal,
         vault_client,
+        sealed_counters,
         pause,
         update,
         initial_config,

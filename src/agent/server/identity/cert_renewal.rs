@@ -17,9 +17,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
-use warren_core::{limits::backoff::Backoff, message_formatting, status::ConditionKind};
-use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE};
+use warren_core::{
+    group::timing::Timing, limits::backoff::Backoff, message_formatting, status::ConditionKind,
+};
+use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE, tls};
 use warren_net::{block_in_place, conditions::ProcessConditions};
+use warren_tunnel::Bundles;
 
 use crate::{
     config::RegistrationToken,
@@ -61,14 +64,51 @@ pub(crate) struct RenewalTask {
     pub(crate) renewed: mpsc::Sender<()>,
     /// Canceled when the agent must stop and enroll again.
     pub(crate) swept: CancellationToken,
+    pub(crate) bundles: Bundles,
 }
 
 impl RenewalTask {
     pub(crate) async fn run(self) {
         tokio::select! {
+            () = Box::pin(self.follow_configured_urls()) => {}
             () = self.swept.cancelled() => {}
             () = Box::pin(self.renew_loop()) => {}
         }
+    }
+
+    /// Returns to the configured URLs when they have a new CA. Whoever has stolen the previous one
+    /// could otherwise keep this agent at a URL that they have advertised.
+    async fn follow_configured_urls(&self) {
+        let configured = self.late_client.without_learned_urls();
+        loop {
+            sleep(Timing::current().configured_url_check_interval).await;
+            if !self.late_client.uses_only_learned_urls() || !self.has_new_ca(&configured).await {
+                continue;
+            }
+            match self.renew_late(&configured).await {
+                Ok(()) => {
+                    tracing::warn!("a configured gateway URL has a new CA, reconnecting");
+                    self.bundles.close("the gateway's CA has changed");
+                }
+                Err(error) => tracing::warn!(
+                    error = error_chain(&error),
+                    "failed to renew at a configured gateway URL"
+                ),
+            }
+        }
+    }
+
+    /// Returns whether a gateway has an unknown root. The handshake succeeds only if a trusted root
+    /// has cross-signed it, so it is a later one.
+    async fn has_new_ca(&self, client: &FailoverClient) -> bool {
+        let response = client
+            .call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await });
+        let roots = response
+            .await
+            .ok()
+            .and_then(|it| tls::roots_from_pem(&it.certificates).ok());
+        let current = roots.and_then(|store| store.roots.into_iter().next());
+        current.is_some_and(|root| !self.identity.gateway_cas.roots().roots.contains(&root))
     }
 
     async fn renew_loop(&self) {
@@ -137,7 +177,7 @@ impl RenewalTask {
             let urgency = schedule.urgency(SystemTime::now());
             let is_late = is_rejected || urgency == RenewalUrgency::Expired;
             let result = if is_late {
-                self.renew_late().await
+                self.renew_late(&self.late_client).await
             } else {
                 self.renew().await
             };
@@ -234,7 +274,7 @@ impl RenewalTask {
 
     /// Renews without presenting the certificate in the handshake. After the grace period, tries
     /// the token.
-    async fn renew_late(&self) -> Result<(), RenewalError> {
+    async fn renew_late(&self, client: &FailoverClient) -> Result<(), RenewalError> {
         let certificate = self.identity.certificate.leaf().to_vec().into();
         let name = self.name.clone();
         let request = v1::RenewRequest {
@@ -242,7 +282,7 @@ impl RenewalTask {
             name,
             ..Default::default()
         };
-        let result = self.request_renewal(&self.late_client, request).await;
+        let result = self.request_renewal(client, request).await;
         if let (
             Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })),
             Some(token),
@@ -478,6 +518,11 @@ mod tests {
         };
         let (renewed_tx, renewed) = mpsc::channel(1);
         let task = RenewalTask {
+            bundles: Bundles::new(
+                warren_tunnel::TunnelRole::Agent,
+                Default::default(),
+                Default::default(),
+            ),
             identity: identity.clone(),
             client: client(Some(identity.certificate.clone())),
             late_client: client(None),
@@ -508,7 +553,11 @@ mod tests {
         assert_eq!(schedule.urgency(SystemTime::now()), RenewalUrgency::Expired);
         renewal.renew().await.unwrap_err();
         // This gateway has no grace period.
-        let refused = renewal.renew_late().await.unwrap_err().to_string();
+        let refused = renewal
+            .renew_late(&renewal.late_client)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("warren agents approve agt-1"), "{refused}");
 
         let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);

@@ -108,6 +108,16 @@ impl FailoverClient {
         }
     }
 
+    /// Returns whether the agent has tunnels, but none to a configured URL.
+    pub(crate) fn uses_only_learned_urls(&self) -> bool {
+        let in_use: Vec<_> = self
+            .learned
+            .iter()
+            .flat_map(GatewayList::urls_in_use)
+            .collect();
+        !in_use.is_empty() && !in_use.iter().any(|url| self.gateways.contains(url))
+    }
+
     /// Returns a client that uses only the configured URLs.
     pub(crate) fn without_learned_urls(&self) -> Self {
         Self {

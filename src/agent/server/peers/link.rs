@@ -358,11 +358,13 @@ impl PeerLink {
     ) -> io::Result<AbortOnDropHandle<()>> {
         let stream = endpoint.open(self.peer).await?;
         let started = Instant::now();
-        let stream = TlsConnector::from(tls.clone())
+        let mut stream = TlsConnector::from(tls.clone())
             .connect(agent_server_name(self.peer), stream)
             .await
             .map_err(warren_net::tls::describe_tls_error)?;
         let rtt = started.elapsed();
+        let proofs = endpoint.binding.proofs(stream.get_ref().1, true)?;
+        proofs.exchange(&mut stream).await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())

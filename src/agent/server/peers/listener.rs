@@ -33,6 +33,7 @@ use warren_net::{
 use warren_tunnel::SessionStream;
 
 use super::ALPN;
+use super::{relay_endpoint::RelayedStream, site_key_binding::SiteKeyBinding};
 use crate::{
     identity::{AgentIdentity, enrollment_client::error_chain},
     metrics,
@@ -66,7 +67,7 @@ type PeerTransport = Either<TcpStream, SessionStream>;
 #[derive(Debug)]
 pub(crate) struct PeerListener {
     socket: Option<Listener>,
-    relayed: Option<mpsc::Receiver<SessionStream>>,
+    relayed: Option<mpsc::Receiver<RelayedStream>>,
     tls: Arc<ServerConfig>,
     group_id: GroupId,
     limiter: KeyedLimiter<AgentId>,
@@ -91,7 +92,7 @@ impl PeerListener {
     /// `socket` is `None` without a peer port, and `relayed` is `None` if the relay is turned off.
     pub(crate) fn new(
         socket: Option<Listener>,
-        relayed: Option<mpsc::Receiver<SessionStream>>,
+        relayed: Option<mpsc::Receiver<RelayedStream>>,
         identity: &AgentIdentity,
     ) -> Result<Self, TlsError> {
         let group_id = identity.ids.group;
@@ -150,6 +151,7 @@ impl PeerListener {
             handshakes.wait_for_evicted_to_close().await;
             self.spawn_handshake(
                 Either::Left(socket),
+                None,
                 from,
                 handshakes.admit(from.ip()),
                 ready,
@@ -160,15 +162,22 @@ impl PeerListener {
 
     async fn accept_relayed(
         &self,
-        relayed: Option<&mut mpsc::Receiver<SessionStream>>,
+        relayed: Option<&mut mpsc::Receiver<RelayedStream>>,
         ready: &mpsc::Sender<io::Result<PeerStream>>,
         stop: &CancellationToken,
     ) {
         if let Some(streams) = relayed {
             let handshakes = Pool::new(MAX_HANDSHAKES);
-            while let Some(stream) = streams.recv().await {
+            while let Some((stream, binding)) = streams.recv().await {
                 let ticket = handshakes.admit(RELAY_SOURCE.ip());
-                self.spawn_handshake(Either::Right(stream), RELAY_SOURCE, ticket, ready, stop);
+                self.spawn_handshake(
+                    Either::Right(stream),
+                    Some(binding),
+                    RELAY_SOURCE,
+                    ticket,
+                    ready,
+                    stop,
+                );
             }
         }
         std::future::pending().await
@@ -177,6 +186,7 @@ impl PeerListener {
     fn spawn_handshake(
         &self,
         socket: PeerTransport,
+        binding: Option<SiteKeyBinding>,
         from: SocketAddr,
         mut ticket: Ticket,
         ready: &mpsc::Sender<io::Result<PeerStream>>,
@@ -189,7 +199,7 @@ impl PeerListener {
         let stop = stop.clone();
         tokio::spawn(async move {
             let handshake = tokio::select! {
-                result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, limiter, stop)) => result,
+                result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, binding, group, limiter, stop)) => result,
                 () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
             };
             drop(ticket);
@@ -211,6 +221,7 @@ impl PeerListener {
 async fn authenticate_peer(
     acceptor: TlsAcceptor,
     socket: PeerTransport,
+    binding: Option<SiteKeyBinding>,
     group: GroupId,
     limiter: KeyedLimiter<AgentId>,
     stop: CancellationToken,
@@ -218,7 +229,11 @@ async fn authenticate_peer(
     if let Either::Left(socket) = &socket {
         socket.set_nodelay(true)?;
     }
-    let stream = acceptor.accept(socket).await?;
+    let mut stream = acceptor.accept(socket).await?;
+    if let Some(binding) = binding {
+        let proofs = binding.proofs(stream.get_ref().1, false)?;
+        proofs.exchange(&mut stream).await?;
+    }
     let chain = stream.get_ref().1.peer_certificates();
     let peer = PeerIdentity::from_chain(chain, SystemTime::now()).map_err(io::Error::other)?;
     peer.expect_group(group).map_err(io::Error::other)?;

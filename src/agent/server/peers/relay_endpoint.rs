@@ -4,11 +4,14 @@
 use std::{collections::VecDeque, io, sync::Arc};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use warren_core::id::AgentId;
 use warren_tunnel::{
     IncomingSession, Liveness, OpenResult, SessionStream, TunnelHandle, peer_relay,
 };
+
+use super::site_key_binding::SiteKeyBinding;
+use crate::config::ReloadableConfig;
 
 /// Maximum number of unused offers. A gateway keeps one on each tunnel.
 const MAX_OFFERS: usize = 32;
@@ -21,18 +24,25 @@ pub(crate) struct RelayEndpoint {
     /// The unused offers and their tunnels, oldest first.
     offers: Arc<Mutex<VecDeque<(TunnelHandle, SessionStream)>>>,
     offered: Arc<Notify>,
-    inbound: mpsc::Sender<SessionStream>,
+    inbound: mpsc::Sender<RelayedStream>,
+    pub(super) binding: SiteKeyBinding,
 }
+
+/// A stream that a peer has opened, and the means to authenticate it.
+pub(super) type RelayedStream = (SessionStream, SiteKeyBinding);
 
 impl RelayEndpoint {
     /// Also returns the streams that peers open, which are not authenticated yet.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<SessionStream>) {
+    pub(crate) fn new(
+        config: watch::Receiver<Arc<ReloadableConfig>>,
+    ) -> (Self, mpsc::Receiver<RelayedStream>) {
         let (inbound, streams) = mpsc::channel(INBOUND_QUEUE_LEN);
         (
             Self {
                 offers: Arc::default(),
                 offered: Arc::default(),
                 inbound,
+                binding: SiteKeyBinding(config),
             },
             streams,
         )
@@ -42,7 +52,7 @@ impl RelayEndpoint {
     pub(crate) fn accept(&self, incoming: IncomingSession, tunnel: &TunnelHandle) {
         if !peer_relay::is_offer(incoming.request()) {
             return match self.inbound.try_reserve() {
-                Ok(permit) => permit.send(incoming.accept()),
+                Ok(permit) => permit.send((incoming.accept(), self.binding.clone())),
                 Err(_) => incoming.reject(OpenResult::Busy, "too many pending peer connections"),
             };
         }

@@ -26,6 +26,11 @@ pub trait SigningKey {
 /// The public keys of the gateways.
 pub trait VerifyingKey {
     fn verify(&self, message: &[u8], signature: &[u8]) -> bool;
+
+    /// Like [`Self::verify`], with the keys that a rotation has replaced.
+    fn verify_retired(&self, _message: &[u8], _signature: &[u8]) -> bool {
+        false
+    }
 }
 
 /// A statement with a signature, which has not necessarily been verified. Cheap to clone.
@@ -55,6 +60,13 @@ impl<T: Statement> Signed<T> {
             json,
             signature,
         }))
+    }
+
+    /// Returns whether a retired key has signed this statement about `group`. That proves nothing,
+    /// because the key may have been stolen.
+    pub fn is_retired(&self, group: GroupId, key: &(impl VerifyingKey + ?Sized)) -> bool {
+        let message = signing_input::<T>(&self.0.json);
+        self.group() == group && key.verify_retired(message.as_bytes(), &self.0.signature)
     }
 
     /// Returns whether a gateway has made this statement about `group`.

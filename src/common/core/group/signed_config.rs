@@ -372,6 +372,39 @@ impl SignedConfig {
     /// Returns a config that includes both, at a revision above both. Each entry comes from the
     /// side that knew the other's. If neither did and the values differ, the entry is in conflict.
     pub fn merge(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
+        self.merge_if(other, input, |key| other.knows_entry_of(self, key))
+    }
+
+    /// Like [`Self::merge`], with a config that may be forged. Each of its changes is a conflict.
+    pub fn merge_untrusted(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
+        self.merge_if(other, input, |_| false)
+    }
+
+    /// Returns whether the head is within the bounds that leave room for a merge. A forged one
+    /// could otherwise make the result impossible to store, or prune every later tombstone.
+    pub fn is_plausible(&self) -> bool {
+        let Lineage {
+            branches, horizon, ..
+        } = self.lineage();
+        let latest = branches.values().copied().fold(horizon, u64::max);
+        self.revision() <= u64::from(u32::MAX)
+            && latest <= self.revision()
+            && self.follows(self.version())
+            && branches.len() <= MAX_BRANCHES
+    }
+
+    /// Returns the next revision with the same entries, signed with the key in `input`.
+    pub fn sign_again(&self, input: RevisionInput<'_>) -> Self {
+        let version = input.version_after(self.revision());
+        Self::sign(self.entries.clone(), version, self.lineage(), input)
+    }
+
+    fn merge_if(
+        &self,
+        other: &Self,
+        input: RevisionInput<'_>,
+        is_other_later: impl Fn(&SettingKey) -> bool,
+    ) -> (Self, Vec<Conflict>) {
         let version = input.version_after(self.revision().max(other.revision()));
         let keys: BTreeSet<_> = self.entries.keys().chain(other.entries.keys()).collect();
         let mut entries = BTreeMap::new();
@@ -382,7 +415,7 @@ impl SignedConfig {
                 self.entry(key).cloned()
             } else if self.knows_entry_of(other, key) {
                 self.entry(key).map(carry_over)
-            } else if other.knows_entry_of(self, key) {
+            } else if is_other_later(key) {
                 other.entry(key).map(carry_over)
             } else {
                 let ours = self.setting(key);

@@ -46,6 +46,8 @@ pub struct Timing {
     pub condition_delay: Duration,
     /// Maximum delay before a change to the CA takes effect.
     pub ca_reload_interval: Duration,
+    /// How often an agent that uses only learned URLs looks for a new CA at the configured ones.
+    pub configured_url_check_interval: Duration,
     /// The shortest `certificate_lifetime` that a gateway accepts.
     pub min_certificate_lifetime: Duration,
     /// How long an agent must be healthy after an update before it keeps the new version. It rolls
@@ -70,6 +72,7 @@ impl Timing {
         settle_delay: Duration::from_secs(15),
         condition_delay: Duration::from_secs(30),
         ca_reload_interval: Duration::from_secs(5),
+        configured_url_check_interval: Duration::from_secs(300),
         min_certificate_lifetime: Duration::from_secs(60),
         update_trial: Duration::from_secs(30),
     };
@@ -91,6 +94,7 @@ impl Timing {
         settle_delay: Duration::from_secs(5),
         condition_delay: Duration::from_secs(12),
         ca_reload_interval: Duration::from_secs(1),
+        configured_url_check_interval: Duration::from_secs(3),
         min_certificate_lifetime: Duration::from_secs(20),
         update_trial: Duration::from_secs(2),
     };

@@ -1,4 +1,4 @@
-//! The text form of a sealed secret: `warren-secret-1.KEY.POLICY.BODY`.
+//! The text form of a sealed secret: `warren-secret-1.KEY.POLICY.COUNTER.BODY`.
 //!
 //! Parsing needs no key, so gateways and Raft leaders can reject anything else before it is stored.
 //! It does not authenticate: only an agent with the site key can do that.
@@ -34,6 +34,8 @@ pub struct SealedSecret<'a> {
     pub fingerprint: &'a str,
     /// The policy that the secret claims to have.
     pub policy: SecretPolicy,
+    /// Orders the values of one secret: the Unix time of sealing in milliseconds, or 0 if omitted.
+    pub counter: u64,
     /// The text before the last period, which is part of the associated data.
     pub header: &'a str,
     /// The encapsulated key, followed by the ciphertext.
@@ -43,7 +45,7 @@ pub struct SealedSecret<'a> {
 /// Why a text is not a sealed secret. The text may be a password, so no message quotes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SealedFormatError {
-    #[error("expected {FORMAT}.KEY.POLICY.BODY")]
+    #[error("expected {FORMAT}.KEY.POLICY.COUNTER.BODY")]
     Layout,
     #[error("it exceeds {MAX_SEALED_TEXT_LEN} bytes")]
     TooLong,
@@ -71,9 +73,12 @@ impl<'a> SealedSecret<'a> {
         }
         let (header, body) = text.rsplit_once('.').ok_or(SealedFormatError::Layout)?;
         let fields: Vec<_> = header.splitn(4, '.').collect();
-        let [FORMAT, fingerprint, policy] = fields[..] else {
-            return Err(SealedFormatError::Layout);
+        let (fingerprint, policy, counter) = match fields[..] {
+            [FORMAT, fingerprint, policy] => (fingerprint, policy, "0"),
+            [FORMAT, fingerprint, policy, counter] => (fingerprint, policy, counter),
+            _ => return Err(SealedFormatError::Layout),
         };
+        let counter = counter.parse().map_err(|_| SealedFormatError::Layout)?;
         if !is_fingerprint(fingerprint) {
             return Err(SealedFormatError::Fingerprint);
         }
@@ -93,6 +98,7 @@ impl<'a> SealedSecret<'a> {
         Ok(Self {
             fingerprint,
             policy,
+            counter,
             header,
             body,
         })

@@ -6,8 +6,8 @@ use std::{
 };
 
 use rcgen::{
-    CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, PublicKeyData,
-    SanType, SerialNumber,
+    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, PublicKeyData, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
 use warren_core::{
@@ -60,6 +60,31 @@ pub fn gateway_server_name(gateway: GatewayId) -> ServerName<'static> {
 }
 
 impl CertificateAuthority {
+    /// Returns this root as PEM, with name constraints (RFC 5280, section 4.2.1.10). It verifies only
+    /// TLS servers with `names`, as for [`Self::issue_gateway`], or their subdomains.
+    ///
+    /// # Errors
+    ///
+    /// Fails if signing fails.
+    pub fn constrained_pem(&self, names: &[String]) -> Result<String, CaError> {
+        // A type of name without a permitted subtree would be unrestricted.
+        let names = names
+            .iter()
+            .map(String::as_str)
+            .chain([GATEWAY_DOMAIN, "127.0.0.1"]);
+        let permitted = names.map(|name| match name.parse() {
+            Ok(ip) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, u8::MAX)),
+            Err(_) => GeneralSubtree::DnsName(name.trim_start_matches("*.").to_owned()),
+        });
+        let mut params = self.reissue_params(BasicConstraints::Constrained(0))?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: permitted.collect(),
+            excluded_subtrees: Vec::new(),
+        });
+        Ok(to_pem(&self.sign_certificate(&params, self.key.pair())?))
+    }
+
     /// Issues an agent's certificate, for both client and server authentication.
     ///
     /// The SANs are the agent's identity URI and [`agent_dns_name`]. The certificate expires after

@@ -39,7 +39,7 @@ fn payload() -> serde_json::Value {
 
 #[test]
 fn claims_round_trip() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     let org_only = TokenClaims {
         customer: None,
         org_only: true,
@@ -54,7 +54,7 @@ fn claims_round_trip() {
 
 #[test]
 fn token_uses_expected_jwt_claim_names() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     let token = jsonwebtoken::dangerous::insecure_decode::<serde_json::Value>(
         key.issue(&claims()).unwrap(),
     )
@@ -71,7 +71,7 @@ fn token_uses_expected_jwt_claim_names() {
 
 #[test]
 fn validity_period_has_no_leeway() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     let text = key
         .issue(&TokenClaims {
             not_before: Some(NOW + 10),
@@ -91,8 +91,8 @@ fn validity_period_has_no_leeway() {
 
 #[test]
 fn foreign_or_tampered_token_has_bad_signature() {
-    let key = TokenKey::generate().unwrap();
-    let theirs = TokenKey::generate().unwrap().issue(&claims()).unwrap();
+    let key = generate_key();
+    let theirs = generate_key().issue(&claims()).unwrap();
     assert!(matches!(
         key.verify(&theirs, at(NOW)),
         Err(TokenError::BadSignature)
@@ -120,9 +120,9 @@ fn foreign_or_tampered_token_has_bad_signature() {
 
 #[test]
 fn other_algorithms_are_rejected() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     // Algorithm confusion: the public key is used as an HMAC secret.
-    let secret = EncodingKey::from_secret(key.public_key());
+    let secret = EncodingKey::from_secret(&key.public);
     let forged = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &payload(), &secret).unwrap();
     assert!(matches!(
         key.verify(&forged, at(NOW)),
@@ -139,7 +139,7 @@ fn other_algorithms_are_rejected() {
 
 #[test]
 fn wrong_issuer_or_audience_is_rejected() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     for (claim, value) in [
         ("aud", json!("warren-admin")),
         ("aud", json!(null)),
@@ -159,7 +159,7 @@ fn wrong_issuer_or_audience_is_rejected() {
 
 #[test]
 fn unparsable_token_is_malformed() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     let text = key.issue(&claims()).unwrap();
     for invalid in [
         "",
@@ -204,7 +204,7 @@ fn unparsable_token_is_malformed() {
 
 #[test]
 fn conflicting_scopes_are_rejected() {
-    let key = TokenKey::generate().unwrap();
+    let key = generate_key();
     let both = TokenClaims {
         org_only: true,
         ..claims()
@@ -221,21 +221,6 @@ fn conflicting_scopes_are_rejected() {
     ));
 }
 
-#[test]
-fn key_import_requires_same_operator_key() {
-    let operator = OperatorKey::from_text(&"a".repeat(32)).unwrap();
-    let key = TokenKey::generate().unwrap();
-    let stored = key.export(&operator).unwrap();
-    let imported = TokenKey::import(&stored, &operator).unwrap();
-    assert!(
-        key.verify(&imported.issue(&claims()).unwrap(), at(NOW))
-            .is_ok()
-    );
-    let other = OperatorKey::from_text(&"b".repeat(32)).unwrap();
-    let error = TokenKey::import(&stored, &other).unwrap_err();
-    assert!(
-        matches!(error, TokenError::Seal(SealError::WrongKey { .. })),
-        "{error}"
-    );
-    assert!(!format!("{key:?}").contains("["), "debug shows no bytes");
+fn generate_key() -> TokenKey {
+    TokenKey::new(&Ed25519KeyPair::generate().unwrap()).unwrap()
 }

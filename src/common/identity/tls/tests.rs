@@ -572,6 +572,11 @@ fn gateway_roots_combine_configured_and_enrollment_cas() {
     let other = TestPki::new().authority.bundle_pem();
     assert_eq!(gateway_roots(Some(&one), None).unwrap().len(), 1);
     assert_eq!(gateway_roots(Some(&one), Some(&other)).unwrap().len(), 2);
+    let revoking = other.clone() + revocation_lines(&one).unwrap().as_str();
+    assert_eq!(
+        gateway_roots(Some(&one), Some(&revoking)).unwrap().roots,
+        roots_from_pem(&other).unwrap().roots
+    );
     assert!(!gateway_roots(None, Some(&other)).unwrap().is_empty());
     assert!(matches!(
         gateway_roots(Some(""), None),

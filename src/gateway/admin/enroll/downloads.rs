@@ -15,25 +15,24 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+
 use futures_util::StreamExt;
 use tokio::{fs::File, sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 use warren_control::runtime::{Releases, checksum};
 use warren_core::{
-    group::signed::{SigningKey, VerifyingKey},
-    id::{GroupId, Tenant},
+    id::{Tenant, TokenId},
     release::{BinaryName, Version},
 };
 use warren_gateway_config::config::GatewayConfig;
-use warren_identity::TokenKey;
+use warren_identity::{KeyRing, bearer_secret};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     sampled,
 };
 use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
-use warren_store::{StoreError, clock::now_s};
+use warren_store::{StoreError, TokenState, clock::now_s, with_cached_reads};
 
 use crate::AdminContext;
 
@@ -68,25 +67,16 @@ pub(crate) async fn list_downloads(config: &GatewayConfig) -> Vec<Download> {
     downloads
 }
 
-/// Returns the path below which the agents of `group` can download binaries until `expires_s`.
-pub(crate) fn download_path(key: &TokenKey, group: GroupId, expires_s: u64) -> String {
-    let claims = format!("{group}.{expires_s}");
-    let signature = BASE64_URL_SAFE_NO_PAD.encode(key.sign(&signing_input(&claims)));
-    format!("/v1/downloads/{claims}.{signature}")
+/// Returns the path below which binaries can be downloaded for as long as `token` is valid.
+pub(crate) fn download_path(keys: &KeyRing, token: TokenId) -> String {
+    format!("/v1/downloads/{token}.{}", keys.download_secret(token))
 }
 
-fn signing_input(claims: &str) -> Vec<u8> {
-    format!("warren download\0{claims}").into_bytes()
-}
-
-/// Returns the group of a download key that is valid now.
-fn verify_key(key: &TokenKey, text: &str) -> Option<GroupId> {
-    let (claims, signature) = text.rsplit_once('.')?;
-    let (group, expires_s) = claims.split_once('.')?;
-    let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
-    let is_valid = now_s() < expires_s.parse().ok()?
-        && VerifyingKey::verify(key, &signing_input(claims), &signature);
-    group.parse().ok().filter(|_| is_valid)
+fn verify_key(keys: &KeyRing, text: &str) -> Option<TokenId> {
+    let (token, secret) = text.split_once('.')?;
+    let token = token.parse().ok()?;
+    let expected = bearer_secret::hash_secret(&keys.download_secret(token));
+    bearer_secret::matches_hash(secret, &expected).then_some(token)
 }
 
 pub(crate) fn router(context: &AdminContext) -> Router {
@@ -101,8 +91,8 @@ async fn download(
     Extension(client): Extension<ClientInfo>,
     Path((key, name)): Path<(String, String)>,
 ) -> Result<Response, (StatusCode, &'static str)> {
-    let tenant = match verify_key(&context.token_key, &key) {
-        Some(group) => find_tenant(&context, group).await,
+    let tenant = match verify_key(&context.key_ring, &key) {
+        Some(token) => with_cached_reads(find_tenant(&context, token)).await,
         None => Ok(None),
     };
     let tenant = tenant.map_err(|error| {
@@ -114,7 +104,8 @@ async fn download(
     })?;
     let Some(tenant) = tenant else {
         count_rejected_request("invalid_token");
-        let message = "the install command has expired; create a new registration token\n";
+        let message =
+            "the install command has expired or was revoked; create a new registration token\n";
         return Err((StatusCode::FORBIDDEN, message));
     };
     client.auth_state.mark_authenticated(Some(tenant));
@@ -144,15 +135,18 @@ async fn download(
     Ok((headers, stream_file(file, permit)).into_response())
 }
 
-/// Returns `None` if the group has been deleted.
-async fn find_tenant(context: &AdminContext, id: GroupId) -> Result<Option<Tenant>, StoreError> {
-    let directory = context.registry.directory();
-    if directory.is_stored(id) {
-        return Ok(Some(directory.tenant(id)));
-    }
-    // A peer gateway may have just created it.
-    let group = context.store.groups().get(id).await?;
-    Ok(group.map(|group| Tenant::of_group(id, group.customer.map(|customer| customer.id))))
+/// Returns `None` if the token has expired or was revoked, or if its group has been deleted.
+async fn find_tenant(context: &AdminContext, id: TokenId) -> Result<Option<Tenant>, StoreError> {
+    let Some(token) = context.store.tokens().get(id).await? else {
+        return Ok(None);
+    };
+    let Some(group) = context.store.groups().get(token.group).await? else {
+        return Ok(None);
+    };
+    // An install that failed after the enrollment can be run again.
+    let state = token.state(group.generation, now_s());
+    let is_valid = matches!(state, TokenState::Active | TokenState::Exhausted);
+    Ok(is_valid.then(|| Tenant::of_group(group.id, token.customer)))
 }
 
 /// Returns a body that ends early at [`DOWNLOAD_TIMEOUT`]. A task holds the file and the permit,
@@ -177,6 +171,8 @@ fn stream_file(file: File, permit: Permit<Tenant>) -> Body {
 
 #[cfg(test)]
 mod tests {
+    use warren_core::id::GroupId;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use warren_api::v1::{
     GetAgentRequest, ListAgentsRequest, RevokeAgentRequest, RotateTokensRequest,
 };
 use warren_core::id::{AgentId, GroupId, TokenId};
-use warren_identity::{PrivateKey, TokenClaims, TokenKey, peer_identity::Validity};
+use warren_identity::{KeyRing, PrivateKey, TokenClaims, peer_identity::Validity};
 use warren_proxy::client::info::REASON_HEADER;
 use warren_store::AuditFilter;
 
@@ -127,8 +127,9 @@ async fn each_invalid_token_has_distinct_reason() {
     };
     let id = TokenId::from_random(5);
     let group = GroupId::from_random(5);
-    let forged = TokenKey::generate()
+    let forged = KeyRing::generate()
         .unwrap()
+        .registration_tokens()
         .issue(&claims(id, group, now_s() + 60))
         .unwrap();
     assert_eq!(
@@ -137,7 +138,8 @@ async fn each_invalid_token_has_distinct_reason() {
     );
     let expired = gateway
         .context
-        .token_key
+        .key_ring
+        .registration_tokens()
         .issue(&claims(id, group, now_s()))
         .unwrap();
     assert_eq!(
@@ -146,7 +148,8 @@ async fn each_invalid_token_has_distinct_reason() {
     );
     let foreign = gateway
         .context
-        .token_key
+        .key_ring
+        .registration_tokens()
         .issue(&claims(id, group, now_s() + 60))
         .unwrap();
     assert_eq!(

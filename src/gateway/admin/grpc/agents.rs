@@ -321,7 +321,7 @@ async fn revoke_agent(api: &ScopedApi, agent: AgentRecord) -> Result<RevokeAgent
     // still join through a member that has not learned of the revocation.
     let removal = remove_member(
         &api.context.registry,
-        &*api.context.token_key,
+        &*api.context.key_ring,
         group.id,
         agent.id,
     )

@@ -173,13 +173,18 @@ async fn create_token(
                 .to_string(),
         ),
     };
-    let token = api.context.token_key.issue(&claims).map_err(|sign_error| {
-        error!(
-            error = error_chain(&sign_error),
-            "failed to sign registration token"
-        );
-        Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
-    })?;
+    let token = api
+        .context
+        .key_ring
+        .registration_tokens()
+        .issue(&claims)
+        .map_err(|sign_error| {
+            error!(
+                error = error_chain(&sign_error),
+                "failed to sign registration token"
+            );
+            Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
+        })?;
     let uses = record
         .max_uses
         .map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
@@ -199,7 +204,7 @@ async fn create_token(
     let has_site_key = request.site_key_placeholder;
     let install = InstallRequest {
         downloads: &list_downloads(&api.context.config).await,
-        download_path: &download_path(&api.context.token_key, group.id, record.expires_s),
+        download_path: &download_path(&api.context.key_ring, record.id),
         token: &token,
         record: &record,
         expected_agents,

@@ -23,7 +23,7 @@ pub async fn run(context: AdminContext) {
     let (Some(api), Some(name)) = (kubernetes.api(), &kubernetes.ca_config_map) else {
         return;
     };
-    let id = deployment_id(&context.token_key);
+    let id = deployment_id(&context.key_ring);
     loop {
         let bundle = context.ca.current().bundle_pem();
         let error = publish(&api, name, &bundle, &id)

@@ -123,7 +123,7 @@ impl TestGateway {
         );
         let tunnels =
             AgentTunnels::new(registry.clone(), store.clone(), relay, limits, stop.clone());
-        let key = foundation.token_key.clone();
+        let key = foundation.key_ring.clone();
         let control = Control::new(
             store.clone(),
             registry.clone(),
@@ -145,10 +145,10 @@ impl TestGateway {
             ca: foundation.ca,
             webhooks: WebhookSender::new(
                 config.webhooks.clone(),
-                &foundation.token_key,
+                &foundation.key_ring,
                 "https://gateway",
             ),
-            token_key: foundation.token_key,
+            key_ring: foundation.key_ring,
             config,
             receivers: Receivers::new(Vec::new(), "https://gateway"),
             drain: stop,

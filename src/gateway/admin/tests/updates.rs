@@ -57,17 +57,34 @@ async fn hold_is_dropped_only_if_the_store_lacks_its_group() {
 }
 
 #[tokio::test]
-async fn download_key_is_refused_only_if_the_store_lacks_its_group() {
+async fn download_key_ends_with_its_token_or_group() {
     let gateway = TestGateway::new().await;
     let peer = gateway.start_peer().await;
     let group = add_group(&gateway.admin(), "new", "").await;
-    let path = download_path(&gateway.context.token_key, group.parse().unwrap(), u64::MAX);
-    let download = async || {
+    let create = async || {
+        let request = warren_api::v1::CreateTokenRequest {
+            group: group.clone(),
+            ..Default::default()
+        };
+        let created = gateway.admin().tokens().create(request).await.unwrap();
+        created.into_inner().info.unwrap().id.parse().unwrap()
+    };
+    let download = async |token| {
+        let path = download_path(&gateway.context.key_ring, token);
         let request = hyper::Request::get(format!("{path}/missing")).body(Body::empty());
         peer.handle_http(request.unwrap()).await.status()
     };
-    assert_eq!(download().await, StatusCode::NOT_FOUND);
+    let (revoked, kept) = (create().await, create().await);
+    gateway
+        .context
+        .store
+        .tokens()
+        .revoke(revoked, 1)
+        .await
+        .unwrap();
+    assert_eq!(download(revoked).await, StatusCode::FORBIDDEN);
+    assert_eq!(download(kept).await, StatusCode::NOT_FOUND);
 
     delete_group(&gateway, "new").await;
-    assert_eq!(download().await, StatusCode::FORBIDDEN);
+    assert_eq!(download(kept).await, StatusCode::FORBIDDEN);
 }

@@ -15,7 +15,7 @@ use thiserror::Error;
 use tokio::task::spawn_blocking;
 use warren_core::id::{CustomerId, WebhookId};
 use warren_gateway_config::config::{WebhooksConfig, notify::WebhookUrl};
-use warren_identity::{OperatorKey, SealError, TokenKey};
+use warren_identity::{KeyRing, OperatorKey, SealError};
 use warren_net::{
     http_client::{self, HttpError, ProxySelection, ServerTrust, Url},
     keyed_limiter::KeyedLimiter,
@@ -71,10 +71,10 @@ pub enum WebhookUrlError {
 
 impl WebhookSender {
     /// `source` is the gateway's public URL.
-    pub fn new(config: WebhooksConfig, token_key: &TokenKey, source: &str) -> Self {
+    pub fn new(config: WebhooksConfig, key_ring: &KeyRing, source: &str) -> Self {
         Self {
             config: Arc::new(config),
-            key: Arc::new(token_key.row_key()),
+            key: Arc::new(key_ring.row_key()),
             source: source.into(),
             lookups: KeyedLimiter::fair_share(MAX_LOOKUPS, 1),
             tests: KeyedLimiter::fair_share(MAX_TESTS, 1),
@@ -106,7 +106,8 @@ impl WebhookSender {
 
     /// Encrypts a URL for the store. The result is valid only for this webhook.
     pub fn encrypt_url(&self, webhook: WebhookId, url: &str) -> Result<String, SealError> {
-        self.key.seal(&url_purpose(webhook), url.as_bytes())
+        self.key
+            .seal(&WebhookRecord::url_purpose(webhook), url.as_bytes())
     }
 
     /// Returns a webhook's URL.
@@ -115,16 +116,19 @@ impl WebhookSender {
     ///
     /// Fails if the stored URL is corrupt or belongs to another webhook.
     pub fn decrypt_url(&self, webhook: &WebhookRecord) -> Result<String, SealError> {
-        let url = self.key.open(&url_purpose(webhook.id), &webhook.url)?;
+        let url = self
+            .key
+            .open(&WebhookRecord::url_purpose(webhook.id), &webhook.url)?;
         Ok(String::from_utf8_lossy(&url).into_owned())
     }
 
     /// Generates a signing secret. Its encrypted form is valid only for this webhook.
     pub fn generate_secret(&self, webhook: WebhookId) -> Result<SigningSecret, SealError> {
         let plaintext = generate_secret();
-        let encrypted = self
-            .key
-            .seal(&secret_purpose(webhook), plaintext.as_bytes())?;
+        let encrypted = self.key.seal(
+            &WebhookRecord::secret_purpose(webhook),
+            plaintext.as_bytes(),
+        )?;
         Ok(SigningSecret {
             plaintext,
             encrypted,
@@ -243,7 +247,7 @@ impl WebhookSender {
         let signer = |encrypted: &String| {
             let secret = self
                 .key
-                .open(&secret_purpose(webhook.id), encrypted)
+                .open(&WebhookRecord::secret_purpose(webhook.id), encrypted)
                 .map_err(internal)?;
             WebhookSigner::new(&String::from_utf8_lossy(&secret)).map_err(internal)
         };
@@ -284,14 +288,6 @@ fn host_of(url: &Url) -> &str {
 
 fn owner_of(webhook: &WebhookRecord) -> Option<CustomerId> {
     webhook.customer.as_ref().map(|customer| customer.id)
-}
-
-fn url_purpose(webhook: WebhookId) -> String {
-    format!("URL of webhook {webhook}")
-}
-
-fn secret_purpose(webhook: WebhookId) -> String {
-    format!("signing secret of webhook {webhook}")
 }
 
 #[cfg(test)]

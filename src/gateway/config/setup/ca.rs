@@ -35,7 +35,11 @@ use warren_identity::{
 use warren_net::offload;
 use warren_store::Store;
 
-use super::{SetupError, write_public_file};
+use super::{
+    SetupError, certificate_aliases, load_operator_key, read_setting, server_names,
+    write_public_file,
+};
+use crate::config::GatewayConfig;
 
 /// Key of the store setting that holds the CA.
 pub(super) const CA_SETTING: &str = "authority";
@@ -61,6 +65,9 @@ pub(super) struct StoredCa {
     /// fingerprints.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_roots: Vec<String>,
+    /// The [`tls::revocation_lines`] of the roots that may have been stolen.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    revocations: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +91,7 @@ impl StoredCa {
             next: None,
             cross_certificates,
             former_roots,
+            revocations: String::new(),
         }
     }
 
@@ -125,11 +133,33 @@ impl StoredCa {
 
     /// Replaces the active root with the next one, which it cross-signs first.
     pub(super) fn finish_rotation(self, operator_key: &OperatorKey) -> Result<Self, SetupError> {
-        let root = self.next.ok_or(SetupError::NoRotation)?.root;
-        let mut cross_certificates = self.cross_certificates;
-        let old = CertificateAuthority::import(&self.root, operator_key)?;
+        let root = self.next.clone().ok_or(SetupError::NoRotation)?.root;
         let new = CertificateAuthority::import(&root, operator_key)?;
-        cross_certificates.insert(0, old.cross_sign(&new)?);
+        self.replace_root(&new, root, operator_key)
+    }
+
+    /// Replaces the active root with `new` at once, and makes agents distrust all earlier ones.
+    pub(super) fn revoke_for(
+        mut self,
+        new: &CertificateAuthority,
+        old_key: &OperatorKey,
+        new_key: &OperatorKey,
+    ) -> Result<Self, SetupError> {
+        let mut roots = self.former_roots.concat() + self.root.certificate_pem.as_str();
+        roots.extend(self.next.take().map(|next| next.root.certificate_pem));
+        self.revocations += &tls::revocation_lines(&roots)?;
+        self.replace_root(new, new.export(new_key)?, old_key)
+    }
+
+    fn replace_root(
+        self,
+        new: &CertificateAuthority,
+        root: SealedCa,
+        old_key: &OperatorKey,
+    ) -> Result<Self, SetupError> {
+        let old = CertificateAuthority::import(&self.root, old_key)?;
+        let mut cross_certificates = self.cross_certificates;
+        cross_certificates.insert(0, old.cross_sign(new)?);
         cross_certificates.truncate(MAX_CROSS_CERTIFICATES);
         let roots = std::iter::once(self.root.certificate_pem).chain(self.former_roots);
         let former_roots = roots.take(MAX_CROSS_CERTIFICATES).collect();
@@ -139,6 +169,7 @@ impl StoredCa {
             next: None,
             cross_certificates,
             former_roots,
+            revocations: self.revocations,
         })
     }
 }
@@ -166,6 +197,7 @@ pub struct CaSnapshot {
     /// The PEM cross-certificates that follow a gateway's own certificate in its chain.
     cross_chain: String,
     former_roots: String,
+    revocations: String,
 }
 
 impl Ca {
@@ -208,11 +240,7 @@ impl Ca {
 
     /// Reloads the CA from the store. Returns whether its generation has changed.
     pub async fn reload(&self, store: &Store) -> Result<bool, SetupError> {
-        let text = store
-            .settings()
-            .get(CA_SETTING)
-            .await?
-            .ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
+        let text = read_setting(store, CA_SETTING).await?;
         let stored = StoredCa::from_json(&text)?;
         // Re-encrypting with another operator key changes the setting but not the generation.
         let has_changed = stored.generation != self.current().generation;
@@ -247,6 +275,27 @@ impl Ca {
     }
 }
 
+/// Returns the trusted roots as PEM, constrained to the names in this gateway's certificate.
+///
+/// # Errors
+///
+/// Fails if the store is unavailable or the operator key is wrong.
+pub async fn caller_ca(config: &GatewayConfig) -> Result<String, SetupError> {
+    let store = Store::open_existing(&config.store).await?;
+    let stored = StoredCa::from_json(&read_setting(&store, CA_SETTING).await?)?;
+    store.close().await;
+    let key = load_operator_key(&config.operator_key, true)?;
+    let names = server_names(&config.url(), &certificate_aliases(config), config.listen);
+    let mut pem = String::new();
+    for root in [stored.root]
+        .into_iter()
+        .chain(stored.next.map(|next| next.root))
+    {
+        pem += &CertificateAuthority::import(&root, &key)?.constrained_pem(&names)?;
+    }
+    Ok(pem)
+}
+
 impl CaSnapshot {
     fn from_stored(stored: StoredCa, operator_key: &OperatorKey) -> Result<Self, SetupError> {
         let mut agent_issuer = CertificateAuthority::import(&stored.root, operator_key)?;
@@ -270,6 +319,7 @@ impl CaSnapshot {
             gateway_issuer,
             cross_chain,
             former_roots,
+            revocations: stored.revocations,
         })
     }
 
@@ -316,6 +366,11 @@ impl CaSnapshot {
     /// cross-certificates, as PEM.
     pub fn current_and_former_roots_pem(&self) -> String {
         self.gateway_issuer.certificate_pem() + self.former_roots.as_str()
+    }
+
+    /// Returns [`Self::bundle_pem`], followed by the roots that agents must no longer trust.
+    pub fn agent_bundle(&self) -> String {
+        self.bundle_pem() + self.revocations.as_str()
     }
 
     /// Returns all trusted roots in PEM format, starting with the one that signs gateway

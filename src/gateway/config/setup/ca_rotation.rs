@@ -9,7 +9,7 @@ use warren_store::{AgentRecord, Store, audit_writer};
 use super::{
     SetupError,
     ca::{CA_SETTING, Ca, StoredCa},
-    load_operator_key,
+    load_operator_key, read_setting,
 };
 use crate::config::GatewayConfig;
 
@@ -170,11 +170,7 @@ pub async fn advance_rotation(store: &Store, ca: &Ca) -> Result<(), SetupError> 
     if !ca.current().is_distributing_new_root() {
         return Ok(());
     }
-    let text = store
-        .settings()
-        .get(CA_SETTING)
-        .await?
-        .ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;
+    let text = read_setting(store, CA_SETTING).await?;
     let stored = StoredCa::from_json(&text)?;
     let Some(updated) = stored.clone().start_signing_with_new_root() else {
         return Ok(());

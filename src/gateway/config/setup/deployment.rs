@@ -1,26 +1,31 @@
 //! Keeps a gateway from taking a lost store for a first installation.
 //!
-//! A deployment's ID derives from its token signing key, which is the first record in a store, is
-//! in every backup and is never rotated. A gateway records the ID outside the store: in its data
+//! A deployment's ID derives from its key ring, which is the first record in a store and is in every
+//! backup. A ring also has its earlier IDs, but a backup with stolen keys lacks the later one.
+//! A gateway records the ID outside the store: in its data
 //! directory and, because a pod may lose that, next to the CA certificate that it publishes.
 
 use std::{error::Error, fs, io, path::Path};
 
 use serde_json::Value;
 use tracing::warn;
-use warren_identity::{TokenKey, owner_only_file};
+use warren_identity::{KeyRing, owner_only_file};
 use warren_net::kubernetes::KubernetesError;
 use warren_store::Store;
 
-use super::{SetupError, TOKEN_KEY_SETTING, io_error, load_operator_key};
+use super::{KEY_RING_SETTING, SetupError, io_error, load_operator_key};
 use crate::config::GatewayConfig;
 
 /// The name of the file, and the key in the ConfigMap, that hold the [`deployment_id`].
 pub const DEPLOYMENT_ID_KEY: &str = "deployment_id";
 
 /// Returns the ID that all gateways on a store share. It is not secret.
-pub fn deployment_id(key: &TokenKey) -> String {
-    let prefix = std::array::from_fn(|index| key.public_key()[index]);
+pub fn deployment_id(key: &KeyRing) -> String {
+    id_of(key.public_key())
+}
+
+fn id_of(public_key: &[u8; 32]) -> String {
+    let prefix = std::array::from_fn(|index| public_key[index]);
     format!("{:032x}", u128::from_be_bytes(prefix))
 }
 
@@ -35,11 +40,11 @@ pub async fn check_store(config: &GatewayConfig) -> Result<(), SetupError> {
         return known.require_none();
     }
     let store = Store::open(&config.store).await?;
-    let Some(sealed) = store.settings().get(TOKEN_KEY_SETTING).await? else {
+    let Some(sealed) = store.settings().get(KEY_RING_SETTING).await? else {
         return known.require_none();
     };
-    let key = TokenKey::import(&sealed, &load_operator_key(&config.operator_key, true)?)?;
-    known.require_same(&deployment_id(&key))
+    let key = KeyRing::import(&sealed, &load_operator_key(&config.operator_key, true)?)?;
+    known.require_same(&key)
 }
 
 /// The deployment IDs that were recorded before this start.
@@ -101,21 +106,25 @@ impl KnownDeployment {
         }
     }
 
-    fn require_same(&self, id: &str) -> Result<(), SetupError> {
-        match self.records.iter().find(|record| record.id != id) {
-            Some(record) => Err(record.to_error("belongs to another deployment")),
+    fn require_same(&self, key: &KeyRing) -> Result<(), SetupError> {
+        let ids: Vec<_> = key.public_keys().iter().map(id_of).collect();
+        match self.records.iter().find(|record| !ids.contains(&record.id)) {
+            Some(record) => {
+                Err(record.to_error("belongs to another deployment or predates a key rotation"))
+            }
             None => Ok(()),
         }
     }
 
-    /// Records the store's `id` in `data_dir`. Fails if another ID is known.
+    /// Records the store's ID in `data_dir`. Fails if another ID is known.
     #[allow(clippy::disallowed_methods, reason = "runs before serving")]
-    pub(super) fn confirm(&self, id: &str, data_dir: &Path) -> Result<(), SetupError> {
-        self.require_same(id)?;
+    pub(super) fn confirm(&self, key: &KeyRing, data_dir: &Path) -> Result<(), SetupError> {
+        self.require_same(key)?;
+        let line = deployment_id(key) + "\n";
         let path = data_dir.join(DEPLOYMENT_ID_KEY);
         // A gateway must also start on a full disk.
-        if !path.exists()
-            && let Err(error) = owner_only_file::create_private(&path, format!("{id}\n").as_bytes())
+        if !fs::read_to_string(&path).is_ok_and(|saved| saved == line)
+            && let Err(error) = owner_only_file::write_private(&path, line.as_bytes())
         {
             warn!(
                 error = &error as &dyn Error,

@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
-use warren_identity::{CertificateAuthority, OperatorKey, SealedCa, TokenKey};
+use warren_identity::{CertificateAuthority, KeyRing, OperatorKey, SealedCa};
 use warren_store::{Store, StoreError, StoreLocation, audit_writer};
 
 use super::{
-    SetupError, TOKEN_KEY_SETTING,
+    KEY_RING_SETTING, SetupError,
     ca::{CA_SETTING, StoredCa},
     ca_rotation::LOCAL_ADMIN_ACTOR,
     load_operator_key,
@@ -45,8 +45,8 @@ pub(super) async fn seal_with_new_key(
             ..root
         })
     };
-    let seal_token_key = |sealed: &str| {
-        let added = TokenKey::import(sealed, key)?.export(new_key)?;
+    let seal_key_ring = |sealed: &str| {
+        let added = KeyRing::import(sealed, key)?.export(new_key)?;
         Ok(append_ciphertext(sealed, new_key, &added))
     };
     update_secrets(
@@ -54,7 +54,7 @@ pub(super) async fn seal_with_new_key(
         "operator-key.add",
         &new_key.fingerprint(),
         seal,
-        seal_token_key,
+        seal_key_ring,
     )
     .await
 }
@@ -76,8 +76,8 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
             ..root
         })
     };
-    let keep_token_key = |sealed: &str| {
-        TokenKey::import(sealed, &key)?;
+    let keep_key_ring = |sealed: &str| {
+        KeyRing::import(sealed, &key)?;
         Ok(current_ciphertext(sealed))
     };
     update_secrets(
@@ -85,7 +85,7 @@ pub async fn drop_other_operator_keys(config: &GatewayConfig) -> Result<String, 
         "operator-key.drop-others",
         &key.fingerprint(),
         keep,
-        keep_token_key,
+        keep_key_ring,
     )
     .await?;
     Ok(key.fingerprint())
@@ -107,7 +107,7 @@ async fn update_secrets(
     action: &str,
     key: &str,
     change_root: impl Fn(SealedCa) -> Result<SealedCa, SetupError>,
-    change_token_key: impl Fn(&str) -> Result<String, SetupError>,
+    change_key_ring: impl Fn(&str) -> Result<String, SetupError>,
 ) -> Result<(), SetupError> {
     let store = Store::open_existing(location).await?;
     let read = async |name| {
@@ -117,7 +117,7 @@ async fn update_secrets(
         })
     };
     let authority = read(CA_SETTING).await?;
-    let token_key = read(TOKEN_KEY_SETTING).await?;
+    let key_ring = read(KEY_RING_SETTING).await?;
     let mut stored = StoredCa::from_json(&authority)?;
     stored.root = change_root(stored.root)?;
     if let Some(next) = &mut stored.next {
@@ -126,9 +126,9 @@ async fn update_secrets(
     let changed = [
         (CA_SETTING, authority, stored.to_json()?),
         (
-            TOKEN_KEY_SETTING,
-            token_key.clone(),
-            change_token_key(&token_key)?,
+            KEY_RING_SETTING,
+            key_ring.clone(),
+            change_key_ring(&key_ring)?,
         ),
     ];
     let save = async {

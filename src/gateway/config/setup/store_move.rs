@@ -4,11 +4,11 @@
 
 use std::{fs, path::Path};
 
-use warren_identity::{OperatorKey, TokenKey};
+use warren_identity::{KeyRing, OperatorKey};
 use warren_store::{Store, StoreLocation};
 
 use super::{
-    SetupError, TOKEN_KEY_SETTING, drop_other_operator_keys, load_operator_key,
+    KEY_RING_SETTING, SetupError, drop_other_operator_keys, load_operator_key,
     operator_key_rotation::seal_with_new_key,
 };
 use crate::config::GatewayConfig;
@@ -26,9 +26,9 @@ pub async fn move_store(config: &GatewayConfig, file: &Path) -> Result<(), Setup
     let target = Store::open(&config.store).await?;
     if !source.has_moved().await? {
         let key = load_operator_key(&config.operator_key, true)?;
-        let sealed = source.settings().get(TOKEN_KEY_SETTING).await?;
+        let sealed = source.settings().get(KEY_RING_SETTING).await?;
         let sealed = sealed.unwrap_or_default();
-        if let Err(wrong_key) = TokenKey::import(&sealed, &key) {
+        if let Err(wrong_key) = KeyRing::import(&sealed, &key) {
             let previous = find_key_next_to(file, &sealed).ok_or(wrong_key)?;
             seal_with_new_key(&location, &previous, &key).await?;
         }
@@ -51,5 +51,5 @@ fn find_key_next_to(file: &Path, sealed: &str) -> Option<OperatorKey> {
                 .starts_with("operator.key")
         })
         .filter_map(|entry| OperatorKey::load_or_create(&entry.path()).ok())
-        .find(|key| TokenKey::import(sealed, key).is_ok())
+        .find(|key| KeyRing::import(sealed, key).is_ok())
 }

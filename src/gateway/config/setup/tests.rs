@@ -32,7 +32,7 @@ async fn second_start_reuses_id_keys_and_admin() {
     assert_eq!(first.gateway_id, second.gateway_id);
     let roots = |state: &GatewayState| state.ca.current().bundle_pem();
     assert_eq!(roots(&first), roots(&second));
-    assert_eq!(first.token_key.public_key(), second.token_key.public_key());
+    assert_eq!(first.key_ring.public_key(), second.key_ring.public_key());
     assert_eq!(fs::read_to_string(&second.ca_path).unwrap(), roots(&second));
     let user =
         warren_store::testing::find_user(&second.store, &bearer_secret::hash_secret(token.trim()))
@@ -402,7 +402,7 @@ async fn either_operator_key_works_during_key_rotation() {
         let started = GatewayState::open(config, SystemTime::now()).await?;
         Ok::<_, SetupError>((
             started.ca.current().bundle_pem(),
-            *started.token_key.public_key(),
+            *started.key_ring.public_key(),
         ))
     };
     let before = start(&old).await.unwrap();

@@ -27,14 +27,21 @@ impl GroupHandle {
             let started_s = now_s().saturating_sub(uptime.as_secs());
             restores.record(started_s).await?;
         }
-        let entries = repair_entries(self.id, write);
+        // A new signature after a key rotation restores nothing.
+        let is_repair = self.read(|it| it.diverged.is_some() || !write.base.includes(it.config()));
+        let entries = match is_repair {
+            true => repair_entries(self.id, write),
+            false => vec![entry(self.id, ACTOR, "config.sign", "ok")],
+        };
         let outcome = self
             .store()
             .group_states()
             .commit(self.id, &write.base, &write.next, entries)
             .await?;
         let result = commit_result(&outcome);
-        report_repair(self.id, write, &result);
+        if is_repair {
+            report_repair(self.id, write, &result);
+        }
         self.update(|controller, _| controller.on_config_saved(write, &result));
         Ok(())
     }

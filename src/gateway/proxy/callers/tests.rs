@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use axum::http::{HeaderMap, HeaderValue, header};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use warren_core::id::{CallerId, GroupId, Name};
-use warren_identity::{TokenKey, bearer_secret};
+use warren_identity::{KeyRing, bearer_secret};
 use warren_store::{CallerRecord, ResourceGrant, Scope, clock::now_s};
 
 use super::*;
@@ -42,7 +42,7 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
         Default::default(),
     );
     let authenticator =
-        Authenticator::new(store.clone(), TokenKey::generate().unwrap().access_keys());
+        Authenticator::new(store.clone(), KeyRing::generate().unwrap().access_keys());
     let revocations = authenticator.revocations.clone();
     let resolver = ResourceResolver {
         registry,

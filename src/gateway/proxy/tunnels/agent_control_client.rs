@@ -184,12 +184,12 @@ async fn send_trust_updates(
         }
         let view = group.view();
         let inputs = group.routing_inputs();
-        let signer = registry.signer_public_key();
+
         let (mut update, recheck_after) = member_trust_update::build_trust_update(
             &agents,
             view.as_deref(),
             &inputs.voters,
-            signer,
+            registry.signer_public_keys(),
             now_s(),
         );
         update.revocation_proofs.clone_from(&proofs);

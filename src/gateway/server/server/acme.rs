@@ -117,7 +117,7 @@ impl AcmeTask {
             host: without_final_dot(config.url().host()).to_owned(),
             gateway: components.record.id,
             store: components.state.store.clone(),
-            row_key: components.state.token_key.row_key(),
+            row_key: components.state.key_ring.row_key(),
             registry: components.registry.clone(),
             certificate: components.public_certificate.clone(),
             installed: Mutex::default(),

@@ -9,6 +9,7 @@ use tokio::{
     task::yield_now,
     time::{Interval, MissedTickBehavior, interval, sleep},
 };
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use warren_alerting::EventTask;
 use warren_core::{group::timing::Timing, status::ConditionKind};
@@ -126,8 +127,9 @@ pub(super) async fn sample_traffic(components: GatewayComponents) {
     }
 }
 
-/// Reloads the CA when it changes in the store, and advances a CA rotation. Runs until aborted.
-pub(super) async fn watch_ca(components: GatewayComponents) {
+/// Reloads the CA when it changes in the store, and advances a CA rotation. Cancels `stop` after a
+/// rotation of all keys, because any connection may be a thief's.
+pub(super) async fn watch_ca(components: GatewayComponents, stop: CancellationToken) {
     let store = &components.state.store;
     let authority = &components.state.ca;
     let mut changes = store.changes().subscribe(&[Table::Settings]);
@@ -139,6 +141,13 @@ pub(super) async fn watch_ca(components: GatewayComponents) {
                     _ = ticker.tick() => {}
                 }
         let reloaded = async {
+            if components.state.has_retired_keys().await? {
+                warn!(
+                    "the keys were rotated, stopping; start the gateway with the new operator key"
+                );
+                stop.cancel();
+                return std::future::pending().await;
+            }
             if authority.reload(store).await? {
                 info!(
                     generation = authority.current().generation(),

@@ -107,6 +107,16 @@ impl DeliveryRecord {
 }
 
 impl WebhookRecord {
+    /// Returns the purpose for which a webhook's URL is encrypted.
+    pub fn url_purpose(webhook: WebhookId) -> String {
+        format!("URL of webhook {webhook}")
+    }
+
+    /// Returns the purpose for which a webhook's signing secrets are encrypted.
+    pub fn secret_purpose(webhook: WebhookId) -> String {
+        format!("signing secret of webhook {webhook}")
+    }
+
     pub fn scope(&self) -> Scope {
         self.customer.clone().map_or(Scope::All, Scope::Customer)
     }

@@ -185,7 +185,7 @@ async fn insert(tx: &mut Transaction, revocation: &Revocation) -> Result<bool> {
 }
 
 /// Carries out a revocation again. Describes the change, if there is one.
-async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<String>> {
+pub(super) async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<String>> {
     let credential = &revocation.credential;
     let has_changed = match credential {
         Credential::Token(hash) => {

@@ -81,7 +81,10 @@ pub(crate) async fn check_deployment(db: &Database) -> Result<()> {
     }
 }
 
-async fn fetch(executor: impl Into<SqlExecutor<'_>>, key: &str) -> Result<Option<String>> {
+pub(super) async fn fetch(
+    executor: impl Into<SqlExecutor<'_>>,
+    key: &str,
+) -> Result<Option<String>> {
     sql(
         "read a setting",
         "SELECT value FROM settings WHERE key = $1",

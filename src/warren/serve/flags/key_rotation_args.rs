@@ -22,6 +22,16 @@ pub(crate) struct KeyRotationArgs {
     /// Remove all operator keys except the configured one from the store, then exit
     #[arg(long, conflicts_with_all = ["rotate_ca", "add_operator_key"], help_heading = "Maintenance")]
     pub(in crate::serve) drop_other_operator_keys: bool,
+    /// After a breach, replace the CA and every key at once, and exit. FILE is the new operator key,
+    /// and is created if it does not exist. Running gateways stop
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["rotate_ca", "add_operator_key", "drop_other_operator_keys"], help_heading = "Maintenance")]
+    pub(in crate::serve) rotate_keys: Option<PathBuf>,
+    /// With --rotate-keys, also revoke the tokens of all users and callers
+    #[arg(long, requires = "rotate_keys", help_heading = "Maintenance")]
+    pub(in crate::serve) revoke_tokens: bool,
+    /// Print the CA certificate for trust stores, constrained to the gateway's names, and exit
+    #[arg(long, help_heading = "Maintenance")]
+    pub(in crate::serve) caller_ca: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

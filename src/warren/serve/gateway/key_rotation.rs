@@ -1,4 +1,6 @@
-//! `warren gateway --rotate-ca` and the operator key flags.
+//! `warren gateway --rotate-ca`, `--rotate-keys` and the operator key flags.
+
+use std::path::PathBuf;
 
 use serde::Serialize;
 use warren_gateway::{
@@ -9,7 +11,7 @@ use warren_gateway::{
 
 use super::super::flags::{CaRotationStep, KeyRotationArgs};
 use crate::{
-    output::{OutputFormat, TextPage, View, cells, print_stderr},
+    output::{OutputFormat, TextPage, View, cells, print, print_stderr},
     views::DisplayTime,
 };
 
@@ -41,10 +43,71 @@ pub(super) async fn run_if_requested(
         let key = setup::drop_other_operator_keys(config).await?;
         let message = format!("Secrets are now encrypted only with operator key {key}.");
         format.show_result(&OperatorKeyOutput { operator_key: &key }, message)?;
+    } else if let Some(path) = &args.rotate_keys {
+        let rotated = Box::pin(setup::rotate_keys(config, path, args.revoke_tokens)).await?;
+        let credentials = rotated.credentials.into_iter();
+        format.show(&RotatedKeysView {
+            version: rotated.version,
+            admin_token: rotated.admin_token,
+            reissue: credentials
+                .map(|[kind, id, name]| CredentialView {
+                    reason: reissue_reason(&kind, args.revoke_tokens),
+                    kind,
+                    id,
+                    name,
+                })
+                .collect(),
+        })?;
+        print_stderr(format!(
+            "Replaced all keys. Start each gateway with the operator key in {}, give clients the new ca.pem, and take a new backup.",
+            path.display()
+        ));
+    } else if args.caller_ca {
+        print(&setup::caller_ca(config).await?)?;
     } else {
         return Ok(false);
     }
     Ok(true)
+}
+
+fn reissue_reason(kind: &str, are_tokens_revoked: bool) -> &'static str {
+    match (kind, are_tokens_revoked) {
+        ("webhook", _) => "its URL and signing secret were in the store",
+        ("user", false) => "only if a gateway host was compromised",
+        ("caller", false) => {
+            "its S3 keys have changed; its token only if a gateway host was compromised"
+        }
+        _ => "it no longer works",
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct RotatedKeysView {
+    version: usize,
+    admin_token: Option<PathBuf>,
+    reissue: Vec<CredentialView>,
+}
+
+#[derive(Debug, Serialize)]
+struct CredentialView {
+    kind: String,
+    id: String,
+    name: String,
+    reason: &'static str,
+}
+
+impl View for RotatedKeysView {
+    fn render(&self, page: &mut TextPage) {
+        page.field("key version", self.version);
+        if let Some(path) = &self.admin_token {
+            page.field("new admin token", path.display());
+        }
+        let rows = self
+            .reissue
+            .iter()
+            .map(|it| cells![it.kind, it.id, it.name, it.reason]);
+        page.table(&["REISSUE", "ID", "NAME", "REASON"], rows);
+    }
 }
 
 #[derive(Debug, Serialize)]

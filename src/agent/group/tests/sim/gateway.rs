@@ -25,7 +25,7 @@ use warren_core::{
     },
     id::{AgentId, GroupId},
 };
-use warren_identity::TokenKey;
+use warren_identity::KeyRing;
 
 use crate::TrustUpdate;
 
@@ -53,7 +53,7 @@ struct GatewayState {
 
 impl SimGateway {
     pub(super) fn new() -> Self {
-        let key = TokenKey::generate().unwrap();
+        let key = KeyRing::generate().unwrap();
         let public_key = *key.public_key();
         let mut controller = GroupController::new(GROUP, Arc::new(key));
         let now = Now {

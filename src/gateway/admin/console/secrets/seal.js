@@ -39,14 +39,17 @@ export async function fingerprintOf(publicKey) {
 }
 
 // Encrypts `value`, a string or bytes, and binds it to its group, name and policy. `policy` is JSON text.
-// Only tests may pass `ephemeralKey`.
-/** @param {{publicKey: string, groupId: string, name: string, value: string | Uint8Array, policy: string}} secret */
-export async function seal({ publicKey, groupId, name, value, policy }, ephemeralKey = randomKey()) {
+// Only tests may pass `fixedKey`, for the test vectors, which have no counter.
+/** @param {{publicKey: string, groupId: string, name: string, value: string | Uint8Array, policy: string}} secret
+ * @param {ReturnType<typeof randomKey>} [fixedKey] */
+export async function seal({ publicKey, groupId, name, value, policy }, fixedKey) {
   const plaintext = concatBytes(value);
   if (!plaintext.length || plaintext.length > MAX_VALUE_BYTES) {
     throw new Error(t`The value must have 1 to ${MAX_VALUE_BYTES} bytes.`);
   }
-  const header = `warren-secret-1.${await fingerprintOf(publicKey)}.${toBase64Url(concatBytes(policy))}`;
+  const ephemeralKey = fixedKey ?? randomKey();
+  const counter = fixedKey ? '' : `.${Date.now()}`;
+  const header = `warren-secret-1.${await fingerprintOf(publicKey)}.${toBase64Url(concatBytes(policy))}${counter}`;
   const aad = `${header}.${groupId}/${name}`;
   const recipientKey = decodePublicKey(publicKey);
   const body = await hpkeSeal({ recipientKey, ephemeralKey, info: 'warren secret 1', aad, plaintext });

@@ -14,7 +14,7 @@ fn sender(allowed_networks: &[&str]) -> WebhookSender {
         .iter()
         .map(|text| text.parse().unwrap())
         .collect();
-    WebhookSender::new(config, &TokenKey::generate().unwrap(), "https://gateway")
+    WebhookSender::new(config, &KeyRing::generate().unwrap(), "https://gateway")
 }
 
 /// Returns a webhook whose URL has not been checked, and its secret.

@@ -27,7 +27,7 @@ pub(super) fn build_trust_update(
     agents: &[AgentRecord],
     view: Option<&RoutingTable>,
     settled: &VoterSet,
-    signer: Option<[u8; 32]>,
+    signers: &[[u8; 32]],
     now_s: u64,
 ) -> (UpdateTrustRequest, Option<Duration>) {
     let has_quorum = view.is_some_and(|view| view.quorum);
@@ -71,7 +71,7 @@ pub(super) fn build_trust_update(
             .collect(),
         epoch: settled.epoch,
         voters: settled.voters.iter().map(ToString::to_string).collect(),
-        signers: signer.iter().map(|key| key.to_vec().into()).collect(),
+        signers: signers.iter().map(|key| key.to_vec().into()).collect(),
         committed_index: settled.applied,
         ..Default::default()
     };
@@ -129,13 +129,13 @@ mod tests {
             voters: [test_agent_id(1), test_agent_id(5)].into(),
         };
         let (request, recheck_after) =
-            build_trust_update(&agents, Some(&view), &known, Some([7; 32]), NOW_S);
+            build_trust_update(&agents, Some(&view), &known, &[[7; 32]], NOW_S);
         assert_eq!((request.revoked, recheck_after), (ids(&[5, 4, 2]), None));
         assert_eq!(
             (request.epoch, request.voters.len(), request.signers.len()),
             (1, 2, 1)
         );
-        let (request, _) = build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S);
+        let (request, _) = build_trust_update(&agents, None, &VoterSet::default(), &[], NOW_S);
         assert_eq!(
             (request.revoked, request.epoch, request.voters.len()),
             (ids(&[4, 5, 2]), 0, 0)
@@ -149,7 +149,7 @@ mod tests {
             ..test_agent_record(test_agent_id(1))
         }];
         assert_eq!(
-            build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S)
+            build_trust_update(&agents, None, &VoterSet::default(), &[], NOW_S)
                 .0
                 .revoked,
             ids(&[1])
@@ -162,7 +162,7 @@ mod tests {
         let mut view = group_at(1, &[1, 2], &[]).table();
         let known = VoterSet::default();
         let update = |view: &RoutingTable, now_s| {
-            build_trust_update(&agents, Some(view), &known, None, now_s)
+            build_trust_update(&agents, Some(view), &known, &[], now_s)
         };
         let (request, recheck_after) = update(&view, NOW_S);
         assert_eq!(

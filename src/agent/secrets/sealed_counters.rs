@@ -1,0 +1,78 @@
+//! Remembers the highest counter of each sealed secret, so that a gateway cannot bring back an
+//! earlier value with its wider policy.
+
+use std::{collections::BTreeMap, error::Error, fs, path::PathBuf, sync::Arc, time::UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use warren_core::{
+    group::view::GroupView, id::Name, secret_policy::sealed_secret_format::SealedSecret,
+};
+use warren_identity::owner_only_file;
+use warren_net::offload;
+
+/// No name is ever forgotten, so beyond this many, secrets with new names are refused.
+const MAX_NAMES: usize = 50_000;
+
+/// The highest counters, by secret. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct SealedCounters {
+    highest: Arc<Mutex<BTreeMap<Name, u64>>>,
+    path: PathBuf,
+}
+
+impl SealedCounters {
+    /// Loads the counters from `path`, if it exists.
+    pub async fn load(path: PathBuf) -> Self {
+        let source = path.clone();
+        let saved = offload!(fs::read(source)).await.unwrap_or_default();
+        let highest = serde_json::from_slice(&saved).unwrap_or_default();
+        Self {
+            highest: Arc::new(Mutex::new(highest)),
+            path,
+        }
+    }
+
+    /// Records the counter of a value. Returns `false` if a later one has been seen.
+    pub(crate) fn admit(&self, name: &Name, counter: u64) -> bool {
+        let mut counters = self.highest.lock();
+        if counters.len() >= MAX_NAMES && !counters.contains_key(name) {
+            return false;
+        }
+        // Anyone can seal a value. One from the future must not block the site's next one.
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
+        let highest = counters.entry(name.clone()).or_default();
+        *highest = counter.min(now_ms).max(*highest);
+        counter >= *highest
+    }
+
+    /// Records and saves each of the group's secrets, whether or not it is used.
+    pub async fn save_changes(self, mut views: watch::Receiver<Arc<GroupView>>) {
+        let mut saved = Default::default();
+        views.mark_changed();
+        while views.changed().await.is_ok() {
+            let secrets = views.borrow_and_update().state.secrets.clone();
+            if secrets == saved {
+                continue;
+            }
+            for (name, secret) in secrets.iter() {
+                self.admit(name, counter_of(&secret.text));
+            }
+            let json = serde_json::to_vec(&*self.highest.lock()).unwrap_or_default();
+            let path = self.path.clone();
+            match offload!(owner_only_file::write_private(&path, &json)).await {
+                Ok(()) => saved = secrets,
+                Err(error) => warren_net::sampled!(
+                    warn,
+                    error = &error as &dyn Error,
+                    "failed to save the counters of sealed secrets"
+                ),
+            }
+        }
+    }
+}
+
+pub(crate) fn counter_of(sealed: &str) -> u64 {
+    SealedSecret::parse(sealed).map_or(0, |sealed| sealed.counter)
+}
