@@ -36,7 +36,7 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
 /// If the server rejects the password, the agent retries with a newer value of the secret, or with
-/// the last one that worked. A rejected password is not sent again for a minute, or at all if the
+/// the last one that worked. A rejected password is suspended, or not sent again at all if the
 /// server [locks accounts](Self::servers_lock_accounts), unless the server's password is seen to
 /// change.
 #[async_trait]
@@ -60,7 +60,7 @@ pub trait Backend: Debug + Send + Sync {
     }
 
     /// Returns whether servers block a host that abandons many connections before logging in. If
-    /// so, the agent connects only when it has a password to try.
+    /// so, the agent connects only when it has a password to try, and limits failed handshakes.
     fn servers_block_hosts(&self) -> bool {
         false
     }

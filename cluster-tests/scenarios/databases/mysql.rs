@@ -265,6 +265,36 @@ fn mariadb_logins_avoid_agent_with_wrong_password() {
 
 #[test]
 #[ignore = "needs MariaDB"]
+fn each_mistake_costs_one_failed_handshake_until_a_reload() {
+    let fixture = MysqlFixture::new(&["next"]);
+    let MysqlFixture { site, database, .. } = &fixture;
+    let target = format!("127.0.0.1:{}", database.port());
+    let stale_pin = format!("user=app,password=secret:shop,tls=pin:{}", "ab".repeat(32));
+    site.create_resource_with("pinned", &target, &["--mysql", &stale_pin]);
+    site.create_resource_with("plain", &target, &["--health-check", "1s,expect=_password"]);
+    eventually("the suspension is reported", TIMEOUT, || {
+        site.status()
+            .to_string()
+            .contains("logins_suspended")
+            .then_some(())
+    });
+    for name in ["shop", "pinned", "plain"].repeat(3) {
+        site.run(&["resources", "test", name]);
+    }
+    eventually("the server has counted three", TIMEOUT, || {
+        let aborted = database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
+        (aborted == "Aborted_connects\t3").then_some(())
+    });
+
+    database.sql("ALTER USER app@'%' IDENTIFIED BY 'next'");
+    site.agents[0].process.signal(Signal::HUP);
+    eventually("the password is tried again", TIMEOUT, || {
+        fixture.query(&fixture.token, &[], "SELECT 1").ok()
+    });
+}
+
+#[test]
+#[ignore = "needs MariaDB"]
 fn warren_connect_serves_mariadb_without_a_password() {
     let fixture = MysqlFixture::new(&[PASSWORD]);
     for password in ["--skip-password", "--password=any"] {

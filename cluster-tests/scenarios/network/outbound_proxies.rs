@@ -241,6 +241,7 @@ fn proxy_password_file_is_reread_without_restart() {
         "proxy_refused",
     );
     assert!(counted >= 1.0, "refusals are counted");
+    wait_for_log(&agent, "attempts are suspended");
 
     fs::write(&password, PASSWORD).unwrap();
     eventually("it is ready again", Duration::from_secs(60), || {

@@ -385,6 +385,7 @@ fn http_credentials_rotate_in_either_order() {
         ("basic", "file:", ""),
         ("ntlm", "file:", ""),
         ("bearer", "file:", ""),
+        ("typo", "file:", ""),
         ("exec", "exec:cat ", ""),
         ("oauth", "file:", &token_url),
     ]);
@@ -442,6 +443,19 @@ fn http_credentials_rotate_in_either_order() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+
+    // This password has never worked.
+    let address = site.create_resource_with(
+        "typo",
+        target,
+        &["--http", "user=app,password=secret:typo,ntlm=on"],
+    );
+    let before = application.rejections.load(SeqCst);
+    curl(
+        &site,
+        &["-H", &authorization, &format!("https://{address}/[1-9]")],
+    );
+    assert_eq!(application.rejections.load(SeqCst) - before, 2);
 
     let address = site.create_resource_with("own", target, &["--http", "on"]);
     let url = format!("http://{address}/");

@@ -4,7 +4,11 @@
 //! is the only function that returns the bytes. It checks the intended use against the secret's
 //! policy first.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    hash::{BuildHasher, RandomState},
+    sync::{Arc, LazyLock},
+};
 
 use warren_core::{
     group::signed_config::StoredSecret,
@@ -285,6 +289,17 @@ impl Secret {
     /// on every agent. Returns `None` if the agent's config file defines the secret.
     pub fn stored_at_ms(&self) -> Option<u64> {
         self.sealed.as_ref().map(|(stored, _)| stored.at_ms)
+    }
+
+    /// Identifies this version of the secret within this process, without revealing it.
+    pub fn fingerprint(&self) -> u64 {
+        static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        KEY.hash_one((
+            &self.name,
+            self.stored_at_ms(),
+            self.user(),
+            self.value.bytes.as_slice(),
+        ))
     }
 
     /// Returns the username that came with this password, if any. It overrides the resource's user.

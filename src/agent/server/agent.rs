@@ -20,6 +20,7 @@ use warren_net::{
     descriptors,
     drain::serve_until_replaceable,
     handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
+    login_budget,
 };
 use warren_secrets::{SealedCounters, VaultClient};
 
@@ -279,6 +280,10 @@ impl Agent {
                 descriptors::report_exhaustion(conditions.clone(), ConditionKind::OutOfDescriptors),
             ),
             run_until(&owning, background.condition_task.run()),
+            run_until(
+                &owning,
+                login_budget::report_suspensions(conditions.clone()),
+            ),
             as_owner(&owning, run_until(&owning, background.renewal.run())),
             background
                 .uplink
@@ -307,6 +312,9 @@ impl Agent {
                     let is_rejected = matches!(result, AuditEntry::ConfigFileRejected { .. });
                     conditions.set(ConditionKind::ConfigFileRejected, is_rejected.then_some(""));
                     audit_log.record(result);
+                    // The site may have fixed a server. The notification starts the health checks.
+                    sessions.end_login_suspensions();
+                    reloadable_config.send_modify(|_| {});
                 }
             }
         }

@@ -183,6 +183,10 @@ impl SessionHandler {
         self.0.tracker.skip_to(first);
     }
 
+    pub(crate) fn end_login_suspensions(&self) {
+        self.0.logins.end_suspensions();
+    }
+
     /// Makes new sessions wait, or lets them go on.
     pub(crate) fn set_on_hold(&self, is_on_hold: bool) {
         self.0.is_on_hold.send_replace(is_on_hold);
@@ -554,8 +558,17 @@ impl SessionHandler {
                 grant,
             });
         }
+        let mut login = None;
         if let Some(target) = one.login_target() {
-            self.0.logins.check_before_connecting(target).await?;
+            let proxy_source = one
+                .proxy_protocol
+                .then(|| ProxySource::Caller(request.open.caller.clone()));
+            let caller = LoginCaller {
+                name: request.open.caller_name.clone(),
+                proxy_source,
+                requires_writable: one.application_check == Some(ApplicationCheck::Writable),
+            };
+            login = Some(self.0.logins.prepare(target, caller, time_limit).await?);
         }
         let start = SystemTime::now();
         let started = Instant::now();
@@ -572,9 +585,7 @@ impl SessionHandler {
         let socket = dial_result?;
         grant.address = socket.peer_addr().ok().map(|peer| peer.ip());
         self.0.metrics.dial_duration.record(elapsed);
-        let (Some(target), SessionPreface::Login { bytes, .. }) =
-            (one.login_target(), &request.preface)
-        else {
+        let (Some(login), SessionPreface::Login { bytes, .. }) = (login, &request.preface) else {
             return Ok(OpenedBackend {
                 backend: SessionBackend::Socket(socket),
                 kind,
@@ -582,20 +593,7 @@ impl SessionHandler {
             });
         };
         let remaining = time_limit.saturating_sub(elapsed);
-        let proxy_source = one
-            .proxy_protocol
-            .then(|| ProxySource::Caller(request.open.caller.clone()));
-        let requires_writable = one.application_check == Some(ApplicationCheck::Writable);
-        let caller = LoginCaller {
-            name: request.open.caller_name.clone(),
-            proxy_source,
-            requires_writable,
-        };
-        let login = self
-            .0
-            .logins
-            .log_in(socket, target, bytes, caller, remaining)
-            .await?;
+        let login = LoginClient::log_in(socket, *login, bytes, remaining).await?;
         Ok(OpenedBackend {
             backend: SessionBackend::Login(Box::new(login)),
             kind,

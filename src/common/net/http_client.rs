@@ -6,15 +6,14 @@
 //! Errors name the server's host and port, but never the URL's path or query, which may be secret.
 //! The caller sets the deadline.
 //!
-//! If a proxy rejects the credentials, further requests to that server fail at once for 10 s to 5
-//! min.
+//! If a proxy rejects the credentials, further requests to that server are suspended (see
+//! [`crate::login_budget`]).
 
 use std::{
     error::Error,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
-    time::Instant,
 };
 
 use hyper::{HeaderMap, Request, StatusCode, http::request};
@@ -25,23 +24,18 @@ use warren_core::message_formatting::error_chain;
 
 use crate::{
     dial::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy, proxy_env},
+    login_budget::{AttemptFailure, LoginBudget},
     tls::{self, CertVerification, TlsFailure},
 };
 
-mod proxy_auth_backoff;
 #[cfg(test)]
 mod tests;
-
-use proxy_auth_backoff::{ProxyBackoff, ProxyRoute};
 
 const ALPN: Option<&str> = Some("http/1.1");
 /// The text of reqwest's errors for HTTP 407 and for a failed SOCKS5 login. They are matched by
 /// text because their types are not public.
 const PROXY_REJECTION_MESSAGES: [&str; 2] =
     ["proxy authorization required", "credentials not accepted"];
-
-/// The process-wide backoff for proxies that have rejected their credentials.
-static PROXY_BACKOFF: ProxyBackoff = ProxyBackoff::new();
 
 /// How the certificate of an `https://` server is verified.
 #[derive(Debug)]
@@ -83,9 +77,7 @@ pub enum HttpError {
         proxy: String,
         failure: ProxyFailure,
     },
-    #[error(
-        "authentication with proxy {proxy} failed; requests to {server} are paused for up to 5 minutes"
-    )]
+    #[error("authentication with proxy {proxy} failed; requests to {server} are suspended")]
     ProxyAuth { server: String, proxy: String },
     #[error("failed to connect to {server}: {cause}")]
     Connect { server: String, cause: String },
@@ -187,10 +179,11 @@ async fn send_with_backoff(
         proxy_url.map_err(
             |ProxyError { proxy, failure, .. }| HttpError::ProxyCredentials { proxy, failure },
         )?;
-    let route = ProxyRoute::new(&server, &proxy_url);
+    // A proxy may reject an account for only some servers, and customers choose those of webhooks.
+    let budget = LoginBudget::of(proxy.address(), (&server, &proxy_url));
     let client =
         client.proxy(reqwest::Proxy::all(proxy_url).map_err(|_| HttpError::InvalidRequest)?);
-    if PROXY_BACKOFF.admit(&route, Instant::now()) {
+    if let Ok(_turn) = budget.begin().await {
         let result = execute(client, request, server.clone(), Some(&proxy)).await;
         let is_rejected = match &result {
             // reqwest reports other rejections, such as Tinyproxy's 401, like an unreachable
@@ -204,10 +197,12 @@ async fn send_with_backoff(
             _ => false,
         };
         if !is_rejected {
-            PROXY_BACKOFF.reset(&route);
+            if result.is_ok() {
+                budget.record_success();
+            }
             return result;
         }
-        PROXY_BACKOFF.record_rejection(route, Instant::now());
+        budget.record_failure(AttemptFailure::Rejected, "the proxy rejected the login");
     }
     Err(HttpError::ProxyAuth {
         server,

@@ -18,6 +18,7 @@ pub mod line_appender;
 pub mod listen;
 pub mod listener;
 pub mod log_sampling;
+pub mod login_budget;
 pub mod preauth_pool;
 pub mod tcp_info;
 pub mod text_file;

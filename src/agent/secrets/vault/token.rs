@@ -7,6 +7,7 @@ use std::{
 
 use serde_json::{Value, json};
 use thiserror::Error;
+use warren_net::login_budget::{AttemptFailure, LoginBudget, LoginSuspended};
 use zeroize::Zeroizing;
 
 use super::{
@@ -40,6 +41,8 @@ pub(super) enum VaultLoginError {
     NewTokenRejected,
     #[error(transparent)]
     Request(#[from] VaultError),
+    #[error(transparent)]
+    Suspended(#[from] LoginSuspended),
     #[error("Vault {0} login failed: {1}")]
     Failed(VaultAuthMethod, Box<Self>),
 }
@@ -233,8 +236,20 @@ async fn log_in(config: &VaultConfig, generation: u64) -> Result<VaultToken, Vau
         .clone()
         .unwrap_or_else(|| config.auth_method.to_string());
     let path = format!("auth/{mount}/login");
-    let response = send_request(config, None, &VaultRequest::post(&path, body)).await?;
-    let auth = response.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
+    let budget = LoginBudget::of(
+        &config.address.to_string(),
+        (&path, &config.role, credential),
+    );
+    let _turn = budget.begin().await?;
+    let response = send_request(config, None, &VaultRequest::post(&path, body)).await;
+    // Vault locks only AppRole users. It denies a Kubernetes login whenever the API server is down.
+    if config.auth_method == VaultAuthMethod::AppRole
+        && let Err(error @ (VaultError::BadRequest(_) | VaultError::Forbidden)) = &response
+    {
+        budget.record_failure(AttemptFailure::Rejected, error.clone());
+    }
+    let auth = response?.auth.ok_or(VaultLoginError::NoTokenInResponse)?;
+    budget.record_success();
     let ttl = LeaseTtl::new(auth.lease_duration, auth.renewable, Instant::now());
     Ok(VaultToken {
         value: Arc::new(Zeroizing::new(auth.client_token)),

@@ -82,7 +82,6 @@ pub(crate) async fn enroll(
         .map_err(StoredIdentityError::from)?;
     let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
     let mut backoff = Backoff::default();
-    let mut proxy_backoff = Backoff::REJECTED;
     let mut approval = Backoff::SLOW;
     let mut pending_approval = None;
     conditions.raise(ConditionKind::NotEnrolled, "");
@@ -110,7 +109,7 @@ pub(crate) async fn enroll(
                 sleep(wait).await;
             }
             Err(error @ EnrollError::Request(GatewayRequestError::ProxyRejected { .. })) => {
-                let wait = proxy_backoff.next_delay(rand::random());
+                let wait = Backoff::REJECTED.min;
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment blocked by the proxy, retrying");
                 sleep(wait).await;
             }

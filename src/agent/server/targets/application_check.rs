@@ -10,6 +10,7 @@ use tokio::{
     time::timeout,
 };
 use warren_core::config::{ApplicationCheck, Resource, ResourceKind, SendExpectCheck};
+use warren_net::login_budget::{AttemptFailure, LoginBudget};
 
 use crate::targets::{
     CheckFailure, ProxySource, TargetDialer,
@@ -19,6 +20,13 @@ use crate::targets::{
 
 /// How much of a response is searched for the expected bytes.
 const MAX_RESPONSE_LEN: usize = 16 << 10;
+
+/// A check has reached a MySQL server, which counts it toward `max_connect_errors`.
+#[derive(Debug, thiserror::Error)]
+#[error("MySQL blocks a host whose health checks do not log in, so use a `mysql` resource")]
+struct MysqlGreeting {
+    is_expected: bool,
+}
 
 /// The clients through which a check reaches its target.
 #[derive(Debug, Clone, Copy)]
@@ -52,11 +60,23 @@ impl ApplicationChecker<'_> {
                 check_plain_http(socket, target, check, time_limit).await
             }
             (ResourceKind::Tcp(target), ApplicationCheck::SendExpect(check)) => {
+                let budget = LoginBudget::of(target, check);
+                if let Err(suspended) = budget.check() {
+                    // The last response stands, for as long as the port is open.
+                    self.targets.probe(target, time_limit).await?;
+                    return match suspended.cause.downcast_ref() {
+                        Some(MysqlGreeting { is_expected: true }) => Ok(()),
+                        _ => Err(LoginFailure::Check {
+                            target: target.clone(),
+                            source: CheckFailure::UnexpectedResponse,
+                        }),
+                    };
+                }
                 let socket = self
                     .targets
                     .dial_for_caller(target, proxy_source.as_ref(), time_limit)
                     .await?;
-                let result = timeout(time_limit, send_and_expect(socket, check)).await;
+                let result = timeout(time_limit, send_and_expect(socket, check, &budget)).await;
                 let result = result.unwrap_or(Err(CheckFailure::Timeout(time_limit)));
                 result.map_err(|source| LoginFailure::Check {
                     target: target.clone(),
@@ -82,6 +102,7 @@ impl ApplicationChecker<'_> {
 async fn send_and_expect(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     check: &SendExpectCheck,
+    budget: &LoginBudget,
 ) -> Result<(), CheckFailure> {
     if let Some(send) = &check.send {
         stream.write_all(send.as_bytes()).await?;
@@ -96,7 +117,12 @@ async fn send_and_expect(
         // A match can begin in an earlier read.
         let start = length.saturating_sub(check.expect.as_bytes().len());
         length += count;
-        if check.expect.is_in(&response[start..length]) {
+        let is_expected = check.expect.is_in(&response[start..length]);
+        // A short packet with sequence ID 0, protocol version 10 and the server's version.
+        if let [_, 0, 0, 0, 10, b'0'..=b'9', ..] = response[..length] {
+            budget.record_failure(AttemptFailure::Rejected, MysqlGreeting { is_expected });
+        }
+        if is_expected {
             return Ok(());
         }
     }
@@ -115,7 +141,8 @@ mod tests {
             expect: "PONG".parse().unwrap(),
         };
         let mut sent = Vec::new();
-        let result = send_and_expect(join(response, &mut sent), &check).await;
+        let budget = LoginBudget::of(&"cache:1", &check);
+        let result = send_and_expect(join(response, &mut sent), &check, &budget).await;
         assert_eq!(sent, b"PING");
         result.is_ok()
     }

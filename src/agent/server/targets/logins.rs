@@ -23,7 +23,10 @@ use warren_core::{
     net::destination::Target,
     status::{ConditionKind, target_health::CheckResult},
 };
-use warren_net::tls::ClientCertificateError;
+use warren_net::{
+    login_budget::{self, LoginSuspended},
+    tls::ClientCertificateError,
+};
 use warren_protocols::{
     backend::{LoginOutcome, abort_login},
     backend_for,
@@ -43,7 +46,7 @@ mod policy_enforcement;
 use greeting_cache::GreetingCache;
 use password_history::{AccountResult, PasswordHistory};
 use password_trial::{SharedAccount, TrialAdvice};
-use policy_enforcement::LoginContext;
+pub(crate) use policy_enforcement::LoginContext;
 
 /// Performs logins and login health checks. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -96,6 +99,11 @@ pub(crate) enum LoginFailure {
     },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
+    #[error("failed to log in to {target}: {source}")]
+    Suspended {
+        target: Target,
+        source: LoginSuspended,
+    },
     #[error(transparent)]
     NotAllowed(#[from] SecretNotAllowed),
     #[error("secret `{secret}` is not a valid client certificate: {source}")]
@@ -122,6 +130,17 @@ pub(crate) enum LoginFailure {
 }
 
 impl LoginFailure {
+    /// Returns the conversion for an attempt at `target` that its budget has refused.
+    pub(crate) fn suspended(target: &Target) -> impl FnOnce(LoginSuspended) -> Self {
+        |source| match source.cause.downcast_ref::<SecretNotAllowed>() {
+            Some(refusal) => refusal.clone().into(),
+            None => Self::Suspended {
+                target: target.clone(),
+                source,
+            },
+        }
+    }
+
     /// Returns the result to report to the gateway.
     pub(crate) fn open_result(&self) -> OpenResult {
         match self {
@@ -130,6 +149,7 @@ impl LoginFailure {
             Self::Secret(_)
             | Self::Rejected { .. }
             | Self::Withheld { .. }
+            | Self::Suspended { .. }
             | Self::Login { .. }
             | Self::Certificate { .. } => OpenResult::LoginFailed,
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
@@ -161,6 +181,7 @@ impl LoginFailure {
             Self::Check { .. } => ConditionKind::HealthCheckFailed,
             Self::Rejected { .. }
             | Self::Withheld { .. }
+            | Self::Suspended { .. }
             | Self::Login { .. }
             | Self::InvalidPreface(_) => ConditionKind::LoginFailed,
         }
@@ -199,18 +220,22 @@ impl LoginClient {
         self.passwords.lock().retain_secrets(exists);
     }
 
-    /// Fails if the login is bound to fail, and connecting in vain could make the server block this
-    /// host.
-    pub(crate) async fn check_before_connecting(
+    /// Gives every credential that has failed in this process another attempt.
+    pub(crate) fn end_suspensions(&self) {
+        login_budget::end_suspensions();
+        self.passwords.lock().forget_rejections();
+    }
+
+    /// Starts a login. Call this before connecting, which may be enough to get this host blocked.
+    pub(crate) async fn prepare(
         &self,
         resource: &LoginTarget,
-    ) -> Result<(), LoginFailure> {
-        if !backend_for(resource.protocol).servers_block_hosts() {
-            return Ok(());
-        }
-        LoginContext::new(self, resource, LoginCaller::default(), Duration::ZERO)
-            .precheck_password()
-            .await
+        caller: LoginCaller,
+        time_limit: Duration,
+    ) -> Result<Box<LoginContext>, LoginFailure> {
+        let mut context = Box::new(LoginContext::new(self, resource, caller, time_limit));
+        context.admit_connection().await?;
+        Ok(context)
     }
 
     /// Waits while it is another agent's turn to try a new password (see [`password_trial`]).
@@ -278,14 +303,11 @@ impl LoginClient {
 
     /// Logs in on `socket` as requested by the gateway's `preface`.
     pub(crate) async fn log_in(
-        &self,
         socket: TcpStream,
-        resource: &LoginTarget,
+        context: LoginContext,
         preface: &[u8],
-        caller: LoginCaller,
         time_limit: Duration,
     ) -> Result<TargetLogin, LoginFailure> {
-        let context = LoginContext::new(self, resource, caller, time_limit);
         log_in_with_password_retry(socket, Operation::LogIn { preface }, context, time_limit).await
     }
 
@@ -298,7 +320,7 @@ impl LoginClient {
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
         let requires_writable = caller.requires_writable;
-        let context = LoginContext::new(self, resource, caller, time_limit);
+        let context = *self.prepare(resource, caller, time_limit).await?;
         context.precheck_password().await?;
         let socket = context.dial(&resource.target).await?;
         let login =
@@ -372,8 +394,7 @@ async fn log_in_with_password_retry(
     time_limit: Duration,
 ) -> Result<TargetLogin, LoginFailure> {
     let backend = backend_for(context.configured_target().protocol);
-    let target = context.configured_target().target.to_string();
-    let attempts = async move {
+    let attempts = async {
         loop {
             let result = match operation {
                 Operation::LogIn { preface } => backend.log_in(socket, preface, &mut context).await,
@@ -386,19 +407,14 @@ async fn log_in_with_password_retry(
                 Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
                     socket = context.retry_with_other_password(error).await?;
                 }
-                result => {
-                    let outcome = context.record_and_classify_result(result)?;
-                    return Ok(TargetLogin { outcome, context });
-                }
+                result => return result,
             }
         }
     };
-    timeout(time_limit, attempts)
-        .await
-        .unwrap_or(Err(LoginFailure::Timeout {
-            target,
-            after: time_limit,
-        }))
+    let result = timeout(time_limit, attempts).await;
+    let result = result.unwrap_or(Err(LoginError::Timeout(time_limit)));
+    let outcome = context.record_and_classify_result(result)?;
+    Ok(TargetLogin { outcome, context })
 }
 
 impl From<io::Error> for LoginFailure {

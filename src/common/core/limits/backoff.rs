@@ -30,7 +30,7 @@ impl Backoff {
     pub const STANDARD: Self = Self::from_millis(50, 250, 5_000);
     /// For an expensive attempt, or for polling until an operator has acted.
     pub const SLOW: Self = Self::from_millis(1_000, 2_000, 15_000);
-    /// After a rejection that an operator must fix. Faster attempts could lock a proxy's account.
+    /// After a rejection that an operator must fix.
     pub const REJECTED: Self = Self::from_millis(5_000, 10_000, 300_000);
 
     /// Creates a backoff whose delays have no lower bound.

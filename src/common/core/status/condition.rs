@@ -176,6 +176,8 @@ condition_kinds! {
             "free disk space or make the data directory writable";
         AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write the site's audit log",
             "free disk space or use a faster disk; sessions continue, and a marker in the log will say what is missing";
+        LoginsSuspended: Warning "logins_suspended", "has suspended logins to a server, to avoid a lockout",
+            "correct the credential, or fix the server and then reload the agent";
         ConfigFileRejected: Warning "config_file_rejected", "its config file is invalid, so the previous settings apply",
             "correct the file, as the agent's log explains, and reload the agent", "warren doctor";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",

@@ -169,10 +169,11 @@ impl TunnelSlot {
         let refused = reason.needs_operator();
         let wait = match refused {
             true => {
-                let max = if reason == DisconnectReason::Fenced {
-                    MAX_DELAY_WHILE_FENCED
-                } else {
-                    Duration::MAX
+                let max = match reason {
+                    DisconnectReason::Fenced => MAX_DELAY_WHILE_FENCED,
+                    // The dial looks for a new password. It does not resend a rejected one.
+                    DisconnectReason::ProxyRefused => Backoff::REJECTED.min,
+                    _ => Duration::MAX,
                 };
                 self.permanent_backoff.next_delay_capped(max, random)
             }

@@ -19,6 +19,7 @@ use warren_core::net::destination::{DestinationPattern, Target, bracket_ipv6};
 
 use super::{ConnectFuture, Connector, DialError, Direct};
 use crate::{
+    login_budget::{AttemptFailure, LoginBudget},
     tls::{TlsFailure, TlsStream, middlebox_client_config},
     transport::Transport,
 };
@@ -73,6 +74,7 @@ enum PasswordSource {
 
 /// A proxy's username and password. It does not implement `Debug`, so that the password cannot be
 /// logged.
+#[derive(Hash)]
 struct ProxyCredentials {
     user: String,
     password: String,
@@ -116,7 +118,7 @@ impl Connector for ViaProxy {
         };
         Box::pin(async move {
             proxy
-                .connect(host, port)
+                .connect_within_budget(host, port)
                 .await
                 .map_err(|error| error.with_proxy(proxy).into())
         })
@@ -186,14 +188,53 @@ impl Proxy {
             )
     }
 
-    /// Connects to the proxy (5 s timeout) and performs its handshake (10 s timeout).
+    /// Like [`Self::connect`], unless the credentials are suspended.
+    async fn connect_within_budget(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<Transport, AttemptError> {
+        let Some(credentials) = self.load_credentials().await? else {
+            return self.connect_as(None, host, port).await;
+        };
+        let account = LoginBudget::of(&self.address, &credentials);
+        let route = LoginBudget::of(&self.address, (&credentials, host, port));
+        let _turn = account.wait_for_turn().await;
+        let admitted = account.check().and_then(|()| route.check());
+        admitted.map_err(|error| ProxyFailure::Suspended(error.to_string()))?;
+        let result = self.connect_as(Some(&credentials), host, port).await;
+        match result.as_ref().map_err(|error| &error.failure) {
+            Ok(_) => {
+                account.record_success();
+                route.record_success();
+            }
+            Err(failure @ ProxyFailure::BadCredentials { .. }) => {
+                // Squid also answers 407 if the account may not reach this one destination.
+                let is_new_route = account.is_working() && !route.is_working();
+                let budget = if is_new_route { route } else { account };
+                budget.record_failure(AttemptFailure::Rejected, failure.clone());
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
     async fn connect(&self, host: &str, port: u16) -> Result<Transport, AttemptError> {
         let credentials = self.load_credentials().await?;
+        self.connect_as(credentials.as_ref(), host, port).await
+    }
+
+    /// Connects to the proxy (5 s timeout) and performs its handshake (10 s timeout).
+    async fn connect_as(
+        &self,
+        credentials: Option<&ProxyCredentials>,
+        host: &str,
+        port: u16,
+    ) -> Result<Transport, AttemptError> {
         let connected = Direct
             .connect(self.address.host(), self.address.port())
             .await;
         let socket = connected.map_err(AttemptError::unreachable)?;
-        let credentials = credentials.as_ref();
         let handshake = async {
             let mut socket = socket;
             if self.protocol == ProxyProtocol::Https {

@@ -142,7 +142,7 @@ pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
         ProxyFailure::PasswordFile { .. } => {
             "make `proxy.password_file` readable by the agent's user"
         }
-        ProxyFailure::BadCredentials { .. } => {
+        ProxyFailure::BadCredentials { .. } | ProxyFailure::Suspended(_) => {
             "check the proxy username and password (store the password in `proxy.password_file`)"
         }
         ProxyFailure::NoCredentials { .. } => {

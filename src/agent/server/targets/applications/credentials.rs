@@ -14,7 +14,10 @@ use warren_core::{
     net::destination::Target,
     secret_policy::{AuthMethod, Recipient, RequestLine, SecretUse},
 };
-use warren_net::tls::{CertVerification, TlsPeer};
+use warren_net::{
+    login_budget::{AttemptFailure, LoginBudget},
+    tls::{CertVerification, TlsPeer},
+};
 use warren_protocols::{http::is_reserved_header, site_account::SecretNotAllowed};
 use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 use zeroize::Zeroizing;
@@ -216,6 +219,8 @@ impl ApplicationClient {
             if let Some(cached) = cached.as_ref().filter(|cached| cached.is_valid_for(secret)) {
                 return cached.result.clone().map_err(token_failure);
             }
+            let budget = LoginBudget::of(target, (account, secret.fingerprint()));
+            budget.check().map_err(LoginFailure::suspended(target))?;
             let previous = cached.as_ref().and_then(|cached| cached.accepted.clone());
             let fetch = |value| {
                 Box::pin(self.fetch_access_token(application, secrets, account, value, time_limit))
@@ -237,6 +242,13 @@ impl ApplicationClient {
                     tracing::warn!(secret = %secret.name(), %target, "new secret rejected, using its previous value");
                     metrics::count_previous_secret_use(secret.name());
                 }
+            }
+            match &fresh.result {
+                Ok(_) => budget.record_success(),
+                Err(error @ oauth::OAuthTokenError::InvalidClient(_)) => {
+                    budget.record_failure(AttemptFailure::Rejected, error.clone());
+                }
+                Err(_) => {}
             }
             fresh.secret = secret.clone();
             cached.insert(fresh).result.clone().map_err(token_failure)

@@ -2,8 +2,7 @@
 //! 4.4).
 //!
 //! A token is used for 90% of its lifetime, or until the application rejects it. Concurrent
-//! requests for the same account share one fetch. Rejections are cached too, because many servers
-//! lock an account after repeated failures.
+//! requests for the same account share one fetch.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +30,7 @@ const MAX_RESPONSE_LEN: usize = 64 << 10;
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 /// Minimum time that a token is cached, even if the application rejects it.
 const MIN_TTL: Duration = Duration::from_secs(5);
-/// How long a client secret is not retried after the token endpoint has rejected it.
+/// How long a client error is cached, unless it is charged to the login budget.
 const REJECTION_TTL: Duration = Duration::from_secs(30);
 /// How long an account's last accepted client secret is remembered after its token has expired.
 const SECRET_RETENTION: Duration = Duration::from_secs(86_400);
@@ -88,6 +87,9 @@ pub(super) enum OAuthTokenError {
     InvalidBody(StatusCode),
     #[error("{0}")]
     Rejected(String),
+    /// The client has failed to authenticate.
+    #[error("{0}")]
+    InvalidClient(String),
 }
 
 impl OAuthTokenError {
@@ -216,6 +218,12 @@ async fn parse_token_response(
     secret: &Secret,
 ) -> Result<(Result<Secret, OAuthTokenError>, Duration), OAuthTokenError> {
     let status = response.status();
+    let invalid_client = |error: OAuthTokenError| {
+        Ok((
+            Err(OAuthTokenError::InvalidClient(error.to_string())),
+            Duration::ZERO,
+        ))
+    };
     let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN)
         .collect()
         .await;
@@ -230,7 +238,11 @@ async fn parse_token_response(
         error,
     }) = serde_json::from_slice(&body)
     else {
-        return Err(OAuthTokenError::InvalidBody(status));
+        let error = OAuthTokenError::InvalidBody(status);
+        return match status {
+            StatusCode::UNAUTHORIZED => invalid_client(error),
+            _ => Err(error),
+        };
     };
     match access_token
         .map(String::into_bytes)
@@ -252,7 +264,14 @@ async fn parse_token_response(
         None => {
             let rejection =
                 OAuthTokenError::Rejected(describe_token_rejection(status, error.as_deref()));
-            if status.is_client_error() {
+            if status == StatusCode::UNAUTHORIZED
+                || matches!(
+                    error.as_deref(),
+                    Some("invalid_client" | "invalid_grant" | "unauthorized_client")
+                )
+            {
+                invalid_client(rejection)
+            } else if status.is_client_error() {
                 Ok((Err(rejection), REJECTION_TTL))
             } else {
                 Err(rejection)

@@ -4,8 +4,8 @@
 //! therefore blocks nothing. The request is repeated with the secret's other value, and later
 //! requests start with whichever worked.
 //!
-//! A password is paused only if URLs that used to accept it start to challenge it. Otherwise every
-//! request would count toward a lockout.
+//! A challenge suspends a password (see [`warren_net::login_budget`]). Since that too may be the
+//! request's fault, [`ChallengeEvidence`] lets up to three different requests disprove it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,16 +14,14 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_core::{config::MAX_RESOURCES, id::Name, net::destination::Target};
+use warren_core::{
+    config::MAX_RESOURCES, group::timing::Timing, id::Name, net::destination::Target,
+};
 use warren_secrets::Secret;
 
-/// How long a rejected value is not tried first, and how long a password is paused.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long the previous value is kept after the current one was first accepted, perhaps by a
 /// public URL.
 const PREVIOUS_RETENTION: Duration = Duration::from_secs(300);
-/// Number of consecutive challenges from known URLs after which a password is paused.
-const MAX_CHALLENGES: u32 = 2;
 const MAX_KNOWN_URLS: usize = 256;
 
 /// The rotation state of each secret at each target. Cheap to clone.
@@ -38,10 +36,25 @@ pub(super) struct CredentialRotation {
     trial: TrialState,
     /// When the application first accepted `current`.
     accepted_at: Option<Instant>,
-    /// Hashes of the method and URL of recent successful requests.
+    pub(super) evidence: ChallengeEvidence,
+}
+
+/// Hashes of what may decide whether an application challenges a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RequestTraits {
+    pub(super) caller: u64,
+    /// Includes the method.
+    pub(super) url: u64,
+}
+
+/// Which kinds of request the application has challenged since it last accepted a password.
+#[derive(Debug, Default)]
+pub(super) struct ChallengeEvidence {
+    /// The URLs of recent successful requests.
     known_urls: VecDeque<u64>,
-    challenges: u32,
-    paused_until: Option<Instant>,
+    first: Option<RequestTraits>,
+    /// For each result of [`Self::classify`], whether such a request was challenged.
+    challenged: [bool; 3],
 }
 
 /// Whether the application accepts the current value.
@@ -62,8 +75,6 @@ pub(super) struct CredentialPlan {
     /// The value to try if the application answers `first` with a 401.
     pub(super) second: Option<Secret>,
     pub(super) starts_with_previous: bool,
-    /// If this request probes a paused password, the end of the pause that holds back the others.
-    probed_pause: Option<Instant>,
 }
 
 /// What became of a [`CredentialPlan`]. Any response but a 401 counts as acceptance.
@@ -106,15 +117,12 @@ impl CredentialRotations {
 impl CredentialRotation {
     fn new(current: Secret) -> Self {
         let trial = TrialState::Untried;
-        let known_urls = VecDeque::new();
         Self {
             current,
             previous: None,
             trial,
             accepted_at: None,
-            known_urls,
-            challenges: 0,
-            paused_until: None,
+            evidence: ChallengeEvidence::default(),
         }
     }
 
@@ -134,8 +142,7 @@ impl CredentialRotation {
         self.previous = Some(previous)
             .filter(|previous| previous != latest && latest.may_fall_back_to(previous));
         self.trial = TrialState::Untried;
-        self.challenges = 0;
-        self.paused_until = None;
+        self.evidence.forget_challenges();
         self.accepted_at = None;
     }
 
@@ -148,41 +155,32 @@ impl CredentialRotation {
         }
     }
 
-    /// Returns the values for a request, or `None` if the password is paused.
-    pub(super) fn plan(&mut self, can_repeat: bool, now: Instant) -> Option<CredentialPlan> {
-        if let Some(until) = &mut self.paused_until {
-            if now < *until {
-                return None;
-            }
-            *until = now + RETRY_DELAY;
-        }
+    /// Returns the values for a request.
+    pub(super) fn plan(&mut self, can_repeat: bool, now: Instant) -> CredentialPlan {
         self.expire_previous(now);
         let starts_with_previous = match self.trial {
             TrialState::Accepted => false,
             TrialState::Deferred { until } if now < until || !can_repeat => true,
             TrialState::Deferred { .. } | TrialState::Untried => {
                 self.trial = TrialState::Deferred {
-                    until: now + RETRY_DELAY,
+                    until: now + Timing::current().login_suspension,
                 };
                 false
             }
         };
         let current = self.current.clone();
-        let probed_pause = self.paused_until;
-        Some(match self.previous.clone() {
+        match self.previous.clone() {
             Some(first) if starts_with_previous => CredentialPlan {
                 first,
                 second: Some(current),
                 starts_with_previous,
-                probed_pause,
             },
             second => CredentialPlan {
                 first: current,
                 second,
                 starts_with_previous: false,
-                probed_pause,
             },
-        })
+        }
     }
 
     pub(super) fn record_outcome(
@@ -199,16 +197,6 @@ impl CredentialRotation {
         if planned != Some(&self.current) {
             return;
         }
-        // A probe that was not rejected passes its turn on. Other requests cannot, so that a caller
-        // gets no more than one rejection per pause.
-        if matches!(
-            outcome,
-            PlanOutcome::FirstAccepted | PlanOutcome::SecondAccepted
-        ) && plan.probed_pause.is_some()
-            && plan.probed_pause == self.paused_until
-        {
-            self.paused_until = Some(now);
-        }
         let is_accepted = self.trial == TrialState::Accepted;
         match (plan.starts_with_previous, outcome) {
             (false, PlanOutcome::FirstAccepted) => {
@@ -217,7 +205,7 @@ impl CredentialRotation {
             }
             (false, PlanOutcome::SecondAccepted) => {
                 self.trial = TrialState::Deferred {
-                    until: now + RETRY_DELAY,
+                    until: now + Timing::current().login_suspension,
                 }
             }
             (false, PlanOutcome::BothRejected) if is_accepted => self.previous = None,
@@ -234,37 +222,53 @@ impl CredentialRotation {
             _ => {}
         }
     }
+}
 
-    /// Records that a request with a password succeeded. `url` is a hash of its method and URL.
-    pub(super) fn record_success(&mut self, url: u64, now: Instant) {
-        // A request that began before the pause proves nothing, because its URL may need no
-        // password.
-        if self.paused_until.is_none_or(|until| until <= now) {
-            self.challenges = 0;
-            self.paused_until = None;
+impl ChallengeEvidence {
+    /// Returns whether `request` is of a kind that has not been challenged yet.
+    pub(super) fn may_be_disproved_by(&self, request: RequestTraits) -> bool {
+        let mut kinds = self.classify(request).into_iter().zip(self.challenged);
+        self.first.is_some() && kinds.any(|(is_kind, was_challenged)| is_kind && !was_challenged)
+    }
+
+    pub(super) fn record_challenge(&mut self, request: RequestTraits) {
+        for (is_kind, was_challenged) in
+            self.classify(request).into_iter().zip(&mut self.challenged)
+        {
+            *was_challenged |= is_kind;
         }
-        if !self.known_urls.contains(&url) {
+        self.first.get_or_insert(request);
+    }
+
+    pub(super) fn record_success(&mut self, request: RequestTraits) {
+        self.forget_challenges();
+        if !self.known_urls.contains(&request.url) {
             self.known_urls.truncate(MAX_KNOWN_URLS - 1);
-            self.known_urls.push_front(url);
+            self.known_urls.push_front(request.url);
         }
     }
 
-    /// Records that the application asked for a password again. Returns whether the password is now
-    /// paused.
-    pub(super) fn record_challenge(&mut self, url: u64, now: Instant) -> bool {
-        self.challenges = self
-            .challenges
-            .saturating_add(self.known_urls.contains(&url).into());
-        if self.challenges >= MAX_CHALLENGES {
-            self.paused_until = Some(now + RETRY_DELAY);
-        }
-        self.paused_until.is_some()
+    fn forget_challenges(&mut self) {
+        self.first = None;
+        self.challenged = [false; 3];
+    }
+
+    /// Returns whether the request has another caller, another URL, and a URL that has worked.
+    fn classify(&self, request: RequestTraits) -> [bool; 3] {
+        let first = self.first.unwrap_or(request);
+        [
+            request.caller != first.caller,
+            request.url != first.url,
+            self.known_urls.contains(&request.url),
+        ]
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const RETRY_DELAY: Duration = Timing::DEFAULT.login_suspension;
 
     /// Sends a request to a server that accepts `valid`. Returns whether that worked, and the
     /// number of 401s.
@@ -276,7 +280,7 @@ mod tests {
     ) -> (bool, u32) {
         let is_valid =
             |secret: &Secret| valid.iter().any(|value| Secret::for_test(value) == *secret);
-        let plan = state.plan(can_repeat, now).unwrap();
+        let plan = state.plan(can_repeat, now);
         let (outcome, result) = match plan.second.as_ref().filter(|_| can_repeat) {
             _ if is_valid(&plan.first) => (PlanOutcome::FirstAccepted, (true, 0)),
             None => (PlanOutcome::FirstRejected, (false, 1)),
@@ -312,7 +316,7 @@ mod tests {
         let mut state = rotated_from_a_to_b(now);
         let mut trials = |now| {
             (0..9)
-                .filter(|_| !state.plan(true, now).unwrap().starts_with_previous)
+                .filter(|_| !state.plan(true, now).starts_with_previous)
                 .count()
         };
         assert_eq!(
@@ -328,22 +332,27 @@ mod tests {
     }
 
     #[test]
-    fn only_urls_that_used_to_work_can_pause_a_password() {
-        let now = Instant::now();
-        let mut state = CredentialRotation::new(Secret::for_test("a"));
-        state.record_success(1, now);
-        assert!((0..9).all(|_| !state.record_challenge(2, now)));
-        assert_eq!(
-            [
-                state.record_challenge(1, now),
-                state.record_challenge(1, now)
-            ],
-            [false, true]
-        );
-        let mut allowed = |now| (0..9).filter(|_| state.plan(true, now).is_some()).count();
-        assert_eq!([allowed(now), allowed(now + RETRY_DELAY)], [0, 1]);
-        state.observe(&Secret::for_test("b"), now);
-        assert_eq!(send(&mut state, &["b"], true, now), (true, 0));
+    fn only_a_new_kind_of_request_may_disprove_a_challenge() {
+        let mut evidence = ChallengeEvidence::default();
+        evidence.record_success(RequestTraits { caller: 1, url: 0 });
+        evidence.record_challenge(RequestTraits { caller: 1, url: 1 });
+        for (caller, url, is_sent) in [
+            (1, 1, false),
+            (1, 2, true),
+            (1, 3, false),
+            (1, 0, true),
+            (1, 0, false),
+            (2, 1, true),
+            (3, 4, false),
+        ] {
+            let request = RequestTraits { caller, url };
+            assert_eq!(
+                evidence.may_be_disproved_by(request),
+                is_sent,
+                "{request:?}"
+            );
+            evidence.record_challenge(request);
+        }
     }
 
     #[test]
@@ -353,7 +362,15 @@ mod tests {
             let mut state = rotated_from_a_to_b(now);
             assert_eq!(send(&mut state, &["b"], true, now), (true, 0));
             assert_eq!(send(&mut state, &["a"], true, now), (true, 1));
-            assert!(send(&mut state, &[last_valid], true, now + RETRY_DELAY).0);
+            assert!(
+                send(
+                    &mut state,
+                    &[last_valid],
+                    true,
+                    now + PREVIOUS_RETENTION / 2
+                )
+                .0
+            );
             assert_eq!(
                 send(&mut state, &["a"], true, now + PREVIOUS_RETENTION),
                 (false, 1)
@@ -377,31 +394,5 @@ mod tests {
                 exists
             );
         }
-    }
-
-    #[test]
-    fn only_a_probe_that_is_not_rejected_lets_the_next_request_probe() {
-        let now = Instant::now();
-        let mut state = CredentialRotation::new(Secret::for_test("a"));
-        state.record_success(1, now);
-        let slow = state.plan(true, now).unwrap();
-        assert_eq!(
-            [
-                state.record_challenge(1, now),
-                state.record_challenge(1, now)
-            ],
-            [false, true]
-        );
-        state.record_outcome(&slow, PlanOutcome::FirstAccepted, now);
-        state.record_success(2, now);
-        assert!(state.plan(true, now).is_none());
-        let later = now + RETRY_DELAY;
-        assert_eq!(send(&mut state, &["a"], true, later), (true, 0));
-        assert_eq!(send(&mut state, &[], true, later), (false, 1));
-        assert!(state.plan(true, later).is_none());
-        let last = later + RETRY_DELAY;
-        assert_eq!(send(&mut state, &["a"], true, last), (true, 0));
-        state.record_success(1, last);
-        assert!((0..2).all(|_| state.plan(true, last).is_some()));
     }
 }

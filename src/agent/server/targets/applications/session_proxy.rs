@@ -510,12 +510,15 @@ impl HttpSessionProxy {
                     .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
             }
             let (first, recorder) = record_body(body);
-            let response = self
+            let mut response = self
                 .send_request(connection, anonymous, first.boxed_unsync(), credential)
                 .await?;
             if response.status() != StatusCode::UNAUTHORIZED
                 || !uses_connection_bound_auth(response.headers())
             {
+                response
+                    .extensions_mut()
+                    .insert(rotation_retry::SentAnonymously);
                 return Ok(response);
             }
             drop(response);

@@ -2,7 +2,7 @@
 //! account.
 //!
 //! Servers lock an account after a few failed logins, which health checks and callers would cause
-//! within seconds. A rejected password is therefore not retried for a while. A new password is
+//! within seconds. A rejected password is therefore suspended. A new password is
 //! tried at once, unless [`super::password_trial`] leaves that to another agent.
 //!
 //! If the secret changes before the server does, logins continue with the password that the server
@@ -12,11 +12,7 @@
 //! rejection therefore has a [`LoginScope`], so that one caller cannot block the password for the
 //! others.
 
-use std::{
-    collections::VecDeque,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use tokio::sync::Mutex as AsyncMutex;
 use warren_core::{
@@ -27,8 +23,6 @@ use warren_core::{
 use warren_protocols::site_account::ServerError;
 use warren_secrets::Secret;
 
-/// How long a rejected password is not retried, if the server does not lock accounts.
-pub(super) const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of accepted passwords, and of rejected ones. The oldest record is evicted first.
 const MAX_RECORDS: usize = 2 * MAX_RESOURCES;
 
@@ -50,7 +44,7 @@ pub(super) struct AccountKey {
 }
 
 /// What decides a login's result besides the account and its password.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct LoginScope {
     /// The resource's TLS setting, or `None` if a rejection applies to all of them.
     pub(super) tls: Option<TargetTls>,
@@ -277,6 +271,10 @@ impl PasswordHistory {
         push_bounded(&mut self.rejected, record);
     }
 
+    pub(super) fn forget_rejections(&mut self) {
+        self.rejected.clear();
+    }
+
     /// Forgets the values of every secret for which `exists` returns false.
     pub(super) fn retain_secrets(&mut self, exists: impl Fn(&Name) -> bool) {
         self.accepted
@@ -330,6 +328,7 @@ mod tests {
 
     use super::*;
 
+    const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(60);
     const DEFAULT: LoginScope = LoginScope {
         tls: None,
         database: None,

@@ -3,6 +3,7 @@
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -14,7 +15,10 @@ use warren_core::{
     net::destination::Target,
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
-use warren_net::tls::{CertVerification, TlsPeer};
+use warren_net::{
+    login_budget::{AttemptFailure, LoginBudget, LoginTurn},
+    tls::{CertVerification, TargetTlsError, TlsFailure, TlsPeer},
+};
 use warren_protocols::{
     backend::{BackendContext, LoginOutcome, TlsSettings},
     backend_for,
@@ -24,7 +28,7 @@ use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 
 use super::{
     LoginCaller, LoginClient, LoginFailure,
-    password_history::{AccountKey, LoginScope, PasswordChoice, PasswordStatus, RETRY_DELAY},
+    password_history::{AccountKey, LoginScope, PasswordChoice, PasswordStatus},
     password_trial::TrialAdvice,
 };
 use crate::{metrics, targets::CheckFailure};
@@ -35,7 +39,7 @@ const MAX_RETRIES: u32 = 2;
 
 /// The state of one login.
 #[derive(Debug)]
-pub(super) struct LoginContext {
+pub(crate) struct LoginContext {
     logins: LoginClient,
     configured: LoginTarget,
     /// The login settings in effect. They equal `configured` unless the server has redirected the
@@ -50,6 +54,10 @@ pub(super) struct LoginContext {
     /// Held from [`BackendContext::account`] until the result is recorded, if a rejection is likely
     /// or costly.
     attempt_permits: Vec<OwnedMutexGuard<()>>,
+    /// The budget for handshakes that end without a verdict on the password.
+    handshake: Option<(LoginBudget, LoginTurn)>,
+    /// Whether the server would now count a disconnect as a failure.
+    is_committed: AtomicBool,
 }
 
 /// A password together with the server that will receive it, for checking the secret's policy.
@@ -83,6 +91,8 @@ impl LoginContext {
             password: None,
             retries: 0,
             attempt_permits: Vec::new(),
+            handshake: None,
+            is_committed: AtomicBool::new(false),
         }
     }
 
@@ -90,15 +100,69 @@ impl LoginContext {
         &self.configured
     }
 
-    /// Fails if the password is unavailable or its policy rules out any login. If servers block
-    /// hosts, also fails if there is no password to try.
+    /// Fails if the password is unavailable or its policy rules out any login.
     pub(super) async fn precheck_password(&self) -> Result<(), LoginFailure> {
         let secret = self.load_password(false).await?;
         TargetPassword::new(secret, &self.current)?;
+        Ok(())
+    }
+
+    /// Where servers block hosts, fails unless a connection could lead to a login.
+    pub(super) async fn admit_connection(&mut self) -> Result<(), LoginFailure> {
         if backend_for(self.configured.protocol).servers_block_hosts() {
+            self.precheck_password().await?;
+            self.begin_handshake().await?;
             self.choose_password(false).await?;
         }
         Ok(())
+    }
+
+    /// Waits for this login's turn, unless it has done so before.
+    async fn begin_handshake(&mut self) -> Result<(), LoginFailure> {
+        if self.handshake.is_some() {
+            return Ok(());
+        }
+        let LoginTarget { target, login, .. } = &self.configured;
+        let password = self.load_password(false).await?.fingerprint();
+        let ca = match &login.tls {
+            TargetTls::Ca(name) => Some(self.logins.secrets.get(name, false).await?.fingerprint()),
+            _ => None,
+        };
+        let budget = LoginBudget::of(target, (login.user.as_str(), password, &login.tls, ca));
+        let turn = budget
+            .begin()
+            .await
+            .map_err(LoginFailure::suspended(target))?;
+        self.handshake = Some((budget, turn));
+        Ok(())
+    }
+
+    /// Charges a handshake that has ended in `error`, if the server counts it.
+    fn charge_handshake(&self, budget: &LoginBudget, error: &LoginError) {
+        if !self.is_committed.load(Relaxed) {
+            return;
+        }
+        match (classify_handshake_error(error), error) {
+            (None, _) => return,
+            // A caller can break its own handshake, which must not suspend the others.
+            (Some(AttemptFailure::Abandoned), _) if !self.caller.name.is_empty() => return,
+            (Some(failure), LoginError::NotAllowed(refusal)) => {
+                // The password was not sent, so only the host can be blamed.
+                if self.server_locks_accounts() {
+                    return;
+                }
+                budget.record_failure(failure, refusal.clone())
+            }
+            (Some(failure), _) => budget.record_failure(failure, error.to_string()),
+        };
+    }
+
+    fn password_budget(&self, password: &Secret) -> LoginBudget {
+        let user = self.configured.login.user.as_str();
+        LoginBudget::of(
+            &self.configured.target,
+            (user, password.fingerprint(), &self.scope),
+        )
     }
 
     fn server_locks_accounts(&self) -> bool {
@@ -113,8 +177,16 @@ impl LoginContext {
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
         let _permits = std::mem::take(&mut self.attempt_permits);
+        if let Ok(outcome @ LoginOutcome::Pending(_)) = result {
+            return Ok(Ok(outcome));
+        }
+        let handshake = self.handshake.take();
+        match (&handshake, &result) {
+            (Some((budget, _)), Ok(_) | Err(LoginError::NotWritable)) => budget.record_success(),
+            (Some((budget, _)), Err(error)) => self.charge_handshake(budget, error),
+            (None, _) => {}
+        }
         let error = match result {
-            Ok(outcome @ LoginOutcome::Pending(_)) => return Ok(Ok(outcome)),
             Ok(outcome) => {
                 self.record_accepted();
                 return Ok(Ok(outcome));
@@ -169,6 +241,7 @@ impl LoginContext {
         if status == PasswordStatus::Previous {
             metrics::count_previous_secret_use(password.name());
         }
+        self.password_budget(&password).record_success();
         self.logins
             .passwords
             .lock()
@@ -177,7 +250,12 @@ impl LoginContext {
 
     fn record_rejected(&self, error: ServerError) -> LoginFailure {
         if let Some(PasswordChoice { password, .. }) = self.password.clone() {
-            let retry_at = (!self.server_locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
+            // A directory may lock the account after a few failures, however far apart they are.
+            let retry_at = (!self.server_locks_accounts()).then(|| {
+                let budget = self.password_budget(&password);
+                let suspension = budget.record_failure(AttemptFailure::Rejected, error.to_string());
+                Instant::now() + suspension
+            });
             self.logins.passwords.lock().record_rejected(
                 self.account_key(),
                 self.scope.clone(),
@@ -275,6 +353,7 @@ impl LoginContext {
     /// Chooses the password, after waiting for the account's other attempts if they could change
     /// the choice.
     async fn begin_attempt(&mut self) -> Result<PasswordChoice, LoginFailure> {
+        self.begin_handshake().await?;
         // A recent success is no exemption from a lockout: the server's password can change at any
         // time.
         let locks_accounts = self.server_locks_accounts();
@@ -296,6 +375,10 @@ impl LoginContext {
         }
         if is_exclusive(&choice) {
             self.attempt_permits = permits;
+        }
+        // A directory that is slow to reject a password counts it all the same.
+        if locks_accounts && choice.status == PasswordStatus::Unconfirmed {
+            self.is_committed.store(true, Relaxed);
         }
         Ok(choice)
     }
@@ -425,9 +508,27 @@ impl BackendContext for LoginContext {
     }
 
     fn record_greeting(&self, greeting: Bytes) {
+        self.is_committed.store(true, Relaxed);
         self.logins
             .greetings
             .insert(&self.configured.target, greeting);
+    }
+}
+
+/// Returns `None` if the server has answered the login, or the error is the agent's own.
+const fn classify_handshake_error(error: &LoginError) -> Option<AttemptFailure> {
+    match error {
+        LoginError::Server(_) | LoginError::Context(_) | LoginError::Other(_) => None,
+        LoginError::Tls(error) | LoginError::OptionalTls(error) => match error {
+            TargetTlsError::Handshake(
+                TlsFailure::Closed | TlsFailure::NotTls | TlsFailure::Other(_),
+            ) => Some(AttemptFailure::Abandoned),
+            _ => Some(AttemptFailure::Rejected),
+        },
+        LoginError::TlsUnsupported
+        | LoginError::NotAllowed(_)
+        | LoginError::UnsupportedMethod(_) => Some(AttemptFailure::Rejected),
+        _ => Some(AttemptFailure::Abandoned),
     }
 }
 

@@ -27,6 +27,9 @@ pub enum ProxyFailure {
     PasswordFile { path: PathBuf },
     #[error("rejected the username or password ({detail})")]
     BadCredentials { detail: String },
+    /// The credentials were not sent, because the proxy has rejected them before.
+    #[error("{0}")]
+    Suspended(String),
     #[error("requires authentication ({detail}); add a username and password to the proxy URL")]
     NoCredentials { detail: String },
     /// The HTTP proxy does not offer Basic authentication.
@@ -65,6 +68,7 @@ impl ProxyFailure {
             Self::Tls(_) => "proxy_tls_failed",
             Self::PasswordFile { .. } => "proxy_password_file",
             Self::BadCredentials { .. }
+            | Self::Suspended(_)
             | Self::NoCredentials { .. }
             | Self::UnsupportedAuthScheme { .. } => "proxy_auth_failed",
             Self::Forbidden { .. } => "proxy_forbidden",
@@ -85,6 +89,7 @@ impl ProxyFailure {
             self,
             Self::PasswordFile { .. }
                 | Self::BadCredentials { .. }
+                | Self::Suspended(_)
                 | Self::NoCredentials { .. }
                 | Self::UnsupportedAuthScheme { .. }
                 | Self::Forbidden { .. }

@@ -1,28 +1,39 @@
 //! Repeats a request with the secret's other value if the application answers 401.
 
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     time::Instant,
 };
 
 use http_body_util::BodyExt;
 use hyper::{Response, StatusCode, body::Incoming, header, http::request};
 use warren_core::{config::HttpCredentials, net::destination::Target};
-use warren_net::sampled;
-use warren_protocols::http::{is_replayable, record_body};
+use warren_net::{
+    login_budget::{AttemptFailure, LoginBudget, LoginTurn},
+    sampled,
+};
+use warren_protocols::http::{CALLER_HEADER, is_replayable, record_body};
 use warren_secrets::Secret;
 
 use super::{HttpSessionProxy, RequestError};
 use crate::{
     metrics,
-    targets::applications::{
-        ResourceSecrets, login_failure,
-        rotation::{CredentialPlan, PlanOutcome},
+    targets::{
+        applications::{
+            Application, ResourceSecrets,
+            rotation::{PlanOutcome, RequestTraits},
+        },
+        logins::LoginFailure,
     },
 };
 
 /// The authentication schemes with which a server asks for a password.
 const PASSWORD_SCHEMES: [&[u8]; 3] = [b"basic", b"ntlm", b"negotiate"];
+const REJECTION_MESSAGE: &str = "the application rejects the site's password";
+
+/// A response extension: the request was sent without the site's credential.
+#[derive(Clone)]
+pub(super) struct SentAnonymously;
 
 impl HttpSessionProxy {
     /// Sends the request with the value of the site's credential that is most likely to work. A 401
@@ -52,10 +63,14 @@ impl HttpSessionProxy {
             credentials,
             HttpCredentials::Basic { .. } | HttpCredentials::Ntlm { .. }
         );
-        let url = has_password.then(|| hash_method_and_url(&head));
-        let plan = self
-            .plan_credentials(target, current, is_replayable(&body))
-            .await?;
+        let request = request_traits(&head);
+        let attempt = match has_password {
+            true => Some(self.admit_password(application, current, request).await?),
+            false => None,
+        };
+        let plan = rotations.update(target, current, |rotation| {
+            rotation.plan(is_replayable(&body), Instant::now())
+        });
         let with_value = |value: &Secret| ResourceSecrets {
             tls: secrets.tls.clone(),
             credential: Some(value.clone()),
@@ -108,34 +123,61 @@ impl HttpSessionProxy {
         }
         rotations.update(target, current, |rotation| {
             rotation.record_outcome(&plan, outcome, Instant::now());
-            let (Some(url), Ok(response)) = (url, &result) else { return };
-            if response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED {
-                rotation.record_success(url, Instant::now());
-            } else if asks_for_password(response) && rotation.record_challenge(url, Instant::now()) {
-                sampled!(warn, secret = %current.name(), %target, "password rejected, pausing requests");
+            let (Some((budget, _)), Ok(response)) = (&attempt, &result) else {
+                return;
+            };
+            // A body that is too large to repeat leaves the secret's other value to the next request.
+            let is_undecided = outcome == PlanOutcome::FirstRejected && plan.second.is_some();
+            if confirms_password(response) {
+                rotation.evidence.record_success(request);
+                budget.record_success();
+            } else if asks_for_password(response) {
+                rotation.evidence.record_challenge(request);
+                let failure = if is_undecided {
+                    AttemptFailure::Abandoned
+                } else {
+                    AttemptFailure::Rejected
+                };
+                budget.record_failure(failure, REJECTION_MESSAGE);
             }
         });
         result
     }
 
-    async fn plan_credentials(
+    /// Fails if the password is suspended, and `request` would say nothing new about it.
+    async fn admit_password(
         &self,
-        target: &Target,
+        application: &Application,
         current: &Secret,
-        can_repeat: bool,
-    ) -> Result<CredentialPlan, RequestError> {
-        let rotations = &self.applications.rotations;
-        let plan = || {
-            rotations.update(target, current, |rotation| {
-                rotation.plan(can_repeat, Instant::now())
-            })
+        request: RequestTraits,
+    ) -> Result<(LoginBudget, LoginTurn), LoginFailure> {
+        let key = &application.key;
+        let budget_of = |secret: &Secret| {
+            LoginBudget::of(
+                &key.target,
+                (&key.authority, &key.credentials, secret.fingerprint()),
+            )
         };
-        if let Some(plan) = plan() {
-            return Ok(plan);
+        let mut budget = budget_of(current);
+        // Unlike a login, a request can take any time, so it waits only if there is a doubt.
+        if budget.is_working() {
+            return Ok((budget, None));
         }
-        self.reload_credential(target, current).await;
-        let reason = "the application rejects the site's password; update the secret, or wait a minute for a retry";
-        plan().ok_or_else(|| login_failure(target, reason).into())
+        if budget.check().is_err()
+            && let Some(latest) = self.reload_credential(&key.target, current).await
+        {
+            budget = budget_of(&latest);
+        }
+        let turn = budget.wait_for_turn().await;
+        let rotations = &self.applications.rotations;
+        if !rotations.update(&key.target, current, |rotation| {
+            rotation.evidence.may_be_disproved_by(request)
+        }) {
+            budget
+                .check()
+                .map_err(LoginFailure::suspended(&key.target))?;
+        }
+        Ok((budget, turn))
     }
 
     /// Reads the credential again, bypassing its cache.
@@ -179,8 +221,16 @@ fn asks_for_password(response: &Response<Incoming>) -> bool {
         })
 }
 
-fn hash_method_and_url(head: &request::Parts) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    (&head.method, &head.uri, head.headers.get(header::HOST)).hash(&mut hasher);
-    hasher.finish()
+/// An error status proves nothing, because a server may send it before it checks the password.
+fn confirms_password(response: &Response<Incoming>) -> bool {
+    response.status() < StatusCode::BAD_REQUEST
+        && response.extensions().get::<SentAnonymously>().is_none()
+}
+
+fn request_traits(head: &request::Parts) -> RequestTraits {
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    RequestTraits {
+        caller: hasher.hash_one(head.headers.get(CALLER_HEADER)),
+        url: hasher.hash_one((&head.method, &head.uri, head.headers.get(header::HOST))),
+    }
 }
