@@ -411,7 +411,7 @@ impl Agent {
         tasks.close();
         let stopped = async {
             tasks.wait().await;
-            audit_log.flush().await;
+            audit_log.flush(true).await;
             group.shutdown().await;
         };
         if timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {

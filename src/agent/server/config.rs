@@ -155,6 +155,7 @@ pub struct AgentConfig {
     pub raft_profile: RaftProfile,
     pub limits: AgentLimits,
     pub log: LogConfig,
+    pub audit_log: AuditLogConfig,
     #[serde(rename = "app")]
     app_section: Option<AppSection>,
     pub kubernetes: Option<KubernetesConfig>,
@@ -261,6 +262,17 @@ pub struct AgentLimits {
     /// [Bandwidth limit](../guides/bandwidth.md) of this agent, such as `50Mbit` or
     /// `outbound=20Mbit,inbound=100Mbit`. The group's config cannot raise it.
     bandwidth: BandwidthLimit,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct AuditLogConfig {
+    /// How long the [site's audit log](site-audit-log.md#retention) keeps each entry at least.
+    #[default(Duration::from_hours(24))]
+    #[serde(with = "DurationRange::<SECOND, { 365 * DAY }>")]
+    pub min_age: Duration,
+    /// Refuse the sessions, requests and health checks that the audit log cannot record.
+    pub required: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]

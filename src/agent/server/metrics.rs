@@ -104,7 +104,7 @@ pub const CATALOG: &[MetricInfo] = &[
         AUDIT_LOG_LINES_TOTAL,
         Counter,
         &["result"],
-        "Number of entries for the site's audit log, by result: written, dropped (the disk is too slow) or failed.",
+        "Number of entries for the site's audit log, by result: written, dropped (the disk is too slow, or the log is over its budget) or failed.",
     ),
     metric(
         RECONNECTS_TOTAL,

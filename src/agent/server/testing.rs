@@ -229,7 +229,7 @@ impl TestMember {
             tunnels: Bundles::new(TunnelRole::Agent, Default::default(), Default::default()),
             probe_permits: Arc::new(Semaphore::new(1)),
             log_buffer: Default::default(),
-            audit_log: AuditLog::open(data_dir.path()).unwrap(),
+            audit_log: AuditLog::open(data_dir.path(), &Default::default()).unwrap(),
             conditions: watch::channel(Default::default()).1,
             peer_paths: Default::default(),
             gateways: GatewayList::load(&agent_config),

@@ -49,8 +49,13 @@ pub enum LogRotation {
     /// An external program, such as logrotate, renames the file.
     External,
     /// At `max_bytes`, the file is renamed to `NAME.1` and a new one is started. Older files move
-    /// up to `NAME.keep`.
-    BySize { max_bytes: u64, keep: u32 },
+    /// up to `NAME.keep`. While that one is younger than `min_age`, the file grows instead, and the
+    /// caller must limit what it appends.
+    BySize {
+        max_bytes: u64,
+        keep: u32,
+        min_age: Duration,
+    },
 }
 
 /// What happened to a line.
@@ -297,8 +302,13 @@ impl LineFile {
     /// Takes the file to write to. The caller puts it back.
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
     fn rotate_or_reopen(&mut self) -> io::Result<File> {
-        if let LogRotation::BySize { max_bytes, keep } = self.options.rotation
+        if let LogRotation::BySize {
+            max_bytes,
+            keep,
+            min_age,
+        } = self.options.rotation
             && fs::metadata(&self.path).is_ok_and(|file| file.len() >= max_bytes)
+            && !is_younger_than(&rotated_path(&self.path, keep), min_age)
         {
             self.file = None;
             for age in (0..keep).rev() {
@@ -317,6 +327,14 @@ impl LineFile {
             _ => open_for_append(&self.path),
         }
     }
+}
+
+/// Returns whether the file exists and was last written within `age`. Blocks on disk I/O.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+pub fn is_younger_than(path: &Path, age: Duration) -> bool {
+    let modified = fs::metadata(path).and_then(|file| file.modified());
+    // A time far in the future is from a wrong clock, and must not stop the rotation for good.
+    modified.is_ok_and(|time| time.elapsed().unwrap_or_else(|ahead| ahead.duration()) < age)
 }
 
 /// Returns the path that the file at `path` has after `age` rotations.
@@ -414,6 +432,7 @@ mod tests {
             LogRotation::BySize {
                 max_bytes: 4,
                 keep: 2,
+                min_age: Duration::ZERO,
             },
         );
         for number in 0..7 {

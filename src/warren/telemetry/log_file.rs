@@ -7,13 +7,18 @@ use std::{
     io::{self, Write},
     path::{Path, PathBuf},
     sync::OnceLock,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
+use warren_net::{line_appender::is_younger_than, log_sampling::LogSampler};
 
 /// At this size the log is renamed to `FILE.1`, replacing the previous backup.
 const MAX_LOG_BYTES: u64 = 16 * 1024 * 1024;
+/// A younger backup is not replaced. The log takes one line per second meanwhile.
+const MIN_BACKUP_AGE: Duration = Duration::from_hours(24);
 
+static OVERFLOW: LogSampler = LogSampler::new();
 static LOG: OnceLock<RotatingLog> = OnceLock::new();
 
 #[derive(Debug)]
@@ -71,7 +76,11 @@ impl RotatingLog {
             backup.push(".1");
             // The rename fails while another process has the backup open. The log then grows until
             // a later attempt succeeds.
-            if fs::rename(&self.path, backup).is_ok() {
+            if is_younger_than(Path::new(&backup), MIN_BACKUP_AGE) {
+                if OVERFLOW.sample().is_none() {
+                    return Ok(line.len());
+                }
+            } else if fs::rename(&self.path, backup).is_ok() {
                 *file = open(&self.path)?;
             }
         }

@@ -157,7 +157,8 @@ pub(super) async fn build(
     let (update_progress, updates) =
         UpdateProgress::load(&config.data_dir, config.update_obstacle, takeover.is_some());
     let group = open_group(&config, &info, dialer, update_progress.is_on_trial.clone()).await?;
-    let audit_log = AuditLog::open(&config.data_dir).map_err(StartError::AuditLog)?;
+    let audit_log =
+        AuditLog::open(&config.data_dir, &config.audit_log).map_err(StartError::AuditLog)?;
     let initial_config = group.watch_view().borrow().state.signed_config.clone();
     audit_log.record(AuditEntry::AgentStarted {
         version: warren_core::release::version(),

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    hash::BuildHasher,
     net::IpAddr,
     sync::Arc,
     time::{Instant, SystemTime},
@@ -108,6 +109,8 @@ pub(crate) enum AuditEntry {
         #[serde(serialize_with = "serialize_time")]
         last: SystemTime,
         cause: String,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        sources: BTreeMap<String, u64>,
     },
 }
 
@@ -157,6 +160,62 @@ pub(crate) struct AuditedSession {
 }
 
 impl AuditEntry {
+    /// Returns whose share of the log this entry uses, or `None` if only the site can cause it.
+    pub(super) fn source(&self) -> Option<&str> {
+        match self {
+            Self::SessionOpened(session)
+            | Self::SessionClosed { session, .. }
+            | Self::HttpRequest { session, .. } => Some(session_source(
+                &session.gateway_claims.caller,
+                session.resource.as_str(),
+            )),
+            Self::SessionRefused {
+                resource,
+                gateway_claims,
+                ..
+            } => Some(session_source(&gateway_claims.caller, resource)),
+            Self::SecretUsed { secret, .. } | Self::SecretRefused { secret, .. } => {
+                Some(secret.as_str())
+            }
+            Self::ConfigChanged {
+                gateway_claims: Some(claims),
+                ..
+            } => Some(&claims.author),
+            Self::AgentStarted { .. }
+            | Self::ConfigFileReloaded { .. }
+            | Self::ConfigFileRejected { .. }
+            | Self::PauseRequested
+            | Self::ResumeRequested
+            | Self::Gap { .. } => None,
+            _ => Some("(gateway)"),
+        }
+    }
+
+    /// Returns whether this entry records access that has been granted.
+    pub(super) const fn is_access(&self) -> bool {
+        matches!(
+            self,
+            Self::SessionOpened(_) | Self::SessionClosed { .. } | Self::HttpRequest { .. }
+        )
+    }
+
+    /// Returns a hash of an entry that health checks or requests repeat word for word.
+    pub(super) fn repeat_key(&self, hasher: &impl BuildHasher) -> Option<u64> {
+        match self {
+            Self::SecretUsed {
+                secret,
+                recipient,
+                usage,
+            } => Some(hasher.hash_one((secret, recipient, usage))),
+            Self::SecretRefused {
+                secret,
+                recipient,
+                rule,
+            } => Some(hasher.hash_one((secret, recipient, rule))),
+            _ => None,
+        }
+    }
+
     pub(super) const fn file(&self) -> AuditFile {
         match self {
             Self::SessionOpened(_)
@@ -173,6 +232,11 @@ impl AuditEntry {
             _ => AuditFile::Changes,
         }
     }
+}
+
+/// Callers without a token have one share of the log for each resource.
+pub(crate) const fn session_source<'a>(caller: &'a str, resource: &'a str) -> &'a str {
+    if caller.is_empty() { resource } else { caller }
 }
 
 impl From<SecretEvent<'_>> for AuditEntry {

@@ -379,7 +379,7 @@ mod tests {
     #[test]
     fn failed_sessions_have_their_own_bounded_list() {
         let dir = tempfile::tempdir().unwrap();
-        let open = SessionTracker::new(AuditLog::open(dir.path()).unwrap());
+        let open = SessionTracker::new(AuditLog::open(dir.path(), &Default::default()).unwrap());
         let request = OpenRequest::echo();
         for summary in [
             SessionSummary::rejected(OpenResult::Busy, &"x".repeat(9_000)),

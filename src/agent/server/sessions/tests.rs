@@ -76,7 +76,8 @@ fn serve_sessions(
         LocalServices::new(live.clone(), data_dir.path(), member.group.clone()),
     );
     // The scenarios check the log. Here, its directory is gone once the files are open.
-    let audit_log = AuditLog::open(tempfile::tempdir().unwrap().path()).unwrap();
+    let audit_log =
+        AuditLog::open(tempfile::tempdir().unwrap().path(), &Default::default()).unwrap();
     let recorders = SessionRecorders { tracer, audit_log };
     let sessions =
         SessionHandler::new(targets, logins, applications, view, live, limits, recorders);

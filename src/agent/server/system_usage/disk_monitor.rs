@@ -49,7 +49,7 @@ impl DiskMonitor {
                 }
             };
             // This writes the marker for a gap, if the disk allows it again.
-            let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush())
+            let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush(false))
                 .await
                 .is_err();
             let gap = self

@@ -174,8 +174,8 @@ condition_kinds! {
             "raise the hard limit for open files, such as LimitNOFILE in a systemd unit";
         DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
-        AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write the site's audit log",
-            "free disk space or use a faster disk; sessions continue, and a marker in the log will say what is missing";
+        AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write every entry to the site's audit log",
+            "free disk space, stop the caller that floods the log, or lower `audit_log.min_age`; a `gap` entry says what is missing";
         LoginsSuspended: Warning "logins_suspended", "has suspended logins to a server, to avoid a lockout",
             "correct the credential, or fix the server and then reload the agent";
         ConfigFileRejected: Warning "config_file_rejected", "its config file is invalid, so the previous settings apply",

@@ -50,6 +50,7 @@ pub(super) fn load_and_open(
         rotation: LogRotation::BySize {
             max_bytes: MAX_FILE_BYTES as u64,
             keep: 1,
+            min_age: Duration::ZERO,
         },
         queue_capacity: 1_024,
         count: crate::metrics::count_access_log_entries,
