@@ -64,6 +64,51 @@ fn log_accounts_for_every_session() {
 }
 
 #[test]
+fn health_checks_are_logged_and_stop_under_a_lock() {
+    let mut site = Site::with_agents(1);
+    let check = ["--health-check", "1s,send=ping,expect=ping"];
+    site.create_resource_with("echo", target::echo(), &check);
+    let connections = ["--event", "connection_attempted"];
+    assert_eq!(
+        wait_for_entries(&site, &connections, 1)[0]["purpose"],
+        "health_check"
+    );
+    let user = site.run_json(&[
+        "users", "create", "ann", "--role", "operator", "--group", GROUP,
+    ]);
+    let env = [("WARREN_TOKEN", user["token"].as_str().unwrap())];
+
+    site.run(&["lock", "group", GROUP]).assert_success();
+    for command in [
+        &["resources", "test", "echo"][..],
+        &["resources", "update", "echo", "--target", "127.0.0.1:1"],
+    ] {
+        let error = site.run_with_env(command, &env).stderr;
+        assert!(error.contains("this group is locked"), "{error}");
+    }
+    site.run_with_env(&["resources", "list"], &env)
+        .assert_success();
+    site.run_with_env(&["lock", "resource", "site/echo"], &env)
+        .assert_success();
+    eventually("the agent saves the lock", TIMEOUT, || {
+        fs::read(site.agents[0].data_dir().join("agent.locks")).ok()
+    });
+    site.agents[0].process.kill();
+    let before = search(&site, &connections).len();
+    site.agents[0].restart();
+    site.run(&["unlock", "group", GROUP]).assert_success();
+    eventually("the agent refuses a test", TIMEOUT, || {
+        let output = site.run(&["resources", "test", "echo"]);
+        output.stdout.contains("has locked").then_some(())
+    });
+    assert_eq!(search(&site, &connections).len(), before);
+
+    site.run(&["unlock", "resource", "site/echo"])
+        .assert_success();
+    wait_for_entries(&site, &connections, before + 1);
+}
+
+#[test]
 #[ignore = "needs curl"]
 fn log_has_each_callers_requests_and_every_change_and_use_of_a_secret() {
     let mut site = Site::builder().start();

@@ -38,7 +38,10 @@ use crate::{
     peers::{PeerListener, PeerPaths},
     sessions::{SessionHandler, bandwidth::BandwidthTask},
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
-    targets::probes::HealthChecker,
+    targets::{
+        locks::{LockSet, record_lock_changes},
+        probes::HealthChecker,
+    },
     update::UpdateTask,
     uplink::{Uplink, UplinkStatus},
 };
@@ -98,6 +101,7 @@ struct BackgroundTasks {
     vault_client: VaultClient,
     sealed_counters: SealedCounters,
     pause: PauseTask,
+    locks: watch::Receiver<LockSet>,
     update: UpdateTask,
     /// The config from which the audit log records changes.
     initial_config: Arc<SignedConfig>,
@@ -272,6 +276,10 @@ impl Agent {
                 background
                     .peer_paths
                     .report(group.watch_view(), conditions.clone()),
+            ),
+            run_until(
+                &owning,
+                record_lock_changes(background.locks, audit_log.clone(), config.data_dir.clone()),
             ),
             run_until(&owning, background.usage_monitor.run()),
             run_until(&owning, background.disk_monitor.run()),

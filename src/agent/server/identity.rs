@@ -14,6 +14,7 @@
 //! | `agent.releases` | A directory with the binary of the latest managed update | On each update |
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
+//! | `agent.locks` | The locks that gateways last reported | When they change |
 //! | `agent.pause` | The pauses that the agent knows | When one begins or ends |
 //! | `agent.pause-requested`, `agent.resume-requested` | Nothing | By `warren agent pause` and `resume` |
 //! | `gateways.json` | The known gateway URLs | When the agent learns or first uses one |

@@ -42,7 +42,7 @@ use warren_tunnel::{
 };
 
 use crate::{
-    audit_log::AuditLog,
+    audit_log::{AuditLog, session_source},
     config::ReloadableConfig,
     metrics,
     targets::{
@@ -435,7 +435,19 @@ impl SessionHandler {
             .name
             .parse()
             .map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
+        // A gateway that opens a session knows of no lock, so its removal may be on the way.
+        let mut locks = self.0.targets.locks.current.subscribe();
+        drop(
+            timeout(
+                REVISION_WAIT_TIMEOUT,
+                locks.wait_for(|locks| !locks.covers(&name)),
+            )
+            .await,
+        );
         let resource = &self.0.targets.selected_resource(&name)?;
+        self.0
+            .targets
+            .check_auditable(session_source(&request.caller_name, &request.name))?;
         let name = &name;
         if let Some(resume_timeout) = resource.resume_timeout {
             incoming
@@ -668,11 +680,13 @@ impl SessionHandler {
         let key = request.name.clone();
         let original = request.resource.clone();
         let target = one.target().cloned();
+        let source = session_source(&request.open.caller_name, name).to_owned();
         let is_current = Box::new(move || {
             targets
                 .selected_resource(&key)
                 .is_ok_and(|resource| resource == original)
                 && targets.states.current(&key, &original) == target.as_ref()
+                && targets.check_auditable(&source).is_ok()
         });
         let mut exchange = applications
             .open_http_session(name, upstream, preface, time_limit, is_current)

@@ -1,5 +1,6 @@
-//! Connects to targets. Every connection to a target goes through this module, which resolves the
-//! hostname and applies both the group's destination rules and the site's egress policy.
+//! The gate for every connection that the cloud causes: sessions, health checks, tests, redirects
+//! and token requests. It applies the site's pause, the locks, the site's egress policy and the
+//! group's destination rules, and writes the audit entry.
 //!
 //! Each resolved address is checked separately, and only allowed addresses are dialed, so DNS
 //! rebinding cannot bypass the rules.
@@ -29,7 +30,11 @@ use warren_net::{
     conditions::ProcessConditions, descriptors, dial::connect_first_with, keepalive::keepalive,
 };
 
-use crate::{config::ReloadableConfig, metrics};
+use crate::{
+    audit_log::{AuditEntry, AuditLog},
+    config::ReloadableConfig,
+    metrics,
+};
 
 mod agent_port_guard;
 pub(crate) mod application_check;
@@ -38,6 +43,7 @@ mod egress_policy;
 pub(crate) mod failover;
 mod failure;
 mod half_open_healthcheck;
+pub(crate) mod locks;
 pub(crate) mod logins;
 mod open_connections;
 pub(crate) mod probes;
@@ -91,6 +97,14 @@ impl Hash for DialRules {
     }
 }
 
+/// Why a dialer connects. Only health checks may use the reserved file descriptors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DialPurpose {
+    Session,
+    HealthCheck,
+}
+
 /// Dials targets under the current rules. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct TargetDialer {
@@ -108,8 +122,10 @@ pub(crate) struct TargetDialer {
     pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
     pub(crate) outcomes: Option<mpsc::Sender<DialOutcome>>,
-    /// Health checks may use reserved file descriptors, but sessions may not.
-    pub(crate) may_use_reserve: bool,
+    pub(crate) purpose: DialPurpose,
+    pub(crate) locks: locks::ReportedLocks,
+    /// `None` if the site itself connects, as `doctor` does.
+    pub(crate) audit_log: Option<AuditLog>,
 }
 
 impl TargetDialer {
@@ -125,7 +141,9 @@ impl TargetDialer {
             connections: OpenConnections::default(),
             resolved: ResolvedTargets::default(),
             outcomes: None,
-            may_use_reserve: true,
+            purpose: DialPurpose::HealthCheck,
+            locks: locks::ReportedLocks::default(),
+            audit_log: None,
         }
     }
 
@@ -133,11 +151,28 @@ impl TargetDialer {
         self.resolver.0.report_to(conditions);
     }
 
-    fn check_not_paused(&self) -> Result<(), DialFailure> {
+    /// Fails while the whole site is paused or locked.
+    fn check_open(&self) -> Result<(), DialFailure> {
         if *self.is_paused.borrow() {
             Err(DialFailure::Paused)
+        } else if self.locks.current.borrow().group {
+            Err(DialFailure::Locked)
         } else {
             Ok(())
+        }
+    }
+
+    /// Fails if the site requires an audit entry, and the log has no room for one from `source`.
+    pub(crate) fn check_auditable(&self, source: &str) -> Result<(), DialFailure> {
+        match &self.audit_log {
+            Some(log) if log.refuses(source) => Err(DialFailure::Unaudited),
+            _ => Ok(()),
+        }
+    }
+
+    fn audit(&self, entry: AuditEntry) {
+        if let Some(log) = &self.audit_log {
+            log.record(entry);
         }
     }
 
@@ -145,7 +180,10 @@ impl TargetDialer {
     /// label or its quick-start resource stops serving at once, even if the group has no quorum to
     /// record that.
     pub(crate) fn selected_resource(&self, name: &Name) -> Result<Resource, DialFailure> {
-        self.check_not_paused()?;
+        self.check_open()?;
+        if self.locks.current.borrow().covers(name) {
+            return Err(DialFailure::Locked);
+        }
         let view = self.view.borrow();
         let resource = view.state.config.resources.get(name);
         let resource = resource.ok_or_else(|| DialFailure::UnknownResource(name.to_string()))?;
@@ -311,18 +349,32 @@ impl TargetDialer {
             .map_err(dns_timed_out)
             .flatten();
         let denied_by = match &allowed {
-            Err(DialFailure::Denied { rule_set, .. }) => Some(rule_set.into_str()),
+            Err(DialFailure::Denied {
+                rule_set, reason, ..
+            }) => {
+                self.audit(AuditEntry::ConnectionDenied {
+                    target: target.clone(),
+                    reason: reason.clone(),
+                });
+                Some(rule_set.into_str())
+            }
             Err(DialFailure::AgentListener { .. }) => Some("listener"),
             _ => None,
         };
         if let Some(policy) = denied_by {
             ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => policy).increment(1);
         }
+        let allowed = allowed?;
+        self.check_auditable(target.host())?;
+        self.audit(AuditEntry::ConnectionAttempted {
+            target: target.clone(),
+            purpose: self.purpose,
+        });
         let config = self.egress.config();
-        let connecting = connect_first_with(allowed?, |address| {
+        let connecting = connect_first_with(allowed, |address| {
             let socket = source_address::socket_for(address, &config.source_addresses);
             let connecting = socket.and_then(|socket| {
-                if !self.may_use_reserve {
+                if self.purpose == DialPurpose::Session {
                     descriptors::check_socket(&socket).map_err(io::Error::other)?;
                 }
                 Ok(connect(socket, address))
@@ -339,18 +391,37 @@ impl TargetDialer {
             .map_err(|error| DialFailure::from_connect_error(target, error))
     }
 
+    /// Resolves `target`, without revealing whether a name that the site has not allowed exists.
+    async fn resolve(&self, target: &Target) -> Result<Vec<IpAddr>, DialFailure> {
+        let host = target.host();
+        let denied = |reason| DialFailure::Denied {
+            target: target.clone(),
+            rule_set: RuleSet::Site,
+            reason,
+        };
+        let is_allowed = self.egress.config().egress.allows_by_name(target);
+        if is_allowed == Some(false) && host.parse::<IpAddr>().is_err() {
+            return Err(denied("its name and port are not allowed".to_owned()));
+        }
+        self.resolver.resolve(host).await.map_err(|source| {
+            // A name that has had an allowed address is no secret.
+            if is_allowed.is_none() && self.resolved.is_unresolved(target) {
+                return denied(format!("failed to resolve `{host}`: {source}"));
+            }
+            DialFailure::Dns {
+                host: host.to_owned(),
+                source,
+            }
+        })
+    }
+
     /// Resolves `target` to the addresses that all rules allow.
     async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
-        self.check_not_paused()?;
-        let failed = |source| DialFailure::Dns {
-            host: target.host().to_owned(),
-            source,
-        };
-        let mut addresses = self.resolver.resolve(target.host()).await.map_err(failed)?;
+        self.check_open()?;
+        let mut addresses = self.resolve(target).await?;
         addresses.truncate(MAX_ADDRESSES);
-        self.reject_agent_listeners(target, &addresses).await?;
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
-        let view = self.view.borrow();
+        let view = self.view.borrow().clone();
         let addresses = filter_allowed_addresses(
             target,
             &addresses,
@@ -358,6 +429,7 @@ impl TargetDialer {
             &config.egress,
             &names,
         )?;
+        self.reject_agent_listeners(target, &addresses).await?;
         self.resolved.record(target, &addresses);
         Ok(addresses
             .into_iter()
@@ -378,7 +450,7 @@ pub(crate) fn filter_allowed_addresses(
     let mut first_denial = None;
     let mut allowed = Vec::with_capacity(addresses.len());
     for &address in addresses {
-        // Check the egress policy first, so that the site's operator sees it named in the error.
+        // Check the egress policy first, or the group's rules could probe a denied address.
         let decision = site
             .check_site_policy(target, address, names)
             .map_err(|denial| (RuleSet::Site, denial));
@@ -392,9 +464,8 @@ pub(crate) fn filter_allowed_addresses(
             Err((rule_set, denial)) => {
                 let denied = DialFailure::Denied {
                     target: target.clone(),
-                    address,
                     rule_set,
-                    denial,
+                    reason: failure::describe_denial(address, &denial),
                 };
                 first_denial = first_denial.or(Some(denied));
             }

@@ -797,6 +797,12 @@ pub struct UpdateTrustRequest {
     /// The URLs at which agents reach the running gateways (at most 16). An empty list changes nothing.
     #[prost(string, repeated, tag = "80")]
     pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the group or its customer is locked.
+    #[prost(bool, tag = "90")]
+    pub group_locked: bool,
+    /// The names of the group's locked resources.
+    #[prost(string, repeated, tag = "91")]
+    pub locked_resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTrustResponse {

@@ -24,8 +24,8 @@ use warren_core::{
 use warren_identity::bearer_secret;
 use warren_proxy::{client::info::ClientInfo, metrics::count_rejected_request};
 use warren_store::{
-    Scope, TokenOwner, UserRecord, UserRole, UserToken, audit_writer::with_client_address,
-    clock::now_s, has_read_local_copy, with_cached_reads,
+    LockTarget, Scope, TokenOwner, UserRecord, UserRole, UserToken,
+    audit_writer::with_client_address, clock::now_s, has_read_local_copy, with_cached_reads,
 };
 
 use crate::{
@@ -344,7 +344,11 @@ async fn authorize(
         let message = format!("unknown API method `{method}`");
         return Err(Problem::new(Code::Unimplemented, "unknown_method", message));
     };
-    let Some(denial) = spec.denial_reason(&user) else {
+    let mut denial = spec.denial_reason(&user);
+    if denial.is_none() && !spec.is_allowed_while_locked() {
+        denial = Box::pin(find_lock_denial(state, &user.scope)).await?;
+    }
+    let Some(denial) = denial else {
         return Ok(user);
     };
     debug!(user = user.label(), method, "permission denied");
@@ -353,6 +357,24 @@ async fn authorize(
         .audit_failure(&user, &action, "", "permission denied")
         .await;
     Err(Problem::permission_denied("permission_denied", denial))
+}
+
+/// Returns a denial if all of `scope` is under a lock that its own users cannot remove.
+async fn find_lock_denial(state: &ApiState, scope: &Scope) -> Result<Option<String>, Problem> {
+    let Some(tenant) = scope.tenant() else {
+        return Ok(None);
+    };
+    let locks = with_cached_reads(state.context.store.locks().list_in_effect(Some(tenant))).await?;
+    let mut imposed = locks.iter().filter(|lock| lock.level > scope.level());
+    let covering = imposed.find(|lock| match (&lock.target, scope) {
+        (LockTarget::Customer(_), _) => true,
+        (LockTarget::Group(id), Scope::Group(own)) => *id == own.id,
+        _ => false,
+    });
+    Ok(covering.map(|lock| {
+        let kind = lock.target.kind();
+        format!("permission denied: this {kind} is locked, so you can only read and remove access")
+    }))
 }
 
 /// Extracts the token from an `Authorization: Bearer` header value (RFC 6750, section 2.1).

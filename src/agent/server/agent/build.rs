@@ -55,8 +55,8 @@ use crate::{
     },
     system_usage::{disk_monitor::DiskMonitor, sampler::UsageMonitor},
     targets::{
-        EgressPolicy, OwnDeclaration, TargetDialer, applications::ApplicationClient,
-        logins::LoginClient, probes::HealthChecker,
+        DialPurpose, EgressPolicy, OwnDeclaration, TargetDialer, applications::ApplicationClient,
+        locks::ReportedLocks, logins::LoginClient, probes::HealthChecker,
     },
     update::{UpdateProgress, UpdateTask},
     uplink::{
@@ -186,6 +186,9 @@ pub(super) async fn build(
     targets.listeners = config.metrics_bound.into_iter().chain(peer_bound).collect();
     targets.report_dns_failures_to(conditions.clone());
     targets.is_paused = pause.is_paused.subscribe();
+    targets.audit_log = Some(audit_log.clone());
+    targets.locks = ReportedLocks::load(&config.data_dir);
+    let locks = targets.locks.current.subscribe();
     targets.own = Some(Arc::new(OwnDeclaration {
         name: config.name.clone(),
         attributes: config.attributes(),
@@ -219,7 +222,7 @@ pub(super) async fn build(
     );
     targets.outcomes = Some(probe_channels.dial_outcomes);
     for dialer in [&mut targets, &mut logins.targets, &mut applications.targets] {
-        dialer.may_use_reserve = false;
+        dialer.purpose = DialPurpose::Session;
     }
     let sessions = SessionHandler::new(
         targets,
@@ -423,6 +426,7 @@ pub(super) async fn build(
         pause,
         update,
         initial_config,
+        locks,
     };
 
     Ok(Agent {

@@ -14,14 +14,17 @@ use warren_core::{
     group::state::Revision,
     id::{AgentId, Name},
     message_formatting::truncate,
-    net::destination::EgressRules,
+    net::destination::{EgressRules, Target},
     release::{Version, rollout::UpdateState},
 };
 use warren_secrets::SecretEvent;
 use warren_tunnel::OpenRequest;
 
 use super::{AuditFile, AuditLog, serialize_time};
-use crate::sessions::spans::SessionSummary;
+use crate::{
+    sessions::spans::SessionSummary,
+    targets::{DialPurpose, locks::LockSet},
+};
 
 const MAX_PATH_BYTES: usize = 1_024;
 
@@ -48,6 +51,16 @@ pub(crate) enum AuditEntry {
         session: Arc<SessionTarget>,
         method: String,
         path: String,
+    },
+    /// Written before any connection to a target or a token endpoint.
+    ConnectionAttempted {
+        target: Target,
+        purpose: DialPurpose,
+    },
+    /// `reason` has the address and the rule, which gateways do not learn.
+    ConnectionDenied {
+        target: Target,
+        reason: String,
     },
     SecretUsed {
         secret: Name,
@@ -96,6 +109,7 @@ pub(crate) enum AuditEntry {
         #[serde(skip_serializing_if = "String::is_empty")]
         reason: String,
     },
+    LocksChanged(LockSet),
     PauseRequested,
     ResumeRequested,
     Paused {
@@ -181,6 +195,7 @@ impl AuditEntry {
                 gateway_claims: Some(claims),
                 ..
             } => Some(&claims.author),
+            Self::ConnectionAttempted { target, .. } => Some(target.host()),
             Self::AgentStarted { .. }
             | Self::ConfigFileReloaded { .. }
             | Self::ConfigFileRejected { .. }
@@ -195,7 +210,10 @@ impl AuditEntry {
     pub(super) const fn is_access(&self) -> bool {
         matches!(
             self,
-            Self::SessionOpened(_) | Self::SessionClosed { .. } | Self::HttpRequest { .. }
+            Self::SessionOpened(_)
+                | Self::SessionClosed { .. }
+                | Self::HttpRequest { .. }
+                | Self::ConnectionAttempted { .. }
         )
     }
 
@@ -212,6 +230,10 @@ impl AuditEntry {
                 recipient,
                 rule,
             } => Some(hasher.hash_one((secret, recipient, rule))),
+            Self::ConnectionAttempted { target, purpose } => {
+                Some(hasher.hash_one((target, purpose)))
+            }
+            Self::ConnectionDenied { target, reason } => Some(hasher.hash_one((target, reason))),
             _ => None,
         }
     }
@@ -222,6 +244,8 @@ impl AuditEntry {
             | Self::SessionClosed { .. }
             | Self::SessionRefused { .. }
             | Self::GatewayRequest { .. }
+            | Self::ConnectionAttempted { .. }
+            | Self::ConnectionDenied { .. }
             | Self::HttpRequest { .. } => AuditFile::Sessions,
             // A gateway can cause any number of these, which must not displace the other changes.
             Self::Update {

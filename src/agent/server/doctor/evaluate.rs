@@ -81,7 +81,11 @@ pub(super) fn target_check(result: Result<(), &DialFailure>) -> CheckResult {
         }
         _ => "check this host's network interfaces, routes and firewall rules",
     };
-    CheckKind::Target.failed(failure.to_string(), hint)
+    let message = match failure {
+        DialFailure::Denied { reason, .. } => format!("{failure} ({reason})"),
+        _ => failure.to_string(),
+    };
+    CheckKind::Target.failed(message, hint)
 }
 
 fn format_millis(time: Duration) -> String {

@@ -42,7 +42,6 @@ impl TargetDialer {
             }) {
                 return Err(DialFailure::AgentListener {
                     target: target.clone(),
-                    address,
                 });
             }
         }

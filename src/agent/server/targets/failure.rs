@@ -40,19 +40,24 @@ pub(crate) enum DialFailure {
     NotSelected(String),
     #[error("the site has paused access through its agents")]
     Paused,
+    #[error("an operator has locked this resource")]
+    Locked,
+    #[error("the site requires an audit log entry, which this agent cannot write")]
+    Unaudited,
     #[error("failed to resolve `{host}`: {source}")]
     Dns { host: String, source: io::Error },
-    #[error("{target} ({address}) is {}", describe_denial(*rule_set, denial))]
+    /// Gateways see the message, so it depends on nothing in the site's network. `reason` is only for
+    /// the site.
+    #[error("{target} is denied by {}{}", rule_set.description(), describe_doubt(target, *rule_set))]
     Denied {
         target: Target,
-        address: IpAddr,
         rule_set: RuleSet,
-        denial: EgressDenial,
+        reason: String,
     },
     #[error(
-        "{target} ({address}) is denied because it is an agent's own peer or metrics port; use a different target"
+        "{target} is denied because it is an agent's own peer or metrics port; use a different target"
     )]
-    AgentListener { target: Target, address: IpAddr },
+    AgentListener { target: Target },
     #[error("{target} refused the connection")]
     Refused { target: Target, source: io::Error },
     #[error("connection to {target} timed out after {}", message_formatting::display_duration(*after))]
@@ -89,7 +94,10 @@ impl DialFailure {
         match self {
             Self::UnknownResource(_) | Self::NotSelected(_) => OpenResult::Unknown,
             Self::Dns { .. } => OpenResult::DnsFailed,
-            Self::Paused | Self::Denied { .. } | Self::AgentListener { .. } => OpenResult::Denied,
+            Self::Unaudited => OpenResult::Busy,
+            Self::Paused | Self::Locked | Self::Denied { .. } | Self::AgentListener { .. } => {
+                OpenResult::Denied
+            }
             Self::Refused { .. } => OpenResult::Refused,
             Self::Timeout { .. } | Self::KernelTimeout { .. } => OpenResult::Timeout,
             Self::Unreachable { .. } => OpenResult::Unreachable,
@@ -125,15 +133,19 @@ impl DialFailure {
     }
 }
 
-fn describe_denial(rule_set: RuleSet, denial: &EgressDenial) -> String {
-    let description = rule_set.description();
+fn describe_doubt(target: &Target, rule_set: RuleSet) -> &'static str {
+    match (rule_set, target.host().parse::<IpAddr>()) {
+        (RuleSet::Site, Err(_)) => ", or its name does not resolve",
+        _ => "",
+    }
+}
+
+pub(super) fn describe_denial(address: IpAddr, denial: &EgressDenial) -> String {
     match denial {
-        EgressDenial::Denied(pattern) => format!("denied by {description} ({pattern})"),
-        EgressDenial::MetadataEndpoint(pattern) => {
-            format!(
-                "denied by {description} ({pattern} is a cloud metadata address, which is blocked unless listed in `egress.allow`)"
-            )
-        }
-        EgressDenial::NotListed => format!("denied by {description} (no matching allow rule)"),
+        EgressDenial::Denied(pattern) => format!("{address} matches the deny rule {pattern}"),
+        EgressDenial::MetadataEndpoint(_) => format!(
+            "{address} is a cloud metadata address, which is blocked unless listed in `egress.allow`"
+        ),
+        EgressDenial::NotListed => format!("{address} matches no allow rule"),
     }
 }

@@ -162,12 +162,14 @@ impl HealthChecker {
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
         let mut samples = interval(SESSION_SAMPLE_INTERVAL);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut locks = self.prober.targets.locks.current.subscribe();
         let mut applied = None;
         let mut due = None;
         let mut is_idle = false;
         loop {
             if !is_idle {
                 let view = self.view.borrow_and_update().clone();
+                self.scheduler.locks.clone_from(&locks.borrow_and_update());
                 for removed in self.scheduler.apply_config(&view, Instant::now()) {
                     // A gauge cannot be removed, so it is set to NaN.
                     ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string())
@@ -226,6 +228,7 @@ impl HealthChecker {
                     self.scheduler.make_all_due(Instant::now());
                 }
                 Ok(()) = self.prober.targets.is_paused.changed() => self.scheduler.make_all_due(Instant::now()),
+                Ok(()) = locks.changed() => {}
                 () = sleep_until_deadline(due) => {}
             }
         }

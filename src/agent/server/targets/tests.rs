@@ -201,7 +201,7 @@ async fn egress_policy_overrides_group_rules_and_reloads() {
     assert_eq!(denied.open_result(), OpenResult::Denied);
     assert_eq!(
         denied.to_string(),
-        format!("{address} (127.0.0.1) is denied by the agent's egress policy (127.0.0.1/32)")
+        format!("{address} is denied by the agent's egress policy")
     );
     fixture
         .live
@@ -219,7 +219,7 @@ async fn group_rules_and_egress_policy_must_both_allow() {
     );
     let denied = connect(&by_group).await.unwrap_err().to_string();
     assert!(
-        denied.ends_with("is denied by the group's config (no matching allow rule)"),
+        denied.ends_with("is denied by the group's config"),
         "{denied}"
     );
     let by_site = fixture(
@@ -229,9 +229,24 @@ async fn group_rules_and_egress_policy_must_both_allow() {
     );
     let denied = connect(&by_site).await.unwrap_err().to_string();
     assert!(
-        denied.ends_with("is denied by the agent's egress policy (no matching allow rule)"),
+        denied.ends_with("is denied by the agent's egress policy"),
         "{denied}"
     );
+}
+
+#[tokio::test]
+async fn denial_is_the_same_whether_or_not_the_name_exists() {
+    for allowed in ["192.0.2.1", "db.corp"] {
+        for target in ["localhost:1", "no-such-host.invalid:1"] {
+            let fixture = fixture(target, EgressRules::default(), rules(&[allowed], &[]));
+            assert_eq!(
+                connect(&fixture).await.unwrap_err().to_string(),
+                format!(
+                    "{target} is denied by the agent's egress policy, or its name does not resolve"
+                )
+            );
+        }
+    }
 }
 
 #[tokio::test]
@@ -258,7 +273,7 @@ async fn denied_hostname_also_blocks_its_address() {
     );
     let denied = connect(&fixture).await.unwrap_err().to_string();
     assert!(
-        denied.ends_with("is denied by the agent's egress policy (localhost)"),
+        denied.ends_with("is denied by the agent's egress policy"),
         "{denied}"
     );
     // A hostname that does not resolve is denied only by name, and does not delay other dials.

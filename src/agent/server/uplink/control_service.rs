@@ -46,6 +46,7 @@ use crate::{
     system_usage,
     targets::{
         RemoteReports,
+        locks::LockSet,
         probes::{HealthReport, Prober, busy_targets_from_proto},
     },
     time::{now_ms, unix_ms},
@@ -107,6 +108,7 @@ impl ControlContext {
     {
         let other_agents = self.prober.targets.connections.remote_reports();
         let service = ControlServer::new(ControlService {
+            id: rand::random(),
             context: self,
             verification,
             other_agents,
@@ -257,10 +259,17 @@ fn without_gauges(mut snapshot: v1::GroupSnapshot) -> v1::GroupSnapshot {
 /// The Control service of one tunnel.
 #[derive(Debug)]
 struct ControlService {
+    id: u64,
     context: ControlContext,
     verification: TunnelVerification,
     /// What this gateway says about the other agents' sessions, until the control session ends.
     other_agents: RemoteReports,
+}
+
+impl Drop for ControlService {
+    fn drop(&mut self) {
+        self.context.prober.targets.locks.report(self.id, None);
+    }
 }
 
 impl Control for ControlService {
@@ -350,6 +359,16 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateTrustRequest>,
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
+        let locked = request.get_ref().locked_resources.iter();
+        let locks = LockSet {
+            group: request.get_ref().group_locked,
+            resources: locked.filter_map(|name| name.parse().ok()).collect(),
+        };
+        self.context
+            .prober
+            .targets
+            .locks
+            .report(self.id, Some(locks));
         self.context
             .expected_agents
             .send_replace(request.get_ref().expected_agents);

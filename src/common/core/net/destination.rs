@@ -369,6 +369,25 @@ impl EgressRules {
         self.check_allow_list(target, address)
     }
 
+    /// Returns whether the lists allow a target with a host name, or `None` if the allow list needs
+    /// its address to decide. The address of an allowed target must still be checked.
+    pub fn allows_by_name(&self, target: &Target) -> Option<bool> {
+        let matches =
+            |pattern: &DestinationPattern| pattern.matches(&target.host, None, target.port);
+        let may_match = |pattern: &DestinationPattern| {
+            matches!(pattern.host, HostPattern::Net(_)) && pattern.covers_port(target.port)
+        };
+        if self.deny.iter().any(matches) {
+            Some(false)
+        } else if self.allow.is_empty() || self.allow.iter().any(matches) {
+            Some(true)
+        } else if self.allow.iter().any(may_match) {
+            None
+        } else {
+            Some(false)
+        }
+    }
+
     /// Returns the egress rules for connections to peer agents.
     ///
     /// If `peers` is not empty, it is the allow list and there is no deny list. Otherwise these

@@ -283,6 +283,13 @@ impl MethodSpec {
         ))
     }
 
+    /// Whether the method only reads or removes access. A rotation also issues a credential, and a
+    /// test connects to the site.
+    pub(crate) fn is_allowed_while_locked(&self) -> bool {
+        let gives_access = self.method.ends_with("/Rotate") || self.method.ends_with("/Test");
+        (!self.is_mutating || self.removes_access) && !gives_access
+    }
+
     /// Whether the method's effect is not a change to the store, and so has no transaction.
     pub(crate) fn acts_outside_store(&self) -> bool {
         self.concerns_sessions || self.method.ends_with("/Test")

@@ -23,7 +23,7 @@ use warren_core::{
     status::{ConditionKind, ConditionSet},
 };
 use warren_net::conditions::ProcessConditions;
-use warren_store::{AgentRecord, GroupRecord, LockTarget};
+use warren_store::{AgentRecord, GroupRecord};
 
 use super::{
     GroupEntry, GroupHealthReport, GroupObservation, HealthSummary, Registry, evaluate_group,
@@ -191,11 +191,6 @@ impl<'a> HealthRegistry<'a> {
             }
             let observed = group.observe();
             let policy = group.policy();
-            let mut covering = policy
-                .customer
-                .map(LockTarget::Customer)
-                .into_iter()
-                .chain([LockTarget::Group(group.id)]);
             let facts = &mut tracker.facts;
             let mut state = group.state.lock();
             let now = Instant::now();
@@ -206,8 +201,9 @@ impl<'a> HealthRegistry<'a> {
             facts.lacks_peer_reports = !has_peer_reports && state.is_reported_by_peers();
             facts.outcomes = state.outcomes.summarize(has_peer_reports);
             drop(state);
-            facts.locked_by = covering
-                .find(|target| policy.locks.contains(target))
+            facts.locked_by = policy
+                .locks
+                .covering(group.id, policy.customer)
                 .map(|target| target.kind());
             facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
             // Agents renew when half of the lifetime is left.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use warren_core::id::{GroupId, Name, Tenant};
+use warren_core::id::{CustomerId, GroupId, Name, Tenant};
 use warren_store::{LockRecord, LockTarget};
 
 use super::{GroupEntry, Registry};
@@ -32,7 +32,23 @@ impl GroupLocks {
         self.of_tenant.contains(target) || self.of_global_callers.contains(target)
     }
 
-    pub(super) fn resources_of(&self, group: GroupId) -> impl Iterator<Item = &Name> {
+    /// Returns the locked customer or group that covers all of `group`, if there is one.
+    pub(crate) fn covering(
+        &self,
+        group: GroupId,
+        customer: Option<CustomerId>,
+    ) -> Option<LockTarget> {
+        let targets = [
+            customer.map(LockTarget::Customer),
+            Some(LockTarget::Group(group)),
+        ];
+        targets
+            .into_iter()
+            .flatten()
+            .find(|target| self.contains(target))
+    }
+
+    pub(crate) fn resources_of(&self, group: GroupId) -> impl Iterator<Item = &Name> {
         self.of_tenant
             .iter()
             .filter_map(move |target| match target {
@@ -78,6 +94,7 @@ impl Registry {
         };
         if group.policy().locks != locks {
             group.update_policy(|policy| policy.locks = locks);
+            group.notify_changed();
         }
     }
 }

@@ -195,6 +195,16 @@ async fn send_trust_updates(
         update.revocation_proofs.clone_from(&proofs);
         update.expected_agents = registry.health().expected_agents(tunnel.group);
         update.gateway_urls = registry.advertised_urls();
+        let policy = group.policy();
+        update.group_locked = policy
+            .locks
+            .covering(tunnel.group, policy.customer)
+            .is_some();
+        update.locked_resources = policy
+            .locks
+            .resources_of(tunnel.group)
+            .map(ToString::to_string)
+            .collect();
         update.signed_voters = inputs
             .signed_voters
             .as_ref()

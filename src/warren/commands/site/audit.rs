@@ -20,12 +20,15 @@ use crate::{
     output::{self, OutputFormat, print_stderr},
 };
 
-const EVENTS: [&str; 17] = [
+const EVENTS: [&str; 20] = [
     "session_opened",
     "session_closed",
     "session_refused",
     "http_request",
     "gateway_request",
+    "connection_attempted",
+    "connection_denied",
+    "locks_changed",
     "secret_used",
     "secret_refused",
     "config_changed",

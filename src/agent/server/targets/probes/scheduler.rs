@@ -18,7 +18,7 @@ use warren_core::{
     status::target_health::{CheckResult, HealthTracker},
 };
 
-use crate::targets::DialOutcome;
+use crate::targets::{DialOutcome, locks::LockSet};
 
 /// Maximum number of concurrent probes of resources that are down. Each may take its whole timeout,
 /// so they must leave slots for the resources that callers are using.
@@ -61,6 +61,8 @@ pub(super) struct ProbeScheduler {
     resources: BTreeMap<Name, ResourceProbeState>,
     /// The group's destination rules, kept to detect changes.
     rules: EgressRules,
+    /// The next [`Self::apply_config`] turns off the probes of these resources.
+    pub(super) locks: LockSet,
     revision: Revision,
     reset_resources: Vec<Name>,
     results: watch::Sender<HealthResults>,
@@ -137,12 +139,17 @@ impl ProbeScheduler {
                     is_evaluated: false,
                     expires_at: Some(now + MIN_RESULT_TTL),
                 });
-            let before = std::mem::replace(&mut state.probe, resource.probe);
-            if before != resource.probe {
+            // Failing the probes instead would keep the port closed for a while after the lock.
+            let probe = match self.locks.covers(name) {
+                true => HealthCheckMode::Off,
+                false => resource.probe,
+            };
+            let before = std::mem::replace(&mut state.probe, probe);
+            if before != probe {
                 state.is_evaluated &= before != HealthCheckMode::Off;
-                state.due = Some(now).filter(|_| resource.probe != HealthCheckMode::Off);
+                state.due = Some(now).filter(|_| probe != HealthCheckMode::Off);
                 state.expires_at = state.due.map(|due| due + MIN_RESULT_TTL);
-                if resource.probe == HealthCheckMode::Off {
+                if probe == HealthCheckMode::Off {
                     // The results of earlier probes no longer count.
                     self.results.send_modify(|results| {
                         state.set_health(name, HealthState::Up, "", results)
