@@ -265,7 +265,7 @@ impl Control for LightAgent {
 
     async fn install_release(
         &self,
-        _: Request<tonic::Streaming<v1::InstallReleaseRequest>>,
+        _: Request<v1::InstallReleaseRequest>,
     ) -> RpcResult<v1::InstallReleaseResponse> {
         unsupported()
     }

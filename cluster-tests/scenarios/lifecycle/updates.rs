@@ -16,6 +16,7 @@ use warren_testkit::{
     CliOutput, GROUP, LaunchEnv, Site, caller, eventually,
     faults::disk::SmallDisk,
     load::SessionLoad,
+    ports,
     requirements::{Requirement, require},
     target, warren_binary,
 };
@@ -153,7 +154,10 @@ fn wait_for_version(site: &Site, agent: usize, version: &str) {
 fn wait_for_failure(site: &Site, state: &str, message: &str) {
     let (attempt, _) = eventually("the update fails", TIMEOUT, || {
         let attempt = site.api.get("updates")["attempts"][0].clone();
-        (attempt.is_object() && attempt["state"] != "in_progress").then_some(attempt)
+        // Another attempt follows an interrupted one.
+        let ends = [state, "refused", "rolled_back"];
+        ends.contains(&attempt["state"].as_str()?)
+            .then_some(attempt)
     });
     assert_eq!(attempt["state"], state, "{attempt}");
     assert!(
@@ -170,7 +174,7 @@ fn wait_for_failure(site: &Site, state: &str, message: &str) {
 #[track_caller]
 fn wait_for_failure_at_site(site: &Site, state: &str, message: &str) {
     wait_for_failure(site, state, message);
-    let name = if state == "refused" {
+    let name = if state != "rolled_back" {
         "sessions"
     } else {
         "changes"
@@ -184,6 +188,23 @@ fn wait_for_failure_at_site(site: &Site, state: &str, message: &str) {
             .contains(message)
             .then_some(())
     });
+}
+
+/// Calls `action` after the release has failed its trial, and before the previous version is back.
+fn before_rollback<T>(site: &Site, action: impl FnOnce() -> T) -> T {
+    wait_for_version(site, 0, NEXT);
+    // The first rollback fails, because its process cannot open the audit log.
+    let audit_log = site.agents[0].data_dir().join("audit.secrets.jsonl");
+    fs::remove_file(&audit_log).unwrap();
+    fs::create_dir(&audit_log).unwrap();
+    eventually("the rollback fails", TIMEOUT, || {
+        let log = site.agents[0].process.log();
+        let (_, log) = log.split_once("rolling back")?;
+        log.contains("hot restart failed").then_some(())
+    });
+    let result = action();
+    fs::remove_dir(&audit_log).unwrap();
+    result
 }
 
 fn conditions_of(site: &Site, agent: &str) -> String {
@@ -276,8 +297,9 @@ fn faulty_release_rolls_back_and_stops_the_rollout() {
     vendor.add_agent(&mut site, LaunchEnv::default(), "agent-1");
     site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
-    let fragile = TcpListener::bind("127.0.0.1:0").unwrap();
-    site.create_resource("fragile", fragile.local_addr().unwrap());
+    let address = ports::reserve();
+    let fragile = TcpListener::bind(address).unwrap();
+    site.create_resource("fragile", address);
     let mut sessions = open_sessions(echo, 2);
 
     vendor.publish_script("7.0.1", "exit 1");
@@ -295,6 +317,7 @@ fn faulty_release_rolls_back_and_stops_the_rollout() {
     start_trial(&site);
     drop(fragile);
     fs::write(&gate, "").unwrap();
+    let _repaired = before_rollback(&site, || TcpListener::bind(address).unwrap());
     wait_for_failure_at_site(&site, "rolled_back", "fragile now fails its health check");
     wait_for_version(&site, 0, INSTALLED);
     assert_working(&mut sessions);
@@ -313,7 +336,7 @@ fn faulty_release_rolls_back_and_stops_the_rollout() {
 
 #[test]
 #[ignore = "needs minisign and binutils"]
-fn release_is_not_kept_while_its_agent_has_no_quorum() {
+fn release_is_neither_kept_nor_blamed_while_its_agent_has_no_quorum() {
     let mut site = Site::builder().start();
     let vendor = Vendor::new(&site, "vendor");
     vendor.add_agent(&mut site, LaunchEnv::default(), "agent-1");
@@ -323,20 +346,48 @@ fn release_is_not_kept_while_its_agent_has_no_quorum() {
     site.agents[1].process.kill();
     site.agents[2].process.kill();
     fs::write(gate, "").unwrap();
-    // The group cannot record either version.
-    wait_for_version(&site, 0, NEXT);
-
-    // The first rollback fails, because its process cannot open the audit log.
-    let audit_log = site.agents[0].data_dir().join("audit.secrets.jsonl");
-    fs::remove_file(&audit_log).unwrap();
-    fs::create_dir(&audit_log).unwrap();
-    eventually("the rollback fails", TIMEOUT, || {
-        let log = site.agents[0].process.log();
-        log.contains("hot restart failed").then_some(())
-    });
-    fs::remove_dir(&audit_log).unwrap();
-    wait_for_failure_at_site(&site, "rolled_back", "no quorum");
+    before_rollback(&site, || ());
+    wait_for_failure_at_site(&site, "interrupted", "not healthy either");
+    assert!(
+        site.agents[0]
+            .process
+            .log()
+            .contains("its group has no quorum")
+    );
+    assert_eq!(site.api.get("updates")["stopped_versions"], json!({}));
     wait_for_version(&site, 0, INSTALLED);
+}
+
+#[test]
+#[ignore = "needs minisign"]
+fn transfer_obeys_the_bandwidth_limit_and_a_hold_and_resumes_after_a_restart() {
+    let mut site = Site::builder().start();
+    let vendor = Vendor::new(&site, "vendor");
+    vendor.add_agent(&mut site, LaunchEnv::default(), "agent-1");
+    site.wait_for_members(1);
+    site.run_json(&["groups", "update", GROUP, "--bandwidth", "256kbit"]);
+    eventually("the limit applies", TIMEOUT, || {
+        site.agents[0].process.log().find("bandwidth limit set")
+    });
+    // This takes longer than the timeout.
+    vendor.publish_script(NEXT, &format!("exit 1\n{}", "#".repeat(8 << 20)));
+    set_version(&site, NEXT);
+    let releases = site.agents[0].data_dir().join("agent.releases");
+    eventually("a part arrives", TIMEOUT, || {
+        let part = releases.join(NEXT).join("warren").metadata().ok()?;
+        (part.len() > 0).then_some(())
+    });
+    site.run_json(&["updates", "hold", "--all"]);
+    eventually("the hold stops the transfer", TIMEOUT, || {
+        site.gateway.log().find("the transfer has paused")
+    });
+    site.run_json(&["groups", "update", GROUP, "--bandwidth", "none"]);
+    site.agents[0].restart();
+
+    // The signature matches only if these bytes are not sent again.
+    let binary = File::options().write(true).open(vendor.binary(NEXT));
+    binary.unwrap().write_all_at(b"changed", 0).unwrap();
+    start_trial(&site);
 }
 
 #[test]

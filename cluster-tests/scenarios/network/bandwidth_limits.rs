@@ -166,6 +166,14 @@ fn limits_hold_for_the_whole_group_and_change_on_open_sessions() {
         250_000.0
     );
 
+    fs::write(&file, "limits: {bandwidth: 4Mbit}").unwrap();
+    site.agents[0].process.upgrade().unwrap();
+    let fourth = Transfer::start(on_a, &target);
+    wait_for_rates(
+        "a lingering process shares the agent's limit",
+        &[(&first, [2.0; 2]), (&fourth, [2.0; 2]), (&third, [6.0; 2])],
+    );
+
     site.agents[0].process.kill();
     site.agents[2].process.kill();
     wait_for_rates(

@@ -9,6 +9,8 @@
 //! Only the hot restart that begins a trial runs the new binary. Every other start runs the current
 //! release, so a crash, `kill -9` or a power loss rolls back without a write to the disk.
 //!
+//! The previous version is the control: if it is not healthy either, the release is not blamed.
+//!
 //! The gateway is not trusted. The agent runs only a newer version than its own, with a signature
 //! from a key that the site has pinned.
 
@@ -25,13 +27,11 @@ use std::{
 
 use thiserror::Error;
 use tokio::{
-    io::AsyncWriteExt,
     sync::{mpsc, oneshot, watch},
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use tracing::{info, warn};
 use warren_api::{convert::update_state_to_proto, v1};
 use warren_core::{
@@ -45,6 +45,7 @@ use warren_core::{
     status::ConditionKind,
 };
 use warren_net::{block_in_place, conditions::ProcessConditions, offload};
+use warren_tunnel::shaper::Shaper;
 
 use crate::{
     audit_log::{AuditEntry, AuditLog},
@@ -61,9 +62,7 @@ pub use release_dir::{admit_release_start, find_current_release};
 pub use signature::ReleaseKey;
 use signature::SignatureError;
 
-/// Timeout for receiving a binary.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-/// Timeout for each part of it.
+/// Timeout for each part of a binary.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// The disk space that must remain for the Raft log and the audit log, in bytes.
 const RESERVED_BYTES: u64 = 64 << 20;
@@ -96,19 +95,30 @@ enum UpdateError {
     TooLarge,
     #[error("the data directory needs {} MiB of free space", .0 >> 20)]
     DiskFull(u64),
-    #[error("the transfer was interrupted")]
-    Interrupted,
+    #[error("the part of the binary from an earlier attempt was damaged")]
+    DamagedPart,
     #[error(transparent)]
     Signature(#[from] SignatureError),
     #[error("failed to save the release in the data directory")]
     Io(#[from] io::Error),
 }
 
-/// A gateway's request. Dropping `_done` ends it.
+/// A gateway's request.
 #[derive(Debug)]
 struct Offer {
-    parts: Streaming<v1::InstallReleaseRequest>,
-    _done: oneshot::Sender<()>,
+    request: v1::InstallReleaseRequest,
+    /// Takes the number of bytes that the agent still wants. Dropping it means none.
+    reply: oneshot::Sender<u64>,
+}
+
+/// A binary that is arriving.
+#[derive(Debug)]
+struct Transfer {
+    attempt: u64,
+    version: Version,
+    /// In bytes.
+    remaining: u64,
+    is_resumed: bool,
 }
 
 /// The Control service's handle to the [`UpdateTask`]. Cheap to clone.
@@ -127,6 +137,8 @@ pub(crate) struct UpdateTask {
     pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
     /// Reads the config file again, as the new process will.
     pub(crate) config_file: AgentConfig,
+    /// The agent's inbound bandwidth limit.
+    pub(crate) shaper: Arc<Shaper>,
     pub(crate) view: watch::Receiver<Arc<GroupView>>,
     pub(crate) health: watch::Receiver<HealthReport>,
     pub(crate) conditions: ProcessConditions,
@@ -189,17 +201,13 @@ fn disabled_reason(
 }
 
 impl Updates {
-    /// Passes a gateway's request to the task, and waits until the task has read it.
-    pub(crate) async fn offer(
-        &self,
-        parts: Streaming<v1::InstallReleaseRequest>,
-    ) -> Result<(), Status> {
-        let (_done, done) = oneshot::channel();
+    /// Passes a gateway's request to the task. Returns how many bytes the task still wants.
+    pub(crate) async fn offer(&self, request: v1::InstallReleaseRequest) -> Result<u64, Status> {
+        let (reply, remaining) = oneshot::channel();
         self.offers
-            .try_send(Offer { parts, _done })
+            .try_send(Offer { request, reply })
             .map_err(|_| Status::unavailable("another update is in progress"))?;
-        drop(done.await);
-        Ok(())
+        Ok(remaining.await.unwrap_or(0))
     }
 
     pub(crate) fn report(&self, config: &ReloadableConfig) -> v1::UpdateReport {
@@ -227,11 +235,7 @@ impl UpdateTask {
                 Some(trial) => self.close_earlier_trial(&trial).await,
                 None => {}
             }
-            self.remove_unused_releases().await;
-            while let Some(offer) = self.state.offers.recv().await {
-                self.install(offer).await;
-                self.remove_unused_releases().await;
-            }
+            self.serve_offers().await;
         };
         stop.run_until_cancelled(updating).await;
         if self.state.is_on_trial.load(Relaxed)
@@ -244,15 +248,37 @@ impl UpdateTask {
         }
     }
 
-    /// Returns only if this process stays in charge.
-    async fn install(&mut self, mut offer: Offer) {
-        let Ok(Ok(Some(first))) = timeout(PART_TIMEOUT, offer.parts.message()).await else {
-            return;
-        };
+    async fn serve_offers(&mut self) {
+        let mut transfer: Option<Transfer> = None;
+        loop {
+            let offer = timeout(PART_TIMEOUT, self.state.offers.recv()).await;
+            let Offer { request, reply } = match offer {
+                Ok(Some(offer)) => offer,
+                Ok(None) => return,
+                Err(_) => {
+                    if let Some(Transfer { version, .. }) = transfer.take() {
+                        let reason = "the transfer was interrupted".to_owned();
+                        self.finish(&version, UpdateState::Interrupted, reason)
+                            .await;
+                    }
+                    continue;
+                }
+            };
+            // The gateway waits for the response, so this paces it.
+            self.shaper.charge(request.data.len()).await;
+            transfer = match transfer.take_if(|it| it.attempt == request.attempt) {
+                _ if !request.version.is_empty() => self.begin_attempt(request).await,
+                Some(transfer) => self.continue_attempt(transfer, &request.data).await,
+                None => continue,
+            };
+            let _ = reply.send(transfer.as_ref().map_or(0, |it| it.remaining));
+        }
+    }
+
+    /// Returns `None` if the agent refuses the release.
+    async fn begin_attempt(&mut self, first: v1::InstallReleaseRequest) -> Option<Transfer> {
         let version = Some(&first.version).filter(|text| text.len() <= MAX_VERSION_BYTES);
-        let Some(version) = version.and_then(|text| text.parse::<Version>().ok()) else {
-            return;
-        };
+        let version: Version = version?.parse().ok()?;
         let attempt = AttemptReport {
             id: first.attempt,
             state: UpdateState::InProgress,
@@ -260,27 +286,31 @@ impl UpdateTask {
         };
         self.state.record.attempt = Some(attempt.clone());
         self.state.attempt.send_replace(Some(attempt));
-        let receiving = timeout(RECEIVE_TIMEOUT, self.receive(&version, first, &mut offer));
-        let received = receiving.await.unwrap_or(Err(UpdateError::Interrupted));
-        drop(offer);
-        let (state, reason) = match received {
-            Ok(program) => {
-                self.log(&version, UpdateState::InProgress, "");
-                self.restart(Some(program)).await
-            }
-            Err(error @ UpdateError::Interrupted) => (UpdateState::Interrupted, error.to_string()),
-            Err(error) => (UpdateState::Refused, error_chain(&error)),
-        };
-        self.finish(&version, state, reason).await;
+        match self.open_transfer(&version, first).await {
+            Ok(transfer) => return Some(transfer),
+            Err(error) => self.fail(&version, &error).await,
+        }
+        None
     }
 
-    /// Saves and verifies the binary, and records its trial. Returns its path.
-    async fn receive(
-        &mut self,
+    /// Saves a part, or starts the trial if `data` is empty. Returns `None` if the attempt has ended.
+    async fn continue_attempt(&mut self, mut transfer: Transfer, data: &[u8]) -> Option<Transfer> {
+        let result = match data {
+            [] => self.install(&transfer).await,
+            data => self.save_part(&mut transfer, data).await,
+        };
+        if let Err(error) = result {
+            self.fail(&transfer.version, &error).await;
+            return None;
+        }
+        (!data.is_empty()).then_some(transfer)
+    }
+
+    async fn open_transfer(
+        &self,
         version: &Version,
         first: v1::InstallReleaseRequest,
-        offer: &mut Offer,
-    ) -> Result<PathBuf, UpdateError> {
+    ) -> Result<Transfer, UpdateError> {
         let config = self.config.borrow().clone();
         if let Some(reason) = disabled_reason(self.state.obstacle, &config) {
             return Err(UpdateError::Disabled(reason));
@@ -297,43 +327,54 @@ impl UpdateTask {
             return Err(UpdateError::TooLarge);
         }
         signature::check_claims(&config.release_keys, version, &first.signature)?;
+        self.remove_unused_releases(Some(version)).await;
         let dir = self.state.dir.clone();
-        let needed = first.size + RESERVED_BYTES;
+        let saved = dir.resume(version, &first.signature).await?;
+        let remaining = first.size.saturating_sub(saved);
+        let needed = remaining + RESERVED_BYTES;
         let space = offload!(DiskSpace::of(dir.data_dir())).await;
         if space.is_some_and(|space| space.available_bytes < needed) {
             return Err(UpdateError::DiskFull(needed));
         }
-
-        let mut file = self.state.dir.create(version, &first.signature).await?;
-        let mut remaining = first.size;
-        let mut data = first.data;
-        loop {
-            let length = data.len() as u64;
-            remaining = remaining.checked_sub(length).ok_or(UpdateError::TooLarge)?;
-            file.write_all(&data).await?;
-            if remaining == 0 {
-                break;
-            }
-            let Ok(Ok(Some(part))) = timeout(PART_TIMEOUT, offer.parts.message()).await else {
-                return Err(UpdateError::Interrupted);
-            };
-            data = part.data;
-        }
-        file.flush().await?;
-        file.sync_all().await?;
-        drop(file);
-
-        let dir = self.state.dir.clone();
-        let received = version.clone();
-        let accepting = spawn_blocking(move || dir.accept(&received, &config.release_keys));
-        let program = accepting.await.map_err(io::Error::from)??;
-        self.state.record.trial = Some(Trial {
+        Ok(Transfer {
+            attempt: first.attempt,
             version: version.clone(),
+            remaining,
+            is_resumed: saved > 0,
+        })
+    }
+
+    async fn save_part(&self, transfer: &mut Transfer, data: &[u8]) -> Result<(), UpdateError> {
+        let remaining = transfer.remaining.checked_sub(data.len() as u64);
+        transfer.remaining = remaining.ok_or(UpdateError::TooLarge)?;
+        Ok(self.state.dir.append(&transfer.version, data).await?)
+    }
+
+    /// Verifies the binary and starts its trial. Returns only if this process stays in charge.
+    async fn install(&mut self, transfer: &Transfer) -> Result<(), UpdateError> {
+        let dir = self.state.dir.clone();
+        let version = transfer.version.clone();
+        let config = self.config.borrow().clone();
+        let program = match offload!(dir.accept(&version, &config.release_keys)).await {
+            Err(SignatureError::Mismatch) if transfer.is_resumed => {
+                return Err(UpdateError::DamagedPart);
+            }
+            accepted => accepted?,
+        };
+        let trial = Trial {
+            version: transfer.version.clone(),
             passing: self.health.borrow().resources_with(true),
             problem: None,
-        });
+        };
+        self.state.record.trial = Some(trial.clone());
         self.state.dir.save(self.state.record.clone()).await?;
-        Ok(program)
+        self.log(&trial.version, UpdateState::InProgress, "");
+        let (state, reason) = match self.restart(Some(program)).await {
+            (UpdateState::RolledBack, reason) => self.judge_rollback(&trial, reason).await,
+            failure => failure,
+        };
+        self.finish(&trial.version, state, reason).await;
+        Ok(())
     }
 
     /// Keeps this release once it has been healthy for long enough. Otherwise, never returns.
@@ -351,7 +392,7 @@ impl UpdateTask {
                 match self.state.dir.save(record.clone()).await {
                     Ok(()) => {
                         self.state.is_on_trial.store(false, Relaxed);
-                        return self.publish(&trial.version, record);
+                        return self.publish(&trial.version, record).await;
                     }
                     Err(error) => problem = Some(error_chain(&UpdateError::Io(error))),
                 }
@@ -381,7 +422,7 @@ impl UpdateTask {
         let fault = conditions.iter().find(|condition| {
             condition.kind.stops_service() || condition.kind == ConditionKind::RaftStopped
         });
-        if !passing.is_empty() && self.health.borrow().progress.revision == 0 {
+        if !self.has_checked(passing) {
             return Some("it has not checked its resources".to_owned());
         }
         if !self.view.borrow().quorum {
@@ -393,12 +434,36 @@ impl UpdateTask {
         fault.map(ToString::to_string).or(broken)
     }
 
+    fn has_checked(&self, resources: &BTreeSet<Name>) -> bool {
+        resources.is_empty() || self.health.borrow().progress.revision > 0
+    }
+
+    /// In the previous version, decides whether the release is to blame for its failed trial. It
+    /// does not wait for a problem to pass, because the site may have fixed it by then.
+    async fn judge_rollback(&self, trial: &Trial, reason: String) -> (UpdateState, String) {
+        let period = Timing::current().update_trial;
+        let deadline = Instant::now() + period * TRIAL_PERIODS;
+        // A hot restart may be followed by an election.
+        sleep(period / 3).await;
+        while !self.has_checked(&trial.passing) && Instant::now() < deadline {
+            sleep(period / 10).await;
+        }
+        let Some(problem) = self.find_problem(&trial.passing) else {
+            return (UpdateState::RolledBack, reason);
+        };
+        let reason = format!("the previous version is not healthy either: {problem}");
+        (UpdateState::Interrupted, reason)
+    }
+
     /// Reports a trial that another process has left unfinished.
     async fn close_earlier_trial(&mut self, trial: &Trial) {
         let (state, reason) = match &trial.problem {
             // An admin has installed the version meanwhile.
             _ if trial.version <= release::own_version() => (UpdateState::Installed, String::new()),
-            Some(problem) => (UpdateState::RolledBack, format!("not healthy: {problem}")),
+            Some(problem) => {
+                self.judge_rollback(trial, format!("not healthy: {problem}"))
+                    .await
+            }
             None if self.state.is_successor => {
                 let reason =
                     "the agent was reloaded during the trial, or could not write to its disk";
@@ -426,6 +491,14 @@ impl UpdateTask {
         }
     }
 
+    async fn fail(&mut self, version: &Version, error: &UpdateError) {
+        let state = match error {
+            UpdateError::DamagedPart => UpdateState::Interrupted,
+            _ => UpdateState::Refused,
+        };
+        self.finish(version, state, error_chain(error)).await;
+    }
+
     async fn finish(&mut self, version: &Version, state: UpdateState, reason: String) {
         let record = self.state.record.ended(state, &reason);
         if self.state.record.trial.is_some()
@@ -433,15 +506,19 @@ impl UpdateTask {
         {
             warn!(%error, "failed to save the result of the update");
         }
-        self.publish(version, record);
+        self.publish(version, record).await;
     }
 
-    fn publish(&mut self, version: &Version, record: UpdateRecord) {
-        if let Some(attempt) = &record.attempt {
-            self.log(version, attempt.state, &attempt.reason);
-        }
-        self.state.attempt.send_replace(record.attempt.clone());
+    async fn publish(&mut self, version: &Version, record: UpdateRecord) {
         self.state.record = record;
+        let attempt = self.state.record.attempt.clone();
+        self.state.attempt.send_replace(attempt.clone());
+        if let Some(attempt) = attempt {
+            self.log(version, attempt.state, &attempt.reason);
+            let will_resume = attempt.state == UpdateState::Interrupted;
+            self.remove_unused_releases(will_resume.then_some(version))
+                .await;
+        }
     }
 
     fn log(&self, version: &Version, state: UpdateState, reason: &str) {
@@ -457,10 +534,11 @@ impl UpdateTask {
         });
     }
 
-    async fn remove_unused_releases(&self) {
+    async fn remove_unused_releases(&self, next: Option<&Version>) {
         let dir = self.state.dir.clone();
-        let current = self.state.record.current.clone();
-        offload!(dir.remove_all_but(current.as_ref())).await;
+        let kept = self.state.record.current.iter().chain(next);
+        let kept: Vec<_> = kept.map(ToString::to_string).collect();
+        offload!(dir.remove_all_but(&kept)).await;
     }
 }
 

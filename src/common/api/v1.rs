@@ -44,7 +44,7 @@ pub struct SecretPolicy {
     #[prost(string, tag = "4")]
     pub token_url: ::prost::alloc::string::String,
     /// Minimum TLS for every authentication method: `none`, `require` or `verify`. If empty, methods that send the value
-    /// need `verify`, and challenge-response methods need no TLS.
+    /// need `verify`, and so do all others if the policy has a CA or a pin.
     #[prost(string, tag = "5")]
     pub min_tls: ::prost::alloc::string::String,
     /// Number of CA certificates in the policy. Without CA certificates or pins, agents verify servers against their system
@@ -453,7 +453,8 @@ impl UpdateState {
         }
     }
 }
-/// All fields but `data` are set only in the first message.
+/// An attempt's first request has all fields but `data`. The following ones have `attempt` and `data`. The last has only
+/// `attempt`, and starts the trial.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InstallReleaseRequest {
     /// Random ID of this attempt.
@@ -472,7 +473,11 @@ pub struct InstallReleaseRequest {
     pub data: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InstallReleaseResponse {}
+pub struct InstallReleaseResponse {
+    /// How many bytes at the end of the binary the agent still wants. It keeps those from earlier attempts.
+    #[prost(uint64, tag = "1")]
+    pub remaining: u64,
+}
 /// Whether an agent takes updates, and what has become of the latest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateReport {
@@ -1147,12 +1152,10 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Log"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sends a release binary. Returns once the agent has accepted or refused it. `SelfReport.update` has the outcome.
+        /// Sends one part of a release binary. `SelfReport.update` has the outcome of the update.
         pub async fn install_release(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<
-                Message = super::InstallReleaseRequest,
-            >,
+            request: impl tonic::IntoRequest<super::InstallReleaseRequest>,
         ) -> std::result::Result<
             tonic::Response<super::InstallReleaseResponse>,
             tonic::Status,
@@ -1169,10 +1172,10 @@ pub mod control_client {
             let path = http::uri::PathAndQuery::from_static(
                 "/warren.v1.Control/InstallRelease",
             );
-            let mut req = request.into_streaming_request();
+            let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("warren.v1.Control", "InstallRelease"));
-            self.inner.client_streaming(req, path, codec).await
+            self.inner.unary(req, path, codec).await
         }
     }
 }
@@ -1244,10 +1247,10 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::LogRequest>,
         ) -> impl Future<Output = std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>> + Send;
-        /// Sends a release binary. Returns once the agent has accepted or refused it. `SelfReport.update` has the outcome.
+        /// Sends one part of a release binary. `SelfReport.update` has the outcome of the update.
         fn install_release(
             &self,
-            request: tonic::Request<tonic::Streaming<super::InstallReleaseRequest>>,
+            request: tonic::Request<super::InstallReleaseRequest>,
         ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::InstallReleaseResponse>,
             tonic::Status,
@@ -1691,7 +1694,7 @@ pub mod control_server {
                     struct InstallReleaseSvc<T: Control>(pub Arc<T>);
                     impl<
                         T: Control,
-                    > tonic::server::ClientStreamingService<super::InstallReleaseRequest>
+                    > tonic::server::UnaryService<super::InstallReleaseRequest>
                     for InstallReleaseSvc<T> {
                         type Response = super::InstallReleaseResponse;
                         type Future = BoxFuture<
@@ -1700,9 +1703,7 @@ pub mod control_server {
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::InstallReleaseRequest>,
-                            >,
+                            request: tonic::Request<super::InstallReleaseRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -1728,7 +1729,7 @@ pub mod control_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.client_streaming(method, req).await;
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -5,13 +5,15 @@
 
 use std::{fmt, str::FromStr};
 
+use serde::{Deserialize, Serialize};
+
 mod fair_queue;
 mod share;
 #[cfg(test)]
 mod tests;
 
 pub use fair_queue::{FairQueue, FlowTag, QueueUsage, Ticket};
-pub use share::{Demand, DemandReport, LimitKey, fair_share};
+pub use share::{Demand, DemandReport, LimitKey, fair_share, process_share};
 
 /// The lowest limit, in kbit/s. Below it, logins and health checks would time out.
 const MIN_KILOBITS: u32 = 64;
@@ -35,7 +37,9 @@ pub const fn wire_len(payload: u64) -> u64 {
 }
 
 /// A direction of traffic, as seen from the site.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum TrafficDirection {
     /// From the site to the gateways.

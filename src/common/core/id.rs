@@ -132,6 +132,8 @@ impl Tenant {
     }
 }
 
+crate::text_value!(Tenant);
+
 impl FromStr for Tenant {
     type Err = IdError;
 

@@ -66,6 +66,17 @@ impl Shaper {
         self.grant_and_arm(&mut state);
     }
 
+    /// Waits until the limit has allowed `bytes` that travel outside of a shaped session. They get
+    /// the share of one session.
+    pub async fn charge(self: &Arc<Self>, mut bytes: usize) {
+        let flow = ShapedFlow::new([Arc::default(), self.clone()]);
+        while bytes > 0 {
+            let allowed = std::future::poll_fn(|cx| flow.poll_allowance(cx, bytes)).await;
+            flow.consume(allowed);
+            bytes = bytes.saturating_sub(allowed);
+        }
+    }
+
     /// Returns the usage since the last call. Nothing is counted while there is no limit.
     pub fn take_usage(&self) -> QueueUsage {
         self.state

@@ -31,6 +31,7 @@ pub(crate) mod audit;
 mod editor;
 mod first_join;
 pub(crate) mod group;
+mod release_transfer;
 mod releases;
 mod remove_revoked;
 mod rollout;

@@ -29,7 +29,7 @@ pub(crate) enum UpdatesCommand {
         #[command(flatten)]
         groups: GroupSelection,
     },
-    /// Start no further updates, until you set a version again
+    /// Stop transfers and start no further updates, until you set a version again
     Hold(GroupSelection),
 }
 

@@ -296,7 +296,7 @@ impl Server {
 
     async fn supervise_sessions(&self, link: UnixStream, of: PredecessorInfo) -> io::Result<()> {
         match self {
-            Self::Agent(agent) => agent.supervise_sessions(link).await,
+            Self::Agent(agent) => agent.supervise_sessions(link, of.generation).await,
             Self::Gateway(gateway) => {
                 gateway
                     .supervise_sessions(link, of.generation, of.port)

@@ -215,7 +215,7 @@ impl Control for FakeControlService {
 
     async fn install_release(
         &self,
-        _: Request<tonic::Streaming<v1::InstallReleaseRequest>>,
+        _: Request<v1::InstallReleaseRequest>,
     ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
         Err(Status::unimplemented("no updates"))
     }

@@ -311,6 +311,7 @@ pub(super) async fn build(
         restarts,
         config: live.subscribe(),
         config_file: config.clone(),
+        shaper: sessions.shapers().inbound(),
         view: group.watch_view(),
         health: probe_channels.report.clone(),
         conditions: conditions.clone(),

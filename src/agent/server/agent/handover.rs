@@ -187,8 +187,12 @@ impl AgentHandover {
     ///
     /// Fails on an I/O error or an invalid message. The predecessor's sessions are then no longer
     /// checked.
-    pub async fn supervise_sessions(&self, link: impl AsyncRead + AsyncWrite) -> io::Result<()> {
-        self.sessions.supervise_predecessor(link).await
+    pub async fn supervise_sessions(
+        &self,
+        link: impl AsyncRead + AsyncWrite,
+        generation: u32,
+    ) -> io::Result<()> {
+        self.sessions.supervise_predecessor(generation, link).await
     }
 
     fn is_member(&self, conditions: &ConditionSet) -> bool {

@@ -236,10 +236,7 @@ async fn release_is_refused_if_it_is_not_newer_or_the_site_has_not_opted_in() {
                 version: (*version).to_owned(),
                 ..Default::default()
             };
-            client
-                .install_release(tokio_stream::once(request))
-                .await
-                .unwrap();
+            client.install_release(request).await.unwrap();
             let mut snapshots = client
                 .watch(v1::WatchRequest {})
                 .await

@@ -2,6 +2,8 @@
 //!
 //! The agent enforces both directions, so the limits hold across any number of gateways. The
 //! group's and the resources' limits are shared with the other agents, as [`fair_share`] describes.
+//! After a hot restart, the current process divides the agent's rates among itself and the
+//! lingering ones.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,7 +14,9 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use warren_core::{
-    bandwidth::{BandwidthLimit, Demand, DemandReport, LimitKey, TrafficDirection, fair_share},
+    bandwidth::{
+        BandwidthLimit, Demand, DemandReport, LimitKey, TrafficDirection, fair_share, process_share,
+    },
     group::view::GroupView,
     id::Name,
 };
@@ -40,9 +44,79 @@ pub(crate) struct SessionShapers {
     /// Enforces the lower of the agent's own limit and its share of the group's.
     agent: ShaperPair,
     resources: Mutex<BTreeMap<Name, ShaperPair>>,
+    processes: Mutex<AgentProcesses>,
+    /// The rates that a successor has assigned to this process. They replace its config.
+    pub(super) assigned: watch::Sender<Option<Rates>>,
+}
+
+/// The rate of each limit, in wire bytes per second.
+pub(super) type Rates = Vec<(LimitKey, u64)>;
+
+/// What the processes of one agent may use together, and what each needs.
+#[derive(Debug, Default)]
+struct AgentProcesses {
+    rates: Rates,
+    /// By a predecessor's generation. `None` is this process.
+    demands: BTreeMap<Option<u32>, DemandReport>,
+}
+
+impl AgentProcesses {
+    fn rates_of(&self, process: Option<u32>) -> Rates {
+        let divide = |(key, rate): &(LimitKey, u64)| {
+            let demand = |report: &DemandReport| report.get(key).copied().unwrap_or_default();
+            let own = self.demands.get(&process).map(demand).unwrap_or_default();
+            let others = self.demands.iter().filter(|(id, _)| **id != process);
+            let share = process_share(*rate, own, others.map(|(_, report)| demand(report)));
+            (key.clone(), share.max(MIN_SHARE))
+        };
+        self.rates.iter().map(divide).collect()
+    }
+
+    /// Returns the demand of all processes, for a limit of `ceiling` wire bytes per second.
+    fn total_demand(&self, key: &LimitKey, ceiling: u64) -> Demand {
+        let all = self.demands.values().filter_map(|report| report.get(key));
+        let sessions = all.clone().map(|demand| demand.sessions).sum();
+        let rate = match sessions {
+            0 => ceiling.min(all.map(|demand| demand.rate).sum()),
+            _ => ceiling,
+        };
+        Demand { rate, sessions }
+    }
+}
+
+/// A lingering process's claim to the agent's bandwidth, until it is dropped.
+pub(super) struct PredecessorShare<'a> {
+    pub(super) shapers: &'a SessionShapers,
+    pub(super) generation: u32,
+}
+
+impl PredecessorShare<'_> {
+    /// Records what the process needs, and returns what it may use.
+    pub(super) fn update(&self, demand: DemandReport) -> Rates {
+        let mut processes = self.shapers.processes.lock();
+        processes.demands.insert(Some(self.generation), demand);
+        processes.rates_of(Some(self.generation))
+    }
+}
+
+impl Drop for PredecessorShare<'_> {
+    fn drop(&mut self) {
+        let mut processes = self.shapers.processes.lock();
+        processes.demands.remove(&Some(self.generation));
+    }
 }
 
 impl SessionShapers {
+    /// Returns the shaper for everything that the agent receives.
+    pub(crate) fn inbound(&self) -> Arc<Shaper> {
+        self.agent.recv.clone()
+    }
+
+    pub(super) fn own_demand(&self) -> DemandReport {
+        let processes = self.processes.lock();
+        processes.demands.get(&None).cloned().unwrap_or_default()
+    }
+
     /// Subjects a session to the current limits, and to any that are set later.
     pub(crate) fn attach(&self, session: SessionStream, resource: Option<&Name>) -> SessionStream {
         let own = resource
@@ -102,6 +176,7 @@ struct ConfiguredRates {
 struct ActiveLimit {
     shaper: Arc<Shaper>,
     rates: ConfiguredRates,
+    /// The demand of all of the agent's processes, if the limit is shared.
     measured: Demand,
     /// What the other agents know. Shares are computed from this, so that all agents agree.
     reported: Demand,
@@ -115,19 +190,25 @@ impl BandwidthTask {
     pub(crate) async fn run(mut self) {
         let mut limits = ActiveLimits::new();
         let mut peers = self.group.watch_bandwidth_demands();
+        let mut assigned = self.shapers.assigned.subscribe();
         let mut measured_at = Instant::now();
         let mut reported_at = Instant::now();
         self.apply_config(&mut limits);
         loop {
-            apply_shares(&limits, &peers.borrow_and_update());
+            apply_shares(
+                &limits,
+                &peers.borrow_and_update(),
+                &mut self.shapers.processes.lock(),
+            );
             let is_idle = limits.is_empty();
             tokio::select! {
                 Ok(()) = self.view.changed() => self.apply_config(&mut limits),
                 Ok(()) = self.config.changed() => self.apply_config(&mut limits),
+                Ok(()) = assigned.changed() => self.apply_config(&mut limits),
                 Ok(()) = peers.changed() => {}
                 () = sleep_until(measured_at + MEASUREMENT_INTERVAL), if !is_idle => {
                     let period = std::mem::replace(&mut measured_at, Instant::now()).elapsed();
-                    limits.values_mut().for_each(|limit| limit.measure(period));
+                    self.measure(&mut limits, period);
                     if let Some(report) = next_report(&mut limits, reported_at.elapsed() >= REPORT_INTERVAL) {
                         self.group.report_bandwidth_demand(&report);
                         reported_at = measured_at;
@@ -141,7 +222,33 @@ impl BandwidthTask {
         }
     }
 
+    fn measure(&self, limits: &mut ActiveLimits, period: Duration) {
+        let own = limits
+            .iter()
+            .map(|(key, limit)| (key.clone(), limit.measure(period)));
+        let mut processes = self.shapers.processes.lock();
+        processes.demands.insert(None, own.collect());
+        for (key, limit) in limits {
+            let total = |_| processes.total_demand(key, limit.ceiling());
+            limit.measured = limit.rates.shared.map(total).unwrap_or_default();
+        }
+    }
+
+    fn apply_assigned_rates(&self, limits: &mut ActiveLimits, rates: &Rates) {
+        let mut previous = std::mem::take(limits);
+        for (key, rate) in rates {
+            let limit = previous.remove(key);
+            let mut limit = limit.unwrap_or_else(|| ActiveLimit::new(key, &self.shapers));
+            limit.rates.shared = None;
+            limit.rates.local = Some(*rate);
+            limits.insert(key.clone(), limit);
+        }
+    }
+
     fn apply_config(&self, limits: &mut ActiveLimits) {
+        if let Some(rates) = &*self.shapers.assigned.borrow() {
+            return self.apply_assigned_rates(limits, rates);
+        }
         let view = self.view.borrow().clone();
         let local = self.config.borrow().bandwidth;
         let config = &view.state.config;
@@ -194,10 +301,11 @@ fn log_limit(key: &LimitKey, rates: ConfiguredRates) {
     );
 }
 
-fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands) {
+fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands, processes: &mut AgentProcesses) {
     let current = peers
         .values()
         .filter(|(received_at, _)| received_at.elapsed() < REPORT_LIFETIME);
+    processes.rates.clear();
     for (key, limit) in limits {
         let others = current
             .clone()
@@ -206,9 +314,12 @@ fn apply_shares(limits: &ActiveLimits, peers: &PeerDemands) {
             .rates
             .shared
             .map(|shared| fair_share(shared, limit.reported, others).max(MIN_SHARE));
-        let rate = share.into_iter().chain(limit.rates.local).min();
-        limit.shaper.set_rate(rate);
-        limit.share.set(rate.unwrap_or_default() as f64);
+        let rate = share.unwrap_or(u64::MAX).min(limit.ceiling());
+        processes.rates.push((key.clone(), rate));
+    }
+    for (key, rate) in processes.rates_of(None) {
+        limits[&key].shaper.set_rate(Some(rate));
+        limits[&key].share.set(rate as f64);
     }
 }
 
@@ -260,15 +371,18 @@ impl ActiveLimit {
         }
     }
 
-    fn measure(&mut self, period: Duration) {
-        let usage = self.shaper.take_usage();
+    /// Returns the most that the agent could use, in wire bytes per second.
+    fn ceiling(&self) -> u64 {
         let ConfiguredRates { shared, local } = self.rates;
+        shared.into_iter().chain(local).min().unwrap_or_default()
+    }
+
+    /// Returns this process's demand.
+    fn measure(&self, period: Duration) -> Demand {
+        let usage = self.shaper.take_usage();
         self.bytes.increment(usage.wire_bytes);
         self.waiting.set(usage.waited.div_duration_f64(period));
-        let demand = |shared: u64| {
-            Demand::from_usage(usage, period, local.map_or(shared, |own| own.min(shared)))
-        };
-        self.measured = shared.map(demand).unwrap_or_default();
+        Demand::from_usage(usage, period, self.ceiling())
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! Only the successor has the group's current config, the site's config file and the pause. So the
 //! old process describes its sessions, and the successor says which ones must end. The old version
-//! never has to read anything that the new one writes, apart from a [`Revocation`]. Both directions
+//! never has to read anything that the new one writes, apart from an [`Instruction`]. Both directions
 //! carry JSON lines.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
@@ -13,11 +13,13 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader, split},
     time::sleep,
 };
+use warren_core::bandwidth::{Demand, LimitKey};
 use warren_exec::ExternalCalls;
 use warren_net::handover::write_json_lines;
 
 use super::{
     SessionHandler, SessionPermit,
+    bandwidth::{PredecessorShare, Rates},
     grant::SessionGrant,
     status_page_tracker::{ByteCounts, ExportedSession, TrackedSession},
 };
@@ -33,13 +35,16 @@ enum SessionUpdate {
     Closed(u64),
     /// The number of running and waiting calls of each command.
     Calls(BTreeMap<String, usize>),
+    Bandwidth(Vec<(LimitKey, Demand)>),
 }
 
-/// From the successor: this session is no longer allowed.
+/// From the successor.
 #[derive(Debug, Serialize, Deserialize)]
-struct Revocation {
-    id: u64,
-    detail: String,
+enum Instruction {
+    /// This session is no longer allowed.
+    Revoke { id: u64, detail: String },
+    /// The process's part of each bandwidth limit.
+    Limit(Rates),
 }
 
 /// What a predecessor's session holds in this process.
@@ -67,6 +72,8 @@ impl SessionHandler {
                     0,
                     SessionUpdate::Calls(self.0.applications.services.executor.count_calls()),
                 );
+                let demand = self.0.shapers.own_demand().into_iter().collect();
+                updates.push(SessionUpdate::Bandwidth(demand));
                 write_json_lines(&mut writer, &updates).await?;
                 reported = current;
                 sleep(REPORT_INTERVAL).await;
@@ -75,8 +82,12 @@ impl SessionHandler {
         let obeying = async {
             let mut lines = BufReader::new(reader).lines();
             while let Some(line) = lines.next_line().await? {
-                let Revocation { id, detail } = serde_json::from_str(&line)?;
-                self.0.tracker.revoke(id, &detail);
+                match serde_json::from_str(&line)? {
+                    Instruction::Revoke { id, detail } => self.0.tracker.revoke(id, &detail),
+                    Instruction::Limit(rates) => {
+                        self.0.shapers.assigned.send_replace(Some(rates));
+                    }
+                }
             }
             Ok(())
         };
@@ -89,6 +100,7 @@ impl SessionHandler {
     /// Counts, lists and checks a predecessor's sessions, until it closes `link`.
     pub(crate) async fn supervise_predecessor(
         &self,
+        generation: u32,
         link: impl AsyncRead + AsyncWrite,
     ) -> io::Result<()> {
         let (reader, mut writer) = split(link);
@@ -96,15 +108,20 @@ impl SessionHandler {
         let mut rules_changed = self.0.rules_changed.subscribe();
         let mut sessions = BTreeMap::new();
         let mut calls = self.0.applications.services.executor.track_external_calls();
+        let shapers = &self.0.shapers;
+        let share = PredecessorShare {
+            shapers,
+            generation,
+        };
         loop {
-            let revocations = tokio::select! {
+            let instructions = tokio::select! {
                 line = lines.next_line() => {
                     let Some(line) = line? else { return Ok(()) };
-                    self.apply_update(serde_json::from_str(&line)?, &mut sessions, &mut calls).await
+                    self.apply_update(serde_json::from_str(&line)?, &mut sessions, &mut calls, &share).await
                 }
                 Ok(()) = rules_changed.changed() => self.list_revocations(sessions.iter()),
             };
-            write_json_lines(&mut writer, &revocations).await?;
+            write_json_lines(&mut writer, &instructions).await?;
         }
     }
 
@@ -136,7 +153,8 @@ impl SessionHandler {
         update: SessionUpdate,
         sessions: &mut BTreeMap<u64, SupervisedSession>,
         calls: &mut ExternalCalls,
-    ) -> Vec<Revocation> {
+        share: &PredecessorShare<'_>,
+    ) -> Vec<Instruction> {
         match update {
             SessionUpdate::Open(id, exported) => {
                 sessions.insert(id, self.import(id, exported).await);
@@ -145,6 +163,10 @@ impl SessionHandler {
             SessionUpdate::Progress(id, bytes) => self.0.tracker.set_byte_counts(id, bytes),
             SessionUpdate::Closed(id) => drop(sessions.remove(&id)),
             SessionUpdate::Calls(counts) => calls.update(counts),
+            SessionUpdate::Bandwidth(demand) => {
+                let rates = share.update(demand.into_iter().collect());
+                return vec![Instruction::Limit(rates)];
+            }
         }
         Vec::new()
     }
@@ -181,12 +203,12 @@ impl SessionHandler {
     fn list_revocations<'a>(
         &self,
         sessions: impl Iterator<Item = (&'a u64, &'a SupervisedSession)>,
-    ) -> Vec<Revocation> {
+    ) -> Vec<Instruction> {
         self.with_rules(|rules| {
             let errors =
                 sessions.filter_map(|(id, session)| Some((*id, session.grant.check(rules).err()?)));
             errors
-                .map(|(id, error)| Revocation {
+                .map(|(id, error)| Instruction::Revoke {
                     id,
                     detail: error.to_string(),
                 })

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `state.json` | The current release, and the latest attempt |
 //! | `starts` | One byte for each start of the current release that has not come up |
-//! | `VERSION/warren`, `VERSION/warren.minisig` | A binary and its signature |
+//! | `VERSION/warren`, `VERSION/warren.minisig` | A binary, or as much as has arrived, and its signature |
 //!
 //! The installed binary never changes. It reads these files at each start, however old it is, so
 //! their format must stay.
@@ -17,7 +17,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
+use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 use warren_core::{
     id::Name,
     release::{
@@ -74,7 +74,7 @@ impl UpdateRecord {
 }
 
 /// Returns the path of the release that an update has installed in `data_dir`, if it is newer than
-/// this binary.
+/// this binary, and the open file that was verified.
 ///
 /// # Errors
 ///
@@ -82,7 +82,7 @@ impl UpdateRecord {
 pub fn find_current_release(
     data_dir: &Path,
     keys: &[ReleaseKey],
-) -> Result<Option<PathBuf>, SignatureError> {
+) -> Result<Option<(PathBuf, File)>, SignatureError> {
     let dir = ReleaseDir::new(data_dir);
     let newer = dir.load()?.current.filter(|it| *it > own_version());
     newer.map(|version| dir.verify(&version, keys)).transpose()
@@ -133,26 +133,38 @@ impl ReleaseDir {
         spawn_blocking(move || write_private(&path, &json).map_err(io::Error::other)).await?
     }
 
-    /// Saves a release's signature, and creates an empty binary that cannot be executed yet.
-    pub(super) async fn create(
-        &self,
-        version: &Version,
-        signature: &str,
-    ) -> io::Result<tokio::fs::File> {
+    /// Saves a release's signature. Returns how many bytes of its binary have arrived before.
+    pub(super) async fn resume(&self, version: &Version, signature: &str) -> io::Result<u64> {
         let dir = self.0.join(version.to_string());
         tokio::fs::create_dir_all(&dir).await?;
         tokio::fs::write(dir.join(SIGNATURE_FILE), signature).await?;
-        tokio::fs::File::create(dir.join(BINARY_FILE)).await
+        let binary = tokio::fs::metadata(self.binary_path(version)).await;
+        Ok(binary.map_or(0, |binary| binary.len()))
+    }
+
+    /// Adds to a binary, which cannot be executed yet.
+    pub(super) async fn append(&self, version: &Version, data: &[u8]) -> io::Result<()> {
+        let mut options = tokio::fs::File::options();
+        options.create(true).append(true);
+        let mut file = options.open(self.binary_path(version)).await?;
+        file.write_all(data).await?;
+        file.flush().await
+    }
+
+    fn binary_path(&self, version: &Version) -> PathBuf {
+        self.0.join(version.to_string()).join(BINARY_FILE)
     }
 
     /// Verifies a binary that has arrived, and makes it executable and durable. Returns its path.
+    /// Deletes it if it is invalid, so that the next attempt starts over.
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
     pub(super) fn accept(
         &self,
         version: &Version,
         keys: &[ReleaseKey],
     ) -> Result<PathBuf, SignatureError> {
-        let binary = self.verify(version, keys)?;
+        let discard = |_: &_| drop(fs::remove_file(self.binary_path(version)));
+        let (binary, _) = self.verify(version, keys).inspect_err(discard)?;
         #[cfg(unix)]
         fs::set_permissions(&binary, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
         let signature = binary.with_file_name(SIGNATURE_FILE);
@@ -163,21 +175,25 @@ impl ReleaseDir {
     }
 
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    fn verify(&self, version: &Version, keys: &[ReleaseKey]) -> Result<PathBuf, SignatureError> {
-        let binary = std::path::absolute(self.0.join(version.to_string()).join(BINARY_FILE))?;
+    fn verify(
+        &self,
+        version: &Version,
+        keys: &[ReleaseKey],
+    ) -> Result<(PathBuf, File), SignatureError> {
+        let binary = std::path::absolute(self.binary_path(version))?;
         let signature = fs::read_to_string(binary.with_file_name(SIGNATURE_FILE))?;
-        let file = BufReader::with_capacity(1 << 16, File::open(&binary)?);
-        signature::verify(keys, version, &signature, file)?;
-        Ok(binary)
+        let file = File::open(&binary)?;
+        let reader = BufReader::with_capacity(1 << 16, &file);
+        signature::verify(keys, version, &signature, reader)?;
+        Ok((binary, file))
     }
 
     /// Removes the other releases, including incomplete ones. A process that still runs one is not
     /// affected.
     #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    pub(super) fn remove_all_but(&self, kept: Option<&Version>) {
-        let kept = kept.map(ToString::to_string).unwrap_or_default();
+    pub(super) fn remove_all_but(&self, kept: &[String]) {
         for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {
-            if entry.path().is_dir() && entry.file_name() != *kept {
+            if entry.path().is_dir() && kept.iter().all(|name| entry.file_name() != **name) {
                 drop(fs::remove_dir_all(entry.path()));
             }
         }

@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
-    Request, Response, Status, Streaming,
+    Request, Response, Status,
     transport::{Server, server::Connected},
 };
 use warren_api::{
@@ -423,10 +423,10 @@ impl Control for ControlService {
 
     async fn install_release(
         &self,
-        request: Request<Streaming<v1::InstallReleaseRequest>>,
+        request: Request<v1::InstallReleaseRequest>,
     ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
-        self.context.updates.offer(request.into_inner()).await?;
-        Ok(Response::new(v1::InstallReleaseResponse {}))
+        let remaining = self.context.updates.offer(request.into_inner()).await?;
+        Ok(Response::new(v1::InstallReleaseResponse { remaining }))
     }
 
     async fn probe(

@@ -7,6 +7,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use serde::{Deserialize, Serialize};
+
 use super::{QueueUsage, TrafficDirection};
 use crate::id::Name;
 
@@ -14,9 +16,11 @@ use crate::id::Name;
 const MAX_WEIGHT: u32 = 100;
 /// A change of less than this fraction of the limit is not reported right away.
 const REPORTING_STEPS: u64 = 100;
+/// An idle process keeps about this fraction of its agent's rate.
+const IDLE_DIVISOR: u64 = 32;
 
 /// Identifies a limit within a group.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LimitKey {
     /// `None` for the limit of the whole group.
     pub resource: Option<Name>,
@@ -27,7 +31,7 @@ pub struct LimitKey {
 pub type DemandReport = BTreeMap<LimitKey, Demand>;
 
 /// What one agent needs of one limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     /// The most that the agent would use, in wire bytes per second.
     pub rate: u64,
@@ -81,4 +85,18 @@ pub fn fair_share(limit: u64, own: Demand, others: impl IntoIterator<Item = Dema
         weights -= weight;
     }
     (remaining * own.weight() / weights) as u64
+}
+
+/// Returns the part of an agent's `rate` for one of its processes. Unlike fair shares, the parts
+/// never add up to more than the whole. Rates are in wire bytes per second.
+pub fn process_share(rate: u64, own: Demand, others: impl IntoIterator<Item = Demand>) -> u64 {
+    let weigh = |demand: Demand| {
+        let wanted = match demand.sessions {
+            0 => demand.rate.min(rate),
+            _ => rate,
+        };
+        u128::from(wanted + rate / IDLE_DIVISOR + 1)
+    };
+    let total = weigh(own) + others.into_iter().map(weigh).sum::<u128>();
+    (u128::from(rate) * weigh(own) / total) as u64
 }

@@ -236,3 +236,16 @@ fn shares_follow_waiting_sessions() {
     };
     assert_eq!(fair_share(1_010, demand(0, 0), [greedy]), 10);
 }
+
+#[test]
+fn processes_divide_their_agents_rate_and_an_idle_one_keeps_little() {
+    let idle = Demand::default();
+    let busy = Demand {
+        rate: 1,
+        sessions: 3,
+    };
+    assert_eq!(process_share(9_000, idle, []), 9_000);
+    assert_eq!(process_share(9_000, busy, [busy, busy]), 3_000);
+    assert_eq!(process_share(9_000, busy, [idle]), 8_734);
+    assert_eq!(process_share(9_000, idle, [busy]), 265);
+}

@@ -1,12 +1,13 @@
 //! Decides which agents update when.
 //!
 //! A [`Rollout`] is one document, which all gateways change by compare-and-swap. It allows one
-//! update at a time in each group. A version starts with a single agent, and each group in which it
-//! succeeds allows one more update at a time.
+//! update at a time in each group. A version starts with a single agent, and each customer at which
+//! it succeeds lets one more customer update at a time.
 //!
 //! A failure always stops its own group. The first rollback also stops the version everywhere,
-//! unless it has already succeeded in many groups: in a large fleet, some site is always broken or
-//! rebooting. Each customer counts once, so that none can stop a proven version for the others.
+//! unless it has already succeeded at many customers: in a large fleet, some site is always broken
+//! or rebooting. Each customer counts once, so that none can prove a version, take the others'
+//! slots, or stop a proven version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +15,19 @@ use serde::{Deserialize, Serialize};
 
 use super::Version;
 use crate::{
+    group::timing::Timing,
     id::{AgentId, CustomerId, GroupId, Tenant},
     message_formatting::truncate,
 };
 
-/// Maximum number of updates in progress, over all groups.
+/// Maximum number of customers that update to a version at a time.
 const MAX_CONCURRENT: usize = 20;
+/// How many of a customer's groups update at a time, once one of them has succeeded.
+const MAX_GROUPS_PER_CUSTOMER: usize = 4;
+/// This many setbacks in a row raise a condition.
+const FAILING_SETBACKS: u32 = 3;
+/// How often the delay between attempts doubles.
+const MAX_DOUBLINGS: u32 = 6;
 /// A version needs this many successes for each customer with a rollback.
 const SUCCESSES_PER_ROLLBACK: usize = 20;
 /// A version stops once this many customers have refused it, and they outnumber its successes.
@@ -28,7 +36,7 @@ const MAX_REFUSALS: usize = 50;
 const MAX_SUCCESSES: usize = 1_000;
 /// How long an agent has to report that it knows of an attempt, in seconds.
 const ACKNOWLEDGE_TIMEOUT_S: u64 = 60;
-/// How long an attempt may take, in seconds. It covers the agent's own deadlines.
+/// How long an attempt may take, in seconds. It covers the transfer and the agent's deadlines.
 const ATTEMPT_TIMEOUT_S: u64 = 30 * 60;
 /// Maximum length of the reason for a failure, in bytes.
 const MAX_REASON_BYTES: usize = 300;
@@ -49,14 +57,14 @@ pub struct Rollout {
 /// How one version has fared since it was started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The groups in which an agent has installed it.
-    pub succeeded: BTreeSet<GroupId>,
+    /// The customers at which an agent has installed it.
+    pub succeeded: BTreeSet<Tenant>,
     /// Why no further agent gets the version.
     pub stopped: Option<String>,
 }
 
 /// The update of one agent. A failed attempt stays, and keeps its group from trying the version
-/// again.
+/// again. An interrupted one stays until the next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     /// Random. The agent repeats it in its reports.
@@ -67,8 +75,10 @@ pub struct Attempt {
     /// Unix time, in seconds.
     pub started_s: u64,
     pub state: UpdateState,
-    /// Why it failed.
+    /// Why it failed, or why the previous one was interrupted.
     pub reason: String,
+    /// How many attempts in a row were interrupted without getting any further.
+    pub setbacks: u32,
 }
 
 /// How far an attempt has come.
@@ -79,7 +89,7 @@ pub enum UpdateState {
     InProgress,
     /// The agent runs the version, and has stayed healthy.
     Installed,
-    /// The binary did not arrive, or the site has cut its trial short. Another attempt follows.
+    /// The binary is incomplete, or the trial proved nothing about it. Another attempt follows.
     Interrupted,
     /// The agent did not run the binary.
     Refused,
@@ -141,17 +151,37 @@ impl Rollout {
         true
     }
 
+    /// Returns whether the group should get `version`, which is neither held nor stopped.
+    pub fn is_wanted(&self, group: GroupId, version: &Version) -> bool {
+        let progress = self.progress.get(version);
+        self.version_of(group) == Some(version) && progress.is_some_and(|it| it.stopped.is_none())
+    }
+
     /// Returns the version that one of the group's agents may update to now.
-    pub fn next_version(&self, group: GroupId) -> Option<&Version> {
+    pub fn next_version(&self, group: GroupId, customer: Option<CustomerId>) -> Option<&Version> {
         let version = self.version_of(group)?;
-        let progress = self.progress.get(version)?;
-        let is_group_busy = self.attempts.get(&group).is_some_and(|attempt| {
-            attempt.state == UpdateState::InProgress || attempt.version == *version
+        let is_group_busy = self.attempts.get(&group).is_some_and(|it| match it.state {
+            UpdateState::InProgress => true,
+            UpdateState::Interrupted => false,
+            _ => it.version == *version,
         });
-        let running = self.in_progress().filter(|(_, it)| it.version == *version);
-        let has_room = running.count() <= progress.succeeded.len()
-            && self.in_progress().count() < MAX_CONCURRENT;
-        (progress.stopped.is_none() && !is_group_busy && has_room).then_some(version)
+        let is_due = self.is_wanted(group, version) && !is_group_busy;
+        (is_due && self.has_slot(Tenant::of_group(group, customer), version)).then_some(version)
+    }
+
+    /// A customer's attempts share one slot, and those in held groups take none.
+    fn has_slot(&self, tenant: Tenant, version: &Version) -> bool {
+        let mut running = BTreeMap::<Tenant, usize>::new();
+        for (&group, attempt) in self.in_progress() {
+            if attempt.version == *version && self.is_wanted(group, version) {
+                *running.entry(attempt.tenant(group)).or_default() += 1;
+            }
+        }
+        let succeeded = &self.progress[version].succeeded;
+        match running.get(&tenant) {
+            Some(&groups) => succeeded.contains(&tenant) && groups < MAX_GROUPS_PER_CUSTOMER,
+            None => running.len() <= succeeded.len() && running.len() < MAX_CONCURRENT,
+        }
     }
 
     pub fn in_progress(&self) -> impl Iterator<Item = (&GroupId, &Attempt)> {
@@ -161,11 +191,27 @@ impl Rollout {
 
     /// Records a new attempt. Returns `false` if it may not start.
     pub fn start(&mut self, group: GroupId, attempt: &Attempt) -> bool {
-        let is_allowed = self.next_version(group) == Some(&attempt.version);
-        if is_allowed {
-            self.attempts.insert(group, attempt.clone());
+        if self.next_version(group, attempt.customer) != Some(&attempt.version) {
+            return false;
         }
-        is_allowed
+        let mut attempt = attempt.clone();
+        let previous = self.attempts.get(&group);
+        if let Some(previous) = previous.filter(|it| it.version == attempt.version) {
+            let doublings = previous.setbacks.min(MAX_DOUBLINGS);
+            let delay_s = Timing::current().update_trial.as_secs() << doublings;
+            if attempt.started_s.abs_diff(previous.started_s) < delay_s {
+                return false;
+            }
+            attempt.setbacks = previous.setbacks;
+            attempt.reason.clone_from(&previous.reason);
+        }
+        self.attempts.insert(group, attempt);
+        true
+    }
+
+    /// Records that the group's interrupted attempt has delivered a part of the binary.
+    pub fn record_progress(&mut self, group: GroupId) {
+        self.attempts.entry(group).and_modify(|it| it.setbacks = 0);
     }
 
     /// Records how the attempt `id` has ended. Returns `false` if it is no longer in progress.
@@ -175,19 +221,23 @@ impl Rollout {
             return false;
         };
         attempt.state = state;
+        attempt.setbacks += 1;
         attempt.reason = truncate(reason, MAX_REASON_BYTES).replace(char::is_control, " ");
         let ended = attempt.clone();
         let alike = self.attempts.iter();
         let alike = alike.filter(|(_, it)| it.state == state && it.version == ended.version);
-        let tenants = alike.map(|(group, it)| Tenant::of_group(*group, it.customer));
+        let tenants = alike.map(|(group, it)| it.tenant(*group));
         let tenants = tenants.collect::<BTreeSet<_>>().len();
+        let is_wanted = self.is_wanted(group, &ended.version);
         let mut unused = Progress::default();
         let progress = self.progress.get_mut(&ended.version).unwrap_or(&mut unused);
         let successes = progress.succeeded.len();
         match state {
             UpdateState::Installed if successes < MAX_SUCCESSES => {
-                progress.succeeded.insert(group);
+                progress.succeeded.insert(ended.tenant(group));
             }
+            // A hold takes away the group's say about the others.
+            _ if !is_wanted => {}
             UpdateState::RolledBack if successes < tenants * SUCCESSES_PER_ROLLBACK => {
                 progress.stopped = Some(format!("agent {}: {}", ended.agent, ended.reason));
             }
@@ -196,7 +246,7 @@ impl Rollout {
             }
             _ => {}
         }
-        if matches!(state, UpdateState::Installed | UpdateState::Interrupted) {
+        if state == UpdateState::Installed || (state == UpdateState::Interrupted && !is_wanted) {
             self.attempts.remove(&group);
         }
         true
@@ -212,6 +262,16 @@ pub struct AttemptReport {
 }
 
 impl Attempt {
+    pub fn tenant(&self, group: GroupId) -> Tenant {
+        Tenant::of_group(group, self.customer)
+    }
+
+    /// Returns whether the update has failed, or keeps being interrupted.
+    pub fn is_failing(&self) -> bool {
+        matches!(self.state, UpdateState::Refused | UpdateState::RolledBack)
+            || self.setbacks >= FAILING_SETBACKS
+    }
+
     /// Returns how the attempt has ended and why, or `None` while it is in progress. `report` is
     /// `None` unless the agent is connected to this gateway.
     pub fn judge<'a>(
@@ -258,6 +318,7 @@ mod tests {
             started_s: 1_000,
             state: InProgress,
             reason: String::new(),
+            setbacks: 0,
         }
     }
 
@@ -304,16 +365,57 @@ mod tests {
     }
 
     #[test]
+    fn customer_has_one_success_and_one_slot_however_many_groups_it_has() {
+        let mut rollout = rollout_of_v2();
+        (500..520).for_each(|number| run(&mut rollout, number, Installed));
+        let started = (520..540).filter(|number| start(&mut rollout, *number));
+        assert_eq!(started.count(), MAX_GROUPS_PER_CUSTOMER);
+        assert!(start(&mut rollout, 1));
+        assert!(!start(&mut rollout, 2));
+        let json = serde_json::to_string(&rollout).unwrap();
+        assert_eq!(serde_json::from_str::<Rollout>(&json).unwrap(), rollout);
+    }
+
+    #[test]
+    fn held_group_neither_takes_a_slot_nor_stops_the_version() {
+        let mut rollout = rollout_of_v2();
+        assert!(start(&mut rollout, 1));
+        rollout.set_version(Some(&[group(1)]), None);
+        run(&mut rollout, 2, Installed);
+        assert!(rollout.finish(group(1), 1, RolledBack, ""));
+        assert!(start(&mut rollout, 3));
+    }
+
+    #[test]
+    fn interruptions_back_off_and_count_as_failing_until_there_is_progress() {
+        let mut rollout = rollout_of_v2();
+        run(&mut rollout, 1, Interrupted);
+        let mut next = attempt(1, V2);
+        for (delay_s, is_failing) in [(60, false), (120, true), (240, true)] {
+            next.started_s += delay_s - 1;
+            assert!(!rollout.start(group(1), &next));
+            next.started_s += 1;
+            assert!(rollout.start(group(1), &next));
+            assert!(rollout.finish(group(1), 1, Interrupted, ""));
+            assert_eq!(rollout.attempts[&group(1)].is_failing(), is_failing);
+        }
+        rollout.record_progress(group(1));
+        next.started_s += 30;
+        assert!(rollout.start(group(1), &next));
+        assert!(!rollout.attempts[&group(1)].is_failing());
+    }
+
+    #[test]
     fn group_updates_one_agent_at_a_time_even_if_its_version_changes() {
         let mut rollout = rollout_of_v2();
         run(&mut rollout, 1, Installed);
         assert!(start(&mut rollout, 1));
         assert!(!start(&mut rollout, 1));
         rollout.set_version(None, Some(&V3));
-        assert_eq!(rollout.next_version(group(1)), None);
+        assert_eq!(rollout.next_version(group(1), None), None);
         assert!(!rollout.finish(group(1), 7, Installed, ""));
         assert!(rollout.finish(group(1), 1, RolledBack, ""));
-        assert_eq!(rollout.next_version(group(1)), Some(&V3));
+        assert_eq!(rollout.next_version(group(1), None), Some(&V3));
     }
 
     #[test]
@@ -335,7 +437,7 @@ mod tests {
     #[test]
     fn refusal_stops_only_its_group_unless_many_refuse() {
         let mut rollout = rollout_of_v2();
-        run(&mut rollout, 1, Interrupted);
+        run(&mut rollout, 98, Interrupted);
         for number in 1..=MAX_REFUSALS as u64 {
             run(&mut rollout, number, Refused);
             assert!(!start(&mut rollout, number));
@@ -347,12 +449,12 @@ mod tests {
     fn version_for_all_replaces_earlier_versions_and_their_failures() {
         let mut rollout = Rollout::default();
         rollout.set_version(Some(&[group(1)]), Some(&V2));
-        assert_eq!(rollout.next_version(group(2)), None);
+        assert_eq!(rollout.next_version(group(2), None), None);
         run(&mut rollout, 1, RolledBack);
         let json = serde_json::to_string(&rollout).unwrap();
         assert_eq!(serde_json::from_str::<Rollout>(&json).unwrap(), rollout);
         rollout.set_version(None, Some(&V3));
-        assert_eq!(rollout.next_version(group(1)), Some(&V3));
+        assert_eq!(rollout.next_version(group(1), None), Some(&V3));
         rollout.set_version(None, None);
         assert_eq!(rollout, Rollout::default());
     }

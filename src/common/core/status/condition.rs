@@ -215,7 +215,7 @@ condition_kinds! {
         PeerPortUnavailable: Warning "peer_port_unavailable",
             "cannot listen on its peer port, so peers reach it only through the gateway's relay",
             "free the port or choose another peer address, then restart the agent";
-        UpdateFailed: Warning "update_failed", "refused an update, or rolled it back",
+        UpdateFailed: Warning "update_failed", "refused an update, rolled it back, or cannot complete it",
             "fix the reported cause, then set the version again", "warren updates status";
         VersionTooOld: Warning "version_too_old", "version is at or past the end of its support",
             "update the agent; a gateway that is more than 12 months newer may not accept it";

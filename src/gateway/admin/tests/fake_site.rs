@@ -344,7 +344,7 @@ impl Control for FakeAgent {
 
     async fn install_release(
         &self,
-        _: Request<tonic::Streaming<v1::InstallReleaseRequest>>,
+        _: Request<v1::InstallReleaseRequest>,
     ) -> Result<Response<v1::InstallReleaseResponse>, Status> {
         Err(Status::unimplemented("no updates"))
     }

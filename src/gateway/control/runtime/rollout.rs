@@ -6,29 +6,21 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
-    future::ready,
-    io,
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
 use rand::seq::IteratorRandom;
 use tokio::{
-    fs::{self, File},
     task::JoinSet,
     time::{Instant, timeout},
 };
-use tokio_util::io::ReaderStream;
 use tracing::{info, warn};
 use warren_api::{convert::attempt_report_from_proto, v1};
 use warren_core::{
     group::timing::Timing,
-    id::{AgentId, GroupId},
+    id::{AgentId, GroupId, Tenant},
     release::{
         BinaryName, Version,
         rollout::{Attempt, Rollout, UpdateState},
@@ -45,16 +37,18 @@ use warren_store::{
     clock::now_ms,
 };
 
-use super::Releases;
+use super::{
+    Releases,
+    release_transfer::{ReleaseTransfer, TransferError},
+};
 
 /// The key of the rollout in the store's settings.
 const SETTING: &str = "rollout";
 /// Interval between rounds without changes in the store.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes in each message of a binary.
-const PART_BYTES: usize = 64 << 10;
-/// Longer than an agent waits for a binary.
-const SEND_TIMEOUT: Duration = Duration::from_secs(21 * 60);
+/// How long a customer leaves its slot to the others after an attempt. Every gateway has a round
+/// meanwhile.
+const YIELD_TIME: Duration = Duration::from_secs(2);
 /// How long agents and their gateways have to report, after a start or an outage of the store.
 const REPORT_GRACE: Duration = Duration::from_secs(120);
 
@@ -113,12 +107,12 @@ pub struct RolloutTask {
     changed: ChangedGroups,
     /// The groups that have an agent to update.
     pending: BTreeSet<GroupId>,
-    /// When this gateway may start another attempt in a group, in case the last is interrupted.
-    retry_at: BTreeMap<GroupId, Instant>,
-    /// Each returns its attempt's ID if the binary cannot have arrived.
-    transfers: JoinSet<Option<u64>>,
+    /// When this gateway may start another attempt in a group, or at a customer.
+    retry_at: BTreeMap<Tenant, Instant>,
+    /// Each returns its attempt's ID and an error if the trial cannot have started.
+    transfers: JoinSet<Option<(u64, TransferError)>>,
     /// The attempts whose transfer has failed, until that is recorded.
-    undelivered: BTreeSet<u64>,
+    undelivered: BTreeMap<u64, TransferError>,
     /// When this task started, or the store last failed.
     stable_since: Instant,
 }
@@ -136,7 +130,7 @@ impl RolloutTask {
             pending: BTreeSet::new(),
             retry_at: BTreeMap::new(),
             transfers: JoinSet::new(),
-            undelivered: BTreeSet::new(),
+            undelivered: BTreeMap::new(),
             stable_since: Instant::now(),
         }
     }
@@ -191,11 +185,11 @@ impl RolloutTask {
             let report = report.map(attempt_report_from_proto);
             // Nothing will report on an agent that is gone for good.
             let is_gone = self.registry.is_revoked(attempt.agent) || self.is_deleted(group).await?;
+            let undelivered = self.undelivered.get(&attempt.id);
+            let undelivered = undelivered.map(|error| (error.update_state(), error.to_string()));
             let outcome = match attempt.judge(report.as_ref(), now_s) {
                 _ if is_gone => Some((UpdateState::Interrupted, "the agent was removed")),
-                None if self.undelivered.contains(&attempt.id) => {
-                    Some((UpdateState::Interrupted, "the transfer was interrupted"))
-                }
+                None => undelivered.as_ref().map(|(state, why)| (*state, &**why)),
                 _ if report.is_none() && self.stable_since.elapsed() < REPORT_GRACE => None,
                 outcome => outcome,
             };
@@ -209,6 +203,10 @@ impl RolloutTask {
                 Some(outcome) => outcome,
             };
             self.finish(group, attempt, state, reason).await?;
+            let retry_at = Instant::now() + YIELD_TIME;
+            self.retry_at
+                .entry(attempt.tenant(group))
+                .or_insert(retry_at);
         }
         self.undelivered.clear();
         Ok(())
@@ -228,7 +226,14 @@ impl RolloutTask {
         state: UpdateState,
         reason: &str,
     ) -> Result<(), StoreError> {
-        let finish = |rollout: &mut Rollout| rollout.finish(group, attempt.id, state, reason);
+        let undelivered = self.undelivered.get(&attempt.id);
+        let finish = |rollout: &mut Rollout| {
+            let is_recorded = rollout.finish(group, attempt.id, state, reason);
+            if let Some(TransferError::Incomplete { sent: 1.., .. }) = undelivered {
+                rollout.record_progress(group);
+            }
+            is_recorded
+        };
         let Attempt { agent, version, .. } = attempt;
         let result = state.into_str();
         let reason = warren_core::message_formatting::truncate(reason, 300);
@@ -263,14 +268,18 @@ impl RolloutTask {
             }
         }
         let is_due = |group: &&GroupId| {
-            rollout.next_version(**group).is_some() && !self.retry_at.contains_key(*group)
+            let customer = self.registry.directory().customer(**group);
+            let keys = [Tenant::Group(**group), Tenant::of_group(**group, customer)];
+            let is_waiting = keys.iter().any(|key| self.retry_at.contains_key(key));
+            !is_waiting && rollout.next_version(**group, customer).is_some()
         };
         // A random choice keeps one site with a bad link from always going first.
         let due = self.pending.iter().filter(is_due).copied();
         let due = due.choose_multiple(&mut rand::rng(), 100);
         for group in due {
             let rollout = self.registry.health().rollout();
-            let Some(version) = rollout.next_version(group) else {
+            let customer = self.registry.directory().customer(group);
+            let Some(version) = rollout.next_version(group, customer) else {
                 continue;
             };
             if let Some((agent, name)) = self.find_outdated(group, version).pop() {
@@ -312,7 +321,7 @@ impl RolloutTask {
         agent: AgentId,
         name: BinaryName,
     ) -> Result<(), StoreError> {
-        let Some(mut client) = self.registry.control_client(group, agent) else {
+        let Some(client) = self.registry.control_client(group, agent) else {
             return Ok(());
         };
         let attempt = Attempt {
@@ -323,60 +332,33 @@ impl RolloutTask {
             started_s: self.store.now_s().await?,
             state: UpdateState::InProgress,
             reason: String::new(),
+            setbacks: 0,
         };
         let retry_at = Instant::now() + Timing::current().update_trial;
-        self.retry_at.insert(group, retry_at);
+        self.retry_at.insert(Tenant::Group(group), retry_at);
         let start = |rollout: &mut Rollout| rollout.start(group, &attempt);
         let Some(rollout) = change_rollout(&self.store, start).await? else {
             return Ok(());
         };
         self.publish(rollout);
         info!(%group, %agent, version = %name.version, "updating agent");
-        let (first, file) = match self.open(&name, &attempt).await {
-            Ok(opened) => opened,
-            Err(error) => {
-                let reason = format!("a gateway cannot read {name} or its signature: {error}");
-                return self
-                    .finish(group, &attempt, UpdateState::Refused, &reason)
-                    .await;
-            }
+        let transfer = ReleaseTransfer {
+            client,
+            attempt: attempt.id,
+            name,
         };
-        let size = first.size;
-        let sent = Arc::new(AtomicU64::new(0));
-        let counter = sent.clone();
-        let parts = ReaderStream::with_capacity(file, PART_BYTES).filter_map(move |data| {
-            ready(data.ok().map(|data| {
-                counter.fetch_add(data.len() as u64, Relaxed);
-                v1::InstallReleaseRequest {
-                    data,
-                    ..Default::default()
-                }
-            }))
-        });
-        let messages = stream::iter([first]).chain(parts);
+        let dir = self.release_dir.clone();
+        let registry = self.registry.clone();
         self.transfers.spawn(async move {
-            let result = timeout(SEND_TIMEOUT, client.install_release(messages)).await;
-            let is_answered = matches!(result, Ok(Ok(_)));
-            (!is_answered && sent.load(Relaxed) < size).then_some(attempt.id)
+            let is_wanted = || {
+                let rollout = registry.health().rollout();
+                let is_open = rollout.in_progress().any(|(_, it)| it.id == attempt.id);
+                is_open && rollout.is_wanted(group, &attempt.version)
+            };
+            let error = transfer.run(Releases(&dir), is_wanted).await.err()?;
+            Some((attempt.id, error))
         });
         Ok(())
-    }
-
-    async fn open(
-        &self,
-        name: &BinaryName,
-        attempt: &Attempt,
-    ) -> io::Result<(v1::InstallReleaseRequest, File)> {
-        let releases = Releases(&self.release_dir);
-        let file = File::open(releases.binary_path(name)).await?;
-        let first = v1::InstallReleaseRequest {
-            attempt: attempt.id,
-            version: attempt.version.to_string(),
-            signature: fs::read_to_string(releases.signature_path(name)).await?,
-            size: file.metadata().await?.len(),
-            data: Default::default(),
-        };
-        Ok((first, file))
     }
 }
 

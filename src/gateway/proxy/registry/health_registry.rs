@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use tracing::{info, warn};
 use warren_core::{
     id::{AgentId, GroupId, Name},
-    release::rollout::{Rollout, UpdateState},
+    release::rollout::Rollout,
     status::{ConditionKind, ConditionSet},
 };
 use warren_net::conditions::ProcessConditions;
@@ -211,7 +211,7 @@ impl<'a> HealthRegistry<'a> {
             facts.port_errors = self.port_errors_of_group(group.id);
             let rollout = self.rollout();
             let attempt = rollout.attempts.get(&group.id);
-            let failed = attempt.filter(|attempt| attempt.state != UpdateState::InProgress);
+            let failed = attempt.filter(|attempt| attempt.is_failing());
             facts.wanted_version = rollout.version_of(group.id).cloned().map(Box::new);
             facts.failed_update = failed.cloned().map(Box::new);
             facts.now_s = now_ms / 1_000;

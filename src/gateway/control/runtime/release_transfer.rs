@@ -1,0 +1,123 @@
+//! Sends an agent the part of a release that it lacks.
+//!
+//! One part is in flight at a time. The agent's responses therefore set the pace, little is lost
+//! with a tunnel, and sessions on a thin link never queue behind much.
+
+use std::{
+    io::{self, SeekFrom},
+    time::Duration,
+};
+
+use thiserror::Error;
+use tokio::{
+    fs::{self, File},
+    io::{AsyncReadExt, AsyncSeekExt},
+    time::{Instant, timeout},
+};
+use tonic::transport::Channel;
+use warren_api::v1::{InstallReleaseRequest, control_client::ControlClient};
+use warren_core::release::{BinaryName, rollout::UpdateState};
+
+use super::Releases;
+
+const MIN_PART_BYTES: u64 = 16 << 10;
+const MAX_PART_BYTES: u64 = 512 << 10;
+/// Parts grow or shrink until each takes about this long.
+const PART_TIME: Duration = Duration::from_millis(250);
+/// Shorter than an agent waits for a part, so that the outcome says how much has arrived.
+const PART_TIMEOUT: Duration = Duration::from_secs(50);
+/// After this long, a slow site leaves its slot to the others, and continues in another attempt.
+const TURN_TIME: Duration = Duration::from_secs(5 * 60);
+
+#[derive(Debug)]
+pub(super) struct ReleaseTransfer {
+    pub(super) client: ControlClient<Channel>,
+    pub(super) attempt: u64,
+    pub(super) name: BinaryName,
+}
+
+/// Why the agent was not asked to start its trial.
+#[derive(Debug, Error)]
+pub(super) enum TransferError {
+    #[error("a gateway cannot read {0} or its signature: {1}")]
+    Unreadable(BinaryName, io::Error),
+    #[error("the agent did not respond")]
+    NoResponse,
+    /// Both fields are in bytes. `sent` counts only this attempt.
+    #[error("the transfer has paused with {} KiB to go", remaining.div_ceil(1 << 10))]
+    Incomplete { sent: u64, remaining: u64 },
+}
+
+impl TransferError {
+    pub(super) const fn update_state(&self) -> UpdateState {
+        match self {
+            Self::Unreadable(..) => UpdateState::Refused,
+            Self::NoResponse | Self::Incomplete { .. } => UpdateState::Interrupted,
+        }
+    }
+}
+
+impl ReleaseTransfer {
+    /// Sends the binary for as long as it `is_wanted`, and then asks the agent to try it.
+    pub(super) async fn run(
+        mut self,
+        releases: Releases<'_>,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), TransferError> {
+        let name = self.name.clone();
+        let unreadable = |error| TransferError::Unreadable(name.clone(), error);
+        let (first, mut file) = self.open(releases).await.map_err(unreadable)?;
+        let size = first.size;
+        let missing = self.send(first).await.ok_or(TransferError::NoResponse)?;
+        let deadline = Instant::now() + TURN_TIME;
+        let mut remaining = missing.min(size);
+        let mut length = MIN_PART_BYTES;
+        while is_wanted() && Instant::now() < deadline {
+            if remaining == 0 {
+                // Whether or not a response arrives, the agent's report has the outcome.
+                self.send(InstallReleaseRequest::default()).await;
+                return Ok(());
+            }
+            length = length.min(remaining);
+            let part = read_part(&mut file, size - remaining, length).await;
+            let sent_at = Instant::now();
+            let Some(wanted) = self.send(part.map_err(unreadable)?).await else {
+                break;
+            };
+            // A modified agent cannot ask for the same bytes again.
+            remaining = wanted.min(remaining - length);
+            let growth = PART_TIME.div_duration_f64(sent_at.elapsed()).min(2.0);
+            length = ((length as f64 * growth) as u64).clamp(MIN_PART_BYTES, MAX_PART_BYTES);
+        }
+        let sent = missing - remaining;
+        Err(TransferError::Incomplete { sent, remaining })
+    }
+
+    async fn open(&self, releases: Releases<'_>) -> io::Result<(InstallReleaseRequest, File)> {
+        let file = File::open(releases.binary_path(&self.name)).await?;
+        let first = InstallReleaseRequest {
+            version: self.name.version.to_string(),
+            signature: fs::read_to_string(releases.signature_path(&self.name)).await?,
+            size: file.metadata().await?.len(),
+            ..Default::default()
+        };
+        Ok((first, file))
+    }
+
+    /// Returns how many bytes the agent still wants, or `None` if it does not respond.
+    async fn send(&mut self, mut request: InstallReleaseRequest) -> Option<u64> {
+        request.attempt = self.attempt;
+        let response = timeout(PART_TIMEOUT, self.client.install_release(request)).await;
+        Some(response.ok()?.ok()?.get_ref().remaining)
+    }
+}
+
+async fn read_part(file: &mut File, offset: u64, length: u64) -> io::Result<InstallReleaseRequest> {
+    let mut data = vec![0; length as usize];
+    file.seek(SeekFrom::Start(offset)).await?;
+    file.read_exact(&mut data).await?;
+    Ok(InstallReleaseRequest {
+        data: data.into(),
+        ..Default::default()
+    })
+}
