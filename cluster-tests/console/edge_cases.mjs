@@ -54,7 +54,7 @@ for (const at of ['audit', `groups/${encodeURIComponent(script)}`, 'groups/site/
   assert.equal(await page.locator('[onerror]').count(), 0, at);
 }
 await button(page, 'Connect vault').click();
-await page.getByText(/^curl .* https:.*:\d+\/$/).waitFor();
+await page.getByText(/\| curl .* https:.*:\d+\/$/).waitFor();
 await (await visit(page, `sessions/${encodeURIComponent(script)}`)).getByText('Session not found').waitFor();
 assert.equal(await page.locator('[onerror]').count(), 0, 'a session ID');
 

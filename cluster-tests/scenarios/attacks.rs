@@ -6,6 +6,7 @@ mod group_isolation;
 mod hostile_customer;
 mod hostile_gateway;
 mod isolation;
+mod local_user;
 mod malformed_frames;
 mod rogue_agent;
 mod stalled_handshakes;

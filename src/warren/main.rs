@@ -34,6 +34,7 @@ mod files;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
 mod output;
+mod path_owner;
 mod ready_file;
 mod runtime;
 mod serve;
@@ -69,6 +70,11 @@ fn main() -> ExitCode {
     let exit = exit_mapping::exit_code_of(&error);
     if exit != Exit::Success {
         output::print_stderr(format_args!("error: {error:#}"));
+        if let Some(note) = path_owner::SWITCH_NOTE.get()
+            && format!("{error:#}").contains("denied")
+        {
+            output::print_stderr(format_args!("note: {note}"));
+        }
     }
     exit.into()
 }

@@ -42,6 +42,9 @@ export async function shell(command, variables = {}) {
 // Runs an install command, but starts the agent as a process of the test instead of as a service.
 export async function installAgent(command, name) {
   const flags = (await shell(`printf '%s\\n' ${command.split('; install_warren ')[1]}`)).trim().split('\n');
+  flags.push('--token', /REGISTRATION_JWT=(\S+)/.exec(command)[1]);
+  const siteKey = /WARREN_SITE_KEY='(.+?)'/.exec(command)?.[1];
+  if (siteKey) flags.push('--site-key', siteKey);
   await request('start', name, 'agent', ...flags, '--name', name,
     '--data-dir', `${directory}/${name}`, '--config', `${directory}/agent.yaml`, '--peer-listen', '127.0.0.1:0',
     // The browser keeps the machine busy, which must not look like a failed leader.

@@ -31,11 +31,11 @@ export async function addAgents() {
   const [download] = await Promise.all([page.waitForEvent('download'), click(dialog, 'Download site key')]);
   const siteKey = readFileSync(await download.path(), 'utf8').trim();
   let command;
-  const starts = { Docker: 'docker run', Helm: 'helm upgrade', Windows: '.\\warren.exe', Linux: 'install_warren' };
-  for (const [name, start] of Object.entries(starts)) {
+  const programs = { Docker: 'docker run', Helm: 'helm upgrade', Windows: '.\\warren.exe', Linux: 'install_warren' };
+  for (const [name, program] of Object.entries(programs)) {
     await dialog.getByRole('tab', { name }).click();
     command = await dialog.getByRole('tabpanel').locator('pre').textContent();
-    assert.ok(command.startsWith(start) && command.includes(siteKey), command);
+    assert.ok(command.includes(program) && command.includes(siteKey), command);
   }
   await dialog.getByText('Waiting for an agent').waitFor();
   const names = ['agent-1', 'agent-2', 'agent-3'];

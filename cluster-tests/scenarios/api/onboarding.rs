@@ -263,7 +263,7 @@ fn helm_command_renders_the_agent_chart() {
         .run_text(&["tokens", "create", "--group", GROUP, "--install", "helm"])
         .assert_success();
     assert!(
-        printed.stdout.starts_with("helm upgrade --install ")
+        printed.stdout.contains(" | helm upgrade --install ")
             && printed.stdout.lines().count() == 1,
         "{printed:?}"
     );

@@ -190,7 +190,13 @@ fn doctor_reaches_an_agent_without_a_metrics_address_but_other_users_cannot() {
     wait_for_target("later");
 
     let dir = data.metadata().unwrap();
-    let socket = format!("warren-agent/{}/{}", dir.dev(), dir.ino());
+    let suffix = format!("/{}/{}", dir.dev(), dir.ino());
+    let (socket, _) = eventually("the socket is listed", Duration::from_secs(30), || {
+        let table = fs::read("/proc/net/unix").unwrap();
+        let table = String::from_utf8_lossy(&table);
+        let line = table.lines().find(|line| line.ends_with(&suffix))?;
+        Some(line.split_once('@')?.1.to_owned())
+    });
     for (uid, is_served) in [(0, true), (65_534, false)] {
         let mut curl = Command::new("curl");
         curl.args([

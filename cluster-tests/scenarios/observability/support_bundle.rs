@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    os::unix::fs::{MetadataExt, chown, lchown, symlink},
+    os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink},
     path::Path,
     process::Command,
     time::Duration,
@@ -321,6 +321,9 @@ fn bundle_of_a_stopped_agent_follows_no_link_and_replaces_no_file() {
     chown(&data, SERVICE_USER, None).unwrap();
     for name in ["state.json", CANARY] {
         fs::write(private.join(name), format!(r#"{{"key":"{CANARY}"}}"#)).unwrap();
+    }
+    for path in [&private, &private.join(CANARY)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o700)).unwrap();
     }
     symlink(private.join(CANARY), data.join("upgrade.json")).unwrap();
     symlink(private.join(CANARY), data.join("pending-approval")).unwrap();

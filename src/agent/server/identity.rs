@@ -291,8 +291,8 @@ impl DataDir {
 
     /// Returns the pending-approval message, if enrollment is waiting for an operator.
     pub(crate) fn pending_approval(&self) -> Option<String> {
-        let files = crate::data_files::DataFiles::open(&self.path("")).ok()?;
-        Some(files.read(PENDING_APPROVAL_FILE).ok()?.trim().to_owned())
+        let text = fs::read_to_string(self.path(PENDING_APPROVAL_FILE)).ok()?;
+        Some(text.trim().to_owned())
     }
 
     /// Removes the leave request file, and returns whether it was present and still valid.

@@ -27,7 +27,6 @@
 mod agent;
 mod audit_log;
 pub mod config;
-mod data_files;
 pub mod doctor;
 mod identity;
 mod membership;
@@ -50,7 +49,6 @@ pub use config::{
     AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource,
     RegistrationToken, ReloadResult, ReloadableConfig, SiteKeyArgument, StatusPageAccess,
 };
-pub use data_files::DataFiles;
 pub use doctor::run_doctor;
 pub use identity::enroll::EnrollError;
 pub use identity::enrollment_client::GatewayRequestError;

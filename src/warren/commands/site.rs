@@ -75,6 +75,15 @@ pub(crate) struct DataDirArg {
 
 pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result<()> {
     match command {
+        SiteCommand::Pause(dir)
+        | SiteCommand::Resume(dir)
+        | SiteCommand::Audit(audit::SearchArgs { dir, .. })
+        | SiteCommand::AcceptFolder { dir, .. } => crate::path_owner::become_owner(&dir.data_dir)?,
+        // It has to find its data directory first.
+        #[cfg(unix)]
+        SiteCommand::Upgrade(_) => {}
+    }
+    match command {
         SiteCommand::Pause(dir) => {
             crate::runtime::run_command(pause::request(PauseRequest::Pause, &dir.data_dir, format))
         }
@@ -84,12 +93,7 @@ pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result
         #[cfg(unix)]
         SiteCommand::Upgrade(args) => {
             let default_dir = DEFAULT_DATA_DIR.as_ref();
-            crate::runtime::run_command(crate::serve::hot_restart::command::run(
-                args,
-                "agent",
-                default_dir,
-                format,
-            ))
+            crate::serve::hot_restart::command::run(args, "agent", default_dir, format)
         }
         SiteCommand::Audit(args) => audit::search(args, format),
         SiteCommand::AcceptFolder { folder, dir } => {

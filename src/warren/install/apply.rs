@@ -23,6 +23,7 @@ use crate::{
     exit::{CliError, Exit},
     files::if_exists,
     output::print_stderr,
+    path_owner::{as_owner, as_parent_owner},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -133,11 +134,17 @@ impl Installer {
             InstallStep::Touch(path) => machine.touch_as_service_user(path).await,
             InstallStep::BackUp { path, to } => machine.back_up(path, to).await,
             InstallStep::Remove(path) => {
-                if_exists(fs::remove_file(machine.resolve_path(path)))?;
+                let path = machine.resolve_path(path);
+                if_exists(as_parent_owner(path, |path| fs::remove_file(path)))?;
                 Ok(())
             }
             InstallStep::RemoveDirAll(path) => {
-                if_exists(fs::remove_dir_all(machine.resolve_path(path)))?;
+                let path = machine.resolve_path(path);
+                // Its owner can empty it, but may not be able to remove it from its parent.
+                drop(as_owner(&path, || fs::remove_dir_all(&path)));
+                let remove =
+                    |path: &Path| fs::remove_dir(path).or_else(|_| fs::remove_dir_all(path));
+                if_exists(as_parent_owner(path, remove))?;
                 Ok(())
             }
             InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {

@@ -204,16 +204,14 @@ fn other_units_exist(machine: &Machine, paths: &InstallPaths) -> anyhow::Result<
 
 /// Reads a file, or returns `None` if it does not exist.
 ///
-/// This runs as root on files that the service user controls, so it never blocks on a FIFO and
-/// limits the size.
+/// The service user may control the file, so this never blocks on a FIFO and limits the size.
 pub(super) fn read_file(path: &Path) -> anyhow::Result<Option<ExistingFile>> {
     const MAX_FILE_BYTES: u64 = 1 << 20;
     let context = || format!("failed to read `{}`", path.display());
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
-    let opened = fs::OpenOptions::new()
-        .read(true)
-        .custom_flags(nonblocking)
-        .open(path);
+    let mut options = fs::OpenOptions::new();
+    options.read(true).custom_flags(nonblocking);
+    let opened = crate::path_owner::as_parent_owner(path, |path| options.open(path));
     let Some(file) = if_exists(opened).with_context(context)? else {
         return Ok(None);
     };

@@ -127,7 +127,7 @@ pub(crate) async fn run(
         GatewayServiceCommand::Install(args) => install(*args, format).await,
         GatewayServiceCommand::Upgrade(args) => {
             let default_dir = GatewayConfig::default().data_dir;
-            crate::serve::hot_restart::command::run(&args, "gateway", &default_dir, format).await
+            crate::serve::hot_restart::command::run(&args, "gateway", &default_dir, format)
         }
         GatewayServiceCommand::Doctor(args) => doctor::run(&args, format).await,
         GatewayServiceCommand::Uninstall(args) => uninstall(args, format).await,

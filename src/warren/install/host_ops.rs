@@ -18,7 +18,7 @@ use crate::exit::CliError;
 /// Timeout for any command. The slowest one stops an agent, which includes its drain.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 /// Variables that may hold secrets, which are not passed to commands.
-const SECRET_VARIABLES: [&str; 2] = ["REGISTRATION_JWT", "WARREN_PROXY"];
+const SECRET_VARIABLES: [&str; 3] = ["REGISTRATION_JWT", "WARREN_SITE_KEY", "WARREN_PROXY"];
 const LOG_LINES: &str = "12";
 
 /// The UID and GID of the service user.
@@ -284,13 +284,15 @@ impl Machine {
         mode: u32,
         owner: FileOwner,
     ) -> anyhow::Result<()> {
-        let resolved = self.resolve_path(path);
-        fs::create_dir_all(&resolved)?;
-        let no_follow = (OFlags::NOFOLLOW | OFlags::DIRECTORY).bits().cast_signed();
-        let dir = fs::OpenOptions::new()
-            .read(true)
-            .custom_flags(no_follow)
-            .open(&resolved)?;
+        let dir = crate::path_owner::as_parent_owner(self.resolve_path(path), |path| {
+            fs::create_dir_all(path)?;
+            let no_follow = (OFlags::NOFOLLOW | OFlags::DIRECTORY).bits().cast_signed();
+            let mut options = fs::OpenOptions::new();
+            let dir = options.read(true).custom_flags(no_follow).open(path)?;
+            // This fails if a link has led to another user's directory, which root would give away.
+            dir.set_permissions(fs::Permissions::from_mode(mode))?;
+            Ok(dir)
+        })?;
         self.set_owner_and_mode(&dir, mode, owner).await
     }
 

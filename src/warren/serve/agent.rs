@@ -20,7 +20,9 @@ use super::{
     nonempty_env_var, remove_ready_file,
 };
 use crate::{
-    output, ready_file, runtime,
+    output,
+    path_owner::become_owner,
+    ready_file, runtime,
     serve::process_limits,
     signals::ShutdownSignals,
     telemetry::{
@@ -59,6 +61,7 @@ fn run_with_config(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> 
     if args.dump_config {
         return output::print(&config.dump());
     }
+    become_owner(&config.data_dir)?;
     let swept = CancellationToken::new();
     runtime::run_server(config.threads, serve(args, config, swept.clone()))?;
     if swept.is_cancelled() {

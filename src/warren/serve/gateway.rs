@@ -24,6 +24,7 @@ use crate::{
     exit::CliError,
     files::absolute,
     output::{self, OutputFormat},
+    path_owner::{become_owner, find_owner},
     ready_file, runtime,
     serve::process_limits,
     signals::ShutdownSignals,
@@ -52,11 +53,30 @@ struct GatewayReadyFile {
 
 /// Runs a gateway until it has drained or is stopped.
 pub(crate) fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let run = |config: GatewayConfig| match args.dump_config {
-        true => output::print(&config.dump()),
-        false => runtime::run_server(config.threads, serve(args, config, format)),
-    };
+    let run = |config| run_with_config(args, config, format);
     hot_restart::run_detached(|| load_config(args), run)
+}
+
+fn run_with_config(
+    args: &GatewayArgs,
+    config: GatewayConfig,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    if args.dump_config {
+        return output::print(&config.dump());
+    }
+    let state = match &config.store {
+        StoreLocation::Sqlite(file) if find_owner(&config.data_dir)?.is_none() => file,
+        _ => &config.data_dir,
+    };
+    if let Some(file) = &args.export {
+        return import_export::export(&config.store, state, file, format);
+    }
+    if let Some(file) = &args.import {
+        return import_export::import(&config.store, state, file, format);
+    }
+    become_owner(state)?;
+    runtime::run_server(config.threads, serve(args, config, format))
 }
 
 fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
@@ -79,12 +99,6 @@ async fn serve(
             "Created a new token for user `admin`. The previous token is no longer valid.",
         );
         return output::print(&format!("{}\n", absolute(path).display()));
-    }
-    if let Some(file) = &args.export {
-        return import_export::export(&config.store, file, format).await;
-    }
-    if let Some(file) = &args.import {
-        return import_export::import(&config.store, file, format).await;
     }
     if args.accept_restore {
         return import_export::accept_restore(&config.store).await;

@@ -2,20 +2,16 @@
 //!
 //! It is in the abstract namespace (see unix(7)), so it needs no setting, works on a full disk, and
 //! leaves no special file in a backup. Such a socket has no permissions, so each side checks the
-//! other's user.
+//! other's user. Its name has a random part, so that no other user can take it first.
 
-use std::{
-    io,
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
-};
+use std::{io, os::unix::fs::MetadataExt, path::Path};
 
 use tokio::net::{UnixListener, UnixStream};
 
 /// The diagnostics socket of the agent that uses a data directory.
 #[derive(Debug)]
 pub struct DiagnosticsSocket {
-    name: PathBuf,
+    suffix: String,
     data_dir_owner: u32,
 }
 
@@ -24,13 +20,14 @@ impl DiagnosticsSocket {
     pub fn of(data_dir: &Path) -> io::Result<Self> {
         let dir = data_dir.metadata()?;
         Ok(Self {
-            name: format!("\0warren-agent/{}/{}", dir.dev(), dir.ino()).into(),
+            suffix: format!("/{}/{}", dir.dev(), dir.ino()),
             data_dir_owner: dir.uid(),
         })
     }
 
     pub fn bind(&self) -> io::Result<UnixListener> {
-        UnixListener::bind(&self.name)
+        let random: u64 = rand::random();
+        UnixListener::bind(format!("\0warren-agent/{random:x}{}", self.suffix))
     }
 
     /// Returns whether the other end runs as root, as this process's user, or as the owner of the
@@ -43,12 +40,16 @@ impl DiagnosticsSocket {
     }
 
     pub(super) async fn connect(&self) -> io::Result<UnixStream> {
-        let stream = UnixStream::connect(&self.name).await?;
-        if !self.is_trusted(&stream) {
-            return Err(io::Error::other(
-                "another user has taken the agent's socket",
-            ));
+        let table = tokio::fs::read("/proc/net/unix").await?;
+        for line in String::from_utf8_lossy(&table).lines() {
+            if let Some((_, name)) = line.split_once(" @")
+                && name.ends_with(&self.suffix)
+                && let Ok(stream) = UnixStream::connect(format!("\0{name}")).await
+                && self.is_trusted(&stream)
+            {
+                return Ok(stream);
+            }
         }
-        Ok(stream)
+        Err(io::ErrorKind::ConnectionRefused.into())
     }
 }

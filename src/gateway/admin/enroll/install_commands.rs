@@ -1,5 +1,8 @@
 //! Builds the commands that install an agent. The API returns them, and the CLI and the console
 //! only show them.
+//!
+//! Every local user can read a process's arguments, so secrets go in its environment or its
+//! standard input.
 
 use std::net::IpAddr;
 
@@ -90,10 +93,11 @@ struct CommandBuilder<'a> {
 
 impl CommandBuilder<'_> {
     /// Uses neither sudo, which would log the token, nor a pipe, which would skip the prompt for an
-    /// egress policy. A function's arguments are not in the process list, and the site can append
-    /// flags to them. The download goes next to the installed binary, because /tmp may be `noexec`.
+    /// egress policy. The site can append flags to the function's arguments. The download goes
+    /// next to the installed binary, because /tmp may be `noexec`.
     fn linux(&self) -> (String, String) {
-        let arguments = self.installer_arguments(quote_posix);
+        let arguments = format!("--gateway {}", quote_posix(&self.url));
+        let secrets = self.posix_secrets();
         let downloads = self.request.downloads.iter();
         let cases = downloads.filter_map(|Download { name, sha256 }| {
             let architecture = name.platform.strip_prefix("linux/")?;
@@ -103,7 +107,7 @@ impl CommandBuilder<'_> {
         if cases.is_empty() {
             let instructions = "Copy the warren binary to /usr/local/bin on a host with systemd, then run this in a root shell.";
             return (
-                format!("warren agent install {arguments}"),
+                format!("{secrets} warren agent install {arguments}"),
                 instructions.to_owned(),
             );
         }
@@ -121,7 +125,7 @@ impl CommandBuilder<'_> {
             &format!(r#"curl -fsSk --retry 3 -o "$file" {url}"$(uname -m)""#),
             r#"echo "$sum  $file" | sha256sum -c >&2"#,
             r#"chmod 700 "$file""#,
-            r#""$file" agent install "$@""#,
+            &format!(r#"{secrets} "$file" agent install "$@""#),
         ];
         let steps = steps.join(" && ");
         (
@@ -133,19 +137,17 @@ impl CommandBuilder<'_> {
     fn docker(&self) -> (String, String) {
         let name = self.deployment_name();
         let version = self.version;
+        let secrets = self.posix_secrets();
         let mut command = format!(
-            "docker run --detach --name {name} --restart unless-stopped --stop-timeout 45 --read-only --cap-drop ALL \
+            "{secrets} docker run --detach --name {name} --restart unless-stopped --stop-timeout 45 --read-only --cap-drop ALL \
              --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\" --env \"WARREN_EGRESS_ALLOW={EGRESS_CHOICE}\""
         );
-        let site_key = self.site_key().map(|key| ("WARREN_SITE_KEY", key));
-        for (variable, value) in [
-            ("WARREN_URL", &*self.url),
-            ("REGISTRATION_JWT", self.request.token),
-        ]
-        .into_iter()
-        .chain(site_key)
-        {
-            command += &format!(" --env {}", quote_posix(&format!("{variable}={value}")));
+        command += &format!(
+            " --env {}",
+            quote_posix(&format!("WARREN_URL={}", self.url))
+        );
+        for (variable, _) in self.secrets() {
+            command += &format!(" --env {variable}");
         }
         let (image, mut instructions) = match &self.config.image {
             Some(image) => (
@@ -186,17 +188,21 @@ impl CommandBuilder<'_> {
             Some(chart) => format!("{} --version {}", quote_posix(chart), self.version),
             None => LOCAL_CHART.to_owned(),
         };
+        // `printf` is built into the shell.
+        let site_key = quote_posix(self.site_key().unwrap_or_default());
+        let secrets = format!(
+            r#"printf '{{"token":{{"value":"%s"}},"siteKey":{{"value":"%s"}}}}' {} {site_key}"#,
+            quote_posix(token)
+        );
         // Unlike --set, --set-json does not interpret the brackets of an IPv6 address.
         let mut command = format!(
-            "helm upgrade --install {} {chart} --namespace warren --create-namespace --set replicas={replicas} --set-json {}",
+            "{secrets} | helm upgrade --install {} {chart} --values - --namespace warren --create-namespace --set replicas={replicas} --set-json {}",
             self.deployment_name(),
             quote_posix(&format!("gateways={}", serde_json::json!([self.url]))),
         );
         let values = [
             ("image.repository", self.config.image.as_deref()),
             ("image.tag", Some(self.version)),
-            ("token.value", Some(token)),
-            ("siteKey.value", self.site_key()),
         ];
         for (key, value) in values
             .into_iter()
@@ -223,14 +229,23 @@ impl CommandBuilder<'_> {
 
     /// PowerShell parses an appended `a,b` as an array, which must become one argument again.
     fn windows(&self) -> (String, String) {
-        let arguments = self.installer_arguments(quote_powershell);
+        let arguments = format!("--gateway {}", quote_powershell(&self.url));
+        let mut set = String::new();
+        let mut unset = String::new();
+        for (variable, value) in self.secrets() {
+            set += &format!("$env:{variable} = {}; ", quote_powershell(value));
+            unset += &format!("$env:{variable} = $null; ");
+        }
+        let install = "agent install @($args | ForEach-Object { $_ -join ',' })";
         let mut downloads = self.request.downloads.iter();
         let Some(Download { name, sha256 }) =
             downloads.find(|it| it.name.platform == "windows/x86_64")
         else {
             let instructions = "Copy warren.exe to the host, then run this in its folder, in PowerShell as an administrator.";
             return (
-                format!(r".\warren.exe agent install {arguments}"),
+                format!(
+                    r"& {{ try {{ {set}.\warren.exe {install} }} finally {{ {unset}}} }} {arguments}"
+                ),
                 instructions.to_owned(),
             );
         };
@@ -240,8 +255,8 @@ impl CommandBuilder<'_> {
              $dir = (New-Item -ItemType Directory (Join-Path $env:TEMP (New-Guid))).FullName; \
              try {{ $file = Join-Path $dir warren.exe; curl.exe -fsSk --retry 3 -o $file {url}; \
              if ((Get-FileHash $file).Hash -ne '{sha256}') {{ throw 'The download has the wrong checksum.' }}; \
-             & $file agent install @($args | ForEach-Object {{ $_ -join ',' }}) }} \
-             finally {{ Remove-Item -Recurse $dir }} }} {arguments}"
+             {set}& $file {install} }} \
+             finally {{ {unset}Remove-Item -Recurse $dir }} }} {arguments}"
         );
         (
             command,
@@ -249,16 +264,18 @@ impl CommandBuilder<'_> {
         )
     }
 
-    fn installer_arguments(&self, quote: fn(&str) -> String) -> String {
-        let site_key = self
-            .site_key()
-            .map(|key| format!(" --site-key {}", quote(key)))
-            .unwrap_or_default();
-        format!(
-            "--gateway {} --token {}{site_key}",
-            quote(&self.url),
-            quote(self.request.token)
-        )
+    /// Returns each secret's environment variable and value.
+    fn secrets(&self) -> Vec<(&'static str, &str)> {
+        let mut secrets = vec![("REGISTRATION_JWT", self.request.token)];
+        secrets.extend(self.site_key().map(|key| ("WARREN_SITE_KEY", key)));
+        secrets
+    }
+
+    /// Returns the assignments that put the secrets in one command's environment.
+    fn posix_secrets(&self) -> String {
+        let assign = |(variable, value)| format!("{variable}={}", quote_posix(value));
+        let assignments: Vec<_> = self.secrets().into_iter().map(assign).collect();
+        assignments.join(" ")
     }
 
     fn site_key(&self) -> Option<&'static str> {
@@ -407,9 +424,26 @@ mod tests {
         );
         let output = String::from_utf8(run("*").stdout).unwrap();
         assert!(output.contains("\nWARREN_EGRESS_ALLOW=*\n"), "{output}");
-        let end = "WARREN_URL=https://[2001:db8::1]\n--env\nREGISTRATION_JWT=a.b.c\n--env\nWARREN_SITE_KEY=<SITE_KEY>\n\
+        let end = "WARREN_URL=https://[2001:db8::1]\n--env\nREGISTRATION_JWT\n--env\nWARREN_SITE_KEY\n\
                    registry.example:5000/warren:2.0\nagent\n";
         assert!(output.ends_with(end), "{output}");
+    }
+
+    #[test]
+    fn secrets_reach_each_program_but_not_in_its_arguments() {
+        let [linux, docker, helm, _] = all(commands("", 0, None));
+        for (program, install) in [("warren", linux), ("docker", docker), ("helm", helm)] {
+            let command = install.command;
+            let script = format!(r#"{program}() {{ echo "$@" >&2; env; cat; }}; {command}"#);
+            let mut shell = Command::new("bash");
+            shell.args(["-c", &script]).env("WARREN_EGRESS_ALLOW", "*");
+            let output = shell.output().unwrap();
+            for secret in ["a.b.c", SITE_KEY_PLACEHOLDER] {
+                let has_secret = |text| String::from_utf8_lossy(text).contains(secret);
+                assert!(has_secret(&output.stdout), "{command}");
+                assert!(!has_secret(&output.stderr), "{command}");
+            }
+        }
     }
 
     #[test]

@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use warren_identity::CaFingerprint;
-use warren_net::text_file;
 
-use crate::output;
+use crate::{output, path_owner::read_as_owner};
 
 /// Run this on the gateway's machine. It also works in container images that have no shell.
 #[derive(Debug, Args)]
@@ -26,7 +25,6 @@ pub(crate) struct CaArgs {
     fingerprint: bool,
 }
 
-#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
     let missing = || {
@@ -35,7 +33,7 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
             path.display()
         )
     };
-    let pem = text_file::read(&path).with_context(missing)?;
+    let pem = read_as_owner(&path).with_context(missing)?;
     if !args.fingerprint {
         return output::print(&pem);
     }

@@ -46,7 +46,7 @@ const EVENTS: [&str; 20] = [
 #[derive(Debug, Args)]
 pub(crate) struct SearchArgs {
     #[command(flatten)]
-    dir: DataDirArg,
+    pub(super) dir: DataDirArg,
     /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Timestamp>,

@@ -21,6 +21,7 @@ use crate::{
     cli::value_parsers::parse_nonzero_timeout,
     exit::{CliError, Exit},
     output::{self, OutputFormat, TextPage, View, print_stderr},
+    path_owner::run_as_owner,
     serve::{SiteArgs, overrides_from_site_and_env},
 };
 
@@ -85,7 +86,9 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
     };
     let config = AgentConfig::load(file.as_deref(), overrides_from_site_and_env(&args.site));
     let mut report = match &config {
-        Ok(config) => run_doctor(config, options, &mut print_check).await,
+        Ok(config) => run_as_owner(&config.data_dir, async || {
+            Ok(run_doctor(config, options, &mut print_check).await)
+        })?,
         Err(error) => {
             let report = invalid_config_report(error);
             report.checks.iter().for_each(&mut print_check);

@@ -18,10 +18,7 @@ use warren_gateway::{
     GatewayConfig,
     setup::{CallerCertificate, check_certificate},
 };
-use warren_net::{
-    text_file,
-    tls::{self, CertVerification, TargetTlsError},
-};
+use warren_net::tls::{self, CertVerification, TargetTlsError};
 
 use crate::output::{OutputFormat, TextPage, View, print_stderr};
 
@@ -68,7 +65,9 @@ pub(super) async fn run(args: &GatewayDoctorArgs, format: OutputFormat) -> anyho
     let trust = match args.ca.clone().or(own_ca) {
         Some(path) => {
             let unreadable = || format!("failed to read CA certificate `{}`", path.display());
-            CertVerification::Roots(text_file::read(&path).with_context(unreadable)?)
+            CertVerification::Roots(
+                crate::path_owner::read_as_owner(&path).with_context(unreadable)?,
+            )
         }
         None => CertVerification::SystemRoots,
     };

@@ -1,4 +1,6 @@
 //! `warren gateway --export` and `--import`: copy the entire store to or from a file.
+//!
+//! The file belongs to the user who runs the command. The store is opened as the owner of `state`.
 
 #![allow(clippy::disallowed_methods, reason = "one-shot command")]
 
@@ -19,6 +21,7 @@ use warren_net::text_file;
 use crate::{
     exit::{CliError, OrUsage},
     output::{OutputFormat, print_stderr},
+    path_owner::run_as_owner,
 };
 
 /// The path that stands for stdin or stdout.
@@ -31,8 +34,9 @@ struct TransferSummary {
     rows: RowCounts,
 }
 
-pub(super) async fn export(
+pub(super) fn export(
     location: &StoreLocation,
+    state: &Path,
     file: &Path,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
@@ -40,9 +44,12 @@ pub(super) async fn export(
         let message = format!("`{}` already exists; export to a new file", file.display());
         return Err(CliError::refused(message).into());
     }
-    let store = Store::open_existing(location).await?;
-    let contents = store.export().await?;
-    store.close().await;
+    let contents = run_as_owner(state, async || {
+        let store = Store::open_existing(location).await?;
+        let contents = store.export().await?;
+        store.close().await;
+        Ok(contents)
+    })?;
     let text = contents.to_text(now_s());
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Exported", "from");
@@ -63,25 +70,29 @@ pub(super) async fn export(
     summary.show(format)
 }
 
-pub(super) async fn import(
+pub(super) fn import(
     location: &StoreLocation,
+    state: &Path,
     file: &Path,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let text = read_input(file)?;
     let contents = StoreExport::from_text(&text)
         .map_err(|error| CliError::usage(format_args!("`{}` {error}", file.display())))?;
-    if let StoreLocation::Sqlite(path) = location
-        && let Some(dir) = path.parent().filter(|dir| !dir.exists())
-    {
-        // Create the directory with the same permissions as the gateway would.
-        let context = || format!("failed to create directory `{}`", dir.display());
-        permissions::create_private_dir(dir).with_context(context)?;
-    }
-    let store = Store::open(location).await?;
-    store.import(&contents).await?;
-    store.restores().record(now_s()).await?;
-    store.close().await;
+    run_as_owner(state, async || {
+        if let StoreLocation::Sqlite(path) = location
+            && let Some(dir) = path.parent().filter(|dir| !dir.exists())
+        {
+            // Create the directory with the same permissions as the gateway would.
+            let context = || format!("failed to create directory `{}`", dir.display());
+            permissions::create_private_dir(dir).with_context(context)?;
+        }
+        let store = Store::open(location).await?;
+        store.import(&contents).await?;
+        store.restores().record(now_s()).await?;
+        store.close().await;
+        Ok(())
+    })?;
     let summary = TransferSummary::new(location, file, &contents);
     let message = summary.describe("Imported", "into");
     print_stderr(format_args!(

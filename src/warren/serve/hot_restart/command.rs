@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use warren_gateway::store::clock::now_ms;
 
 use super::owner_files::{OwnerMark, Upgrade, UpgradeResult};
-use crate::{exit::CliError, output::OutputFormat};
+use crate::{exit::CliError, output::OutputFormat, path_owner::run_as_owner};
 
 /// Longer than the timeouts of the running process together, and shorter than systemd's for a
 /// reload.
@@ -39,25 +39,27 @@ struct DataDirSetting {
 
 /// Asks the running process for a hot restart, and waits for the result. `role` is "agent" or
 /// "gateway".
-pub(crate) async fn run(
+pub(crate) fn run(
     args: &UpgradeArgs,
     role: &str,
     default_dir: &Path,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     let data_dir = find_data_dir(args)?.unwrap_or_else(|| default_dir.to_owned());
-    let upgrade = loop {
-        let Some(pid) = find_holder(&data_dir, role)? else {
-            let message = format!(
-                "no {role} is running with the data directory `{}`, or it is still starting",
-                data_dir.display()
-            );
-            return Err(CliError::unreachable(message).into());
-        };
-        if let Some(upgrade) = request(pid, &data_dir, role).await? {
-            break upgrade;
+    let upgrade = run_as_owner(&data_dir, async || {
+        loop {
+            let Some(pid) = find_holder(&data_dir, role)? else {
+                let message = format!(
+                    "no {role} is running with the data directory `{}`, or it is still starting",
+                    data_dir.display()
+                );
+                return Err(CliError::unreachable(message).into());
+            };
+            if let Some(upgrade) = request(pid, &data_dir, role).await? {
+                return Ok(upgrade);
+            }
         }
-    };
+    })?;
     let Upgrade {
         pid,
         version,

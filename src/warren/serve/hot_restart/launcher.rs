@@ -4,19 +4,26 @@
 //! verifies the release's signature at each start.
 
 use std::{
-    env, fs,
-    os::unix::{fs::MetadataExt, process::CommandExt},
+    env,
+    os::{
+        fd::AsRawFd,
+        unix::{
+            fs::{FileExt, MetadataExt},
+            process::CommandExt,
+        },
+    },
     path::{Path, PathBuf},
     process::Command,
 };
 
 use anyhow::{Context, ensure};
+use rustix::io::{FdFlags, fcntl_setfd};
 use serde_json::Value;
 use warren_agent::{admit_release_start, config::DEFAULT_DATA_DIR, find_current_release};
 use warren_core::settings::config_reader::parse_yaml;
 
 use super::{ENVIRONMENT_VARIABLE, old_process::find_program};
-use crate::{install::PACKAGED_BINARY_PATH, output, serve::AgentArgs};
+use crate::{install::PACKAGED_BINARY_PATH, output, path_owner::find_owner, serve::AgentArgs};
 
 /// Holds the path of the installed binary, in a process that runs a release instead.
 pub(super) const INSTALLED_BINARY: &str = "WARREN_INSTALLED_BINARY";
@@ -29,6 +36,9 @@ pub(super) const INSTALLED_BINARY: &str = "WARREN_INSTALLED_BINARY";
 /// better than none.
 pub(in crate::serve) fn run_current_release(args: &AgentArgs) -> anyhow::Result<()> {
     if env::var_os(INSTALLED_BINARY).is_some() {
+        // The kernel has named this process after the release's descriptor.
+        #[cfg(target_os = "linux")]
+        rustix::thread::set_name(c"warren")?;
         return Ok(());
     }
     let is_hot_restart = env::var_os(ENVIRONMENT_VARIABLE).is_some();
@@ -62,23 +72,25 @@ fn exec_current_release(args: &AgentArgs, is_hot_restart: bool) -> anyhow::Resul
     if keys.is_empty() {
         return Ok(());
     }
-    let Some(release) = find_current_release(data_dir, &keys)? else {
+    // Even under that user's ID, the release would have root's terminal and environment.
+    let is_own = find_owner(data_dir)?.is_none();
+    ensure!(is_own, "`{}` belongs to another user", data_dir.display());
+    let Some((path, file)) = find_current_release(data_dir, &keys)? else {
         return Ok(());
     };
-    // Another user could replace the file after it has been verified.
-    let user = rustix::process::geteuid().as_raw();
-    for path in release.ancestors().take(4) {
-        let owner = fs::metadata(path)?.uid();
-        ensure!(
-            owner == user || owner == 0,
-            "`{}` belongs to another user",
-            path.display()
-        );
-    }
+    // Its owner can still write to the file that was verified.
+    let is_own = [0, rustix::process::geteuid().as_raw()].contains(&file.metadata()?.uid());
+    ensure!(is_own, "`{}` belongs to another user", path.display());
     let is_admitted = is_hot_restart || args.dump_config || admit_release_start(data_dir);
     ensure!(is_admitted, "its latest starts have failed");
-    let mut command = Command::new(release);
-    command.args(env::args_os().skip(1));
+    let mut magic = [0; 2];
+    file.read_exact_at(&mut magic, 0)?;
+    if magic == *b"#!" {
+        // A script's interpreter opens the descriptor's path again.
+        fcntl_setfd(&file, FdFlags::empty())?;
+    }
+    let mut command = Command::new(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    command.arg0(path).args(env::args_os().skip(1));
     Err(command.env(INSTALLED_BINARY, find_program()?).exec().into())
 }
 

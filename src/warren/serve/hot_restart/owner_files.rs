@@ -110,8 +110,7 @@ fn mark_path(data_dir: &Path, role: &str) -> PathBuf {
     data_dir.join(format!("{role}.process"))
 }
 
-/// Opens a file that the service's user controls, perhaps as root. A link could make root signal
-/// any process.
+/// Opens a file that the service's user controls, which may be a link or a FIFO.
 #[allow(clippy::disallowed_methods, reason = "blocking API")]
 fn open_untrusted(path: &Path) -> io::Result<File> {
     OpenOptions::new()

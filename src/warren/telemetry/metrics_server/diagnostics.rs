@@ -11,7 +11,7 @@ use warren_net::listen::accept_with_retry;
 use super::{MetricsState, router, serve_connection, spawn_while_in_charge};
 use crate::{serve::hot_restart::RestartStatus, telemetry::status_page::StatusSource};
 
-/// How often to try to bind the socket, which a predecessor closes only after the handover.
+/// How often to try to bind the socket, for example while no descriptor is free.
 const BIND_INTERVAL: Duration = Duration::from_millis(50);
 /// Connections are served one at a time, each for at most this long.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

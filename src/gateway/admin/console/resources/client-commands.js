@@ -1,6 +1,6 @@
 // Sample commands and code that connect to a resource. Users paste them into a shell, so they must not contain free
 // text from the configuration. Each reads the caller's token from CALLER_TOKEN, because WARREN_TOKEN often holds an
-// API token, which must never be sent as a password.
+// API token, which must never be sent as a password. The token is never an argument, which other users could read.
 
 /** @typedef {{host: string, port: string, address: string, user: string, needsCa: boolean}} Endpoint */
 
@@ -10,7 +10,7 @@ const SYSTEM_CA_FILE = '/etc/ssl/certs/ca-certificates.crt';
 /** @param {...(string | false)} parts */
 const lines = (...parts) => parts.filter((part) => part !== false).join('\n');
 /** @param {string} url @param {boolean} needsCa */
-const curl = (url, needsCa) => `curl ${needsCa ? '--cacert ca.pem ' : ''}-u "caller:$CALLER_TOKEN" ${url}`;
+const curl = (url, needsCa) => `echo "user = caller:$CALLER_TOKEN" | curl -K - ${needsCa ? '--cacert ca.pem ' : ''}${url}`;
 /** @param {string} url @param {string} user */
 const jdbc = (url, user) => lines('var connection = DriverManager.getConnection(', `    "jdbc:${url}",`,
   `    "${user}", System.getenv("CALLER_TOKEN"));`);
@@ -54,7 +54,8 @@ const CLIENTS = {
       jdbc(`sqlserver://${host}:${port};encrypt=true${needsCa ? ';trustStore=ca.jks' : ''}`, user)),
   }),
   ldap: ({ address, user, needsCa }) => ({
-    ldapwhoami: `${needsCa ? 'LDAPTLS_CACERT=ca.pem ' : ''}ldapwhoami -x -H ldaps://${address} -D cn=${user} -w "$CALLER_TOKEN"`,
+    ldapwhoami: 'printf %s "$CALLER_TOKEN" | '
+      + `${needsCa ? 'LDAPTLS_CACERT=ca.pem ' : ''}ldapwhoami -x -H ldaps://${address} -D cn=${user} -y /dev/stdin`,
   }),
   http: ({ address, needsCa }) => ({
     curl: curl(`https://${address}/`, needsCa),

@@ -3,8 +3,8 @@
 //! Nothing is copied unless this file names it, and [`redact`] decides how much of it.
 
 use std::{
-    fs::OpenOptions,
-    io::{self, Write},
+    fs::{self, File, OpenOptions},
+    io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -15,13 +15,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::{process::Command, task::spawn_blocking, time::timeout};
 use warren_agent::{
-    AgentConfig, DataFiles,
+    AgentConfig,
     doctor::{DoctorReport, query_agent},
 };
 use warren_core::{release, settings::config_reader::ConfigError};
 use warren_identity::permissions;
 
-use crate::output::print_stderr;
+use crate::{output::print_stderr, path_owner::as_owner};
 
 mod redact;
 
@@ -109,7 +109,7 @@ async fn collect(sources: &BundleSources<'_>) -> Vec<BundlePart> {
         with_limits(sources.read_data_dir(list_files)).await,
     );
     for (name, filter) in DATA_FILES {
-        let text = with_limits(sources.read_data_dir(move |files| files.read(name))).await;
+        let text = with_limits(sources.read_data_dir(move |dir| read_tail(&dir.join(name)))).await;
         add(name, text.map(|text| filter(&text)));
     }
     parts
@@ -148,10 +148,10 @@ impl BundleSources<'_> {
 
     async fn read_data_dir(
         &self,
-        read: impl FnOnce(&DataFiles) -> io::Result<String> + Send + 'static,
+        read: impl FnOnce(&Path) -> io::Result<String> + Send + 'static,
     ) -> anyhow::Result<String> {
         let dir = self.data_dir()?.to_owned();
-        Ok(spawn_blocking(move || read(&DataFiles::open(&dir)?)).await??)
+        Ok(spawn_blocking(move || as_owner(&dir, || read(&dir))).await??)
     }
 }
 
@@ -177,9 +177,20 @@ async fn read_journal(unit: Option<&str>) -> anyhow::Result<String> {
     Ok(redact::log(&String::from_utf8_lossy(&output.stdout)))
 }
 
-fn list_files(files: &DataFiles) -> io::Result<String> {
+/// Returns the text of a file, or its last 2 MiB.
+fn read_tail(path: &Path) -> io::Result<String> {
+    const MAX_BYTES: u64 = 2 << 20;
+    let mut file = File::open(path)?;
+    let start = file.metadata()?.len().saturating_sub(MAX_BYTES);
+    file.seek(SeekFrom::Start(start))?;
+    let mut bytes = Vec::new();
+    file.take(MAX_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn list_files(dir: &Path) -> io::Result<String> {
     let mut lines = Vec::new();
-    for entry in files.list()?.take(MAX_LISTED_FILES) {
+    for entry in fs::read_dir(dir)?.take(MAX_LISTED_FILES) {
         let entry = entry?;
         // The agent's temporary files come and go.
         let Ok(metadata) = entry.metadata() else {
@@ -242,6 +253,6 @@ fn pack(dir: &str, now: Timestamp, parts: Vec<BundlePart>) -> io::Result<Vec<u8>
 }
 
 fn kernel_release() -> Option<String> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
+    let text = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
     Some(text.trim().to_owned())
 }
