@@ -21,7 +21,7 @@ FROM ${PROGRAM} AS program
 FROM scratch
 COPY --from=program /image/ /
 COPY packaging/image/etc/ /etc/
-ENV PATH=/usr/bin TMPDIR=/var/lib/warren WARREN_METRICS=127.0.0.1:9100 WARREN_REQUIRE_EGRESS_POLICY=true
+ENV PATH=/usr/bin TMPDIR=/var/lib/warren WARREN_METRICS=127.0.0.1:9100
 USER 65532:65532
 # Created after USER, so that new volumes are owned by that user.
 WORKDIR /var/lib/warren

@@ -44,7 +44,7 @@ pub(super) fn start_cluster(options: &Options) -> (Cluster, Vec<String>) {
         .start();
     site.write_file(
         "agent.yaml",
-        &format!("egress:\n  deny: [{EGRESS_DENIED_IP}/32]\n"),
+        &format!("egress:\n  allow: ['*']\n  deny: [{EGRESS_DENIED_IP}/32]\n"),
     );
     let mut cluster = Cluster::new(site);
     cluster.wan = wan;

@@ -42,6 +42,15 @@ pub struct Process {
     has_successors: AtomicBool,
 }
 
+/// Returns whether a test says what its agent may connect to. Other agents may reach everything.
+fn decides_egress(args: &[String], launch_env: &LaunchEnv) -> bool {
+    let config = args.iter().skip_while(|arg| *arg != "--config").nth(1);
+    let config = config.and_then(|path| fs::read_to_string(path).ok());
+    let mut names = launch_env.env.iter().map(|(name, _)| name).chain(args);
+    config.is_some_and(|text| text.contains("egress"))
+        || names.any(|name| matches!(&**name, "APP_HOST" | "--app-host" | "WARREN_EGRESS_ALLOW"))
+}
+
 impl Process {
     /// Starts `warren ARGS… --ready-file F` in `dir`. Appends to the log, so that a restart keeps
     /// the earlier lines.
@@ -64,6 +73,9 @@ impl Process {
             .all(|(name, _)| name != PIN_GATEWAYS_VARIABLE)
         {
             command.env(PIN_GATEWAYS_VARIABLE, "true");
+        }
+        if args[0] == "agent" && !decides_egress(args, launch_env) {
+            command.env("WARREN_EGRESS_ALLOW", "*");
         }
         // Load tests run alone, and need the whole default ranges.
         if args[0] == "gateway" && !is_measuring() {

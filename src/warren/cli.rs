@@ -39,7 +39,7 @@ Start a gateway, then an agent behind the firewall:
   warren login https://gateway.example.com --ca gw/ca.pem --token @gw/admin.token
   warren groups create site-1
   warren tokens create --group site-1 > site-1.jwt
-  warren agent --data-dir agent --gateway https://gateway.example.com --token @site-1.jwt
+  warren agent --data-dir agent --gateway https://gateway.example.com --token @site-1.jwt --egress-allow db:5432
 
 Make a private database reachable through the gateway:
   warren resources create db --group site-1 --target db.internal:5432

@@ -23,7 +23,7 @@ mkdirSync(`${directory}/invoices`, { recursive: true });
 writeFileSync(`${directory}/invoices/may.txt`, 'Total: 42');
 writeFileSync(`${directory}/agent.yaml`, JSON.stringify({
   folders: { invoices: { path: `${directory}/invoices` } },
-  commands: { tools: { hello: { run: ['/bin/echo', 'hello'] } } },
+  commands: { tools: { hello: { run: ['/bin/echo', 'hello'], user: 'inherit' } } },
 }));
 copyFileSync(settings.ca, `${directory}/ca.pem`);
 

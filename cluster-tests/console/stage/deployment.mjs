@@ -111,7 +111,7 @@ export class Deployment {
   startAgent(name, token) {
     const command = [WARREN, 'agent', '--name', name, '--data-dir', path(name), '--config', path('agent.yaml'),
       ...this.gateways.flatMap(({ url }) => ['--gateway', url]), '--ca', this.ca, '--proxy', 'none',
-      '--raft-profile', 'wan', '--tunnels', String(this.gateways.length),
+      '--egress-allow', '*', '--raft-profile', 'wan', '--tunnels', String(this.gateways.length),
       // One agent has no peer port, so that the topology shows a relayed link.
       '--peer-listen', name === 'rtm-3' ? 'off' : '127.0.0.1:0',
       '--site-key', path('site.key'), ...(token ? ['--token', token] : [])];

@@ -44,7 +44,7 @@ fn config_values_keep_their_text_or_are_refused() {
         "true",
         "18446744073709551616",
     ] {
-        let command = format!("{{run: [/bin/echo, {text}], description: {text}}}");
+        let command = format!("{{user: inherit, run: [/bin/echo, {text}], description: {text}}}");
         let dump = dump_agent_config(&format!(
             "name: {text}\nlabels: {{a: {text}}}\ncommands: {{s: {{c: {command}}}}}"
         ));
@@ -66,11 +66,11 @@ fn config_values_keep_their_text_or_are_refused() {
         ("name: !important a", "invalid YAML"),
         ("name: 東京-1", "only ASCII letters"),
         (
-            "commands: {s: {c: {run: [/bin/rm, '{{file}}'], parameters: {file: .+}}}}",
+            "commands: {s: {c: {user: inherit, run: [/bin/rm, '{{file}}'], parameters: {file: .+}}}}",
             "is ambiguous",
         ),
         (
-            "commands: {s: {c: {run: [/bin/rm, {file}], parameters: {file: .+}}}}",
+            "commands: {s: {c: {user: inherit, run: [/bin/rm, {file}], parameters: {file: .+}}}}",
             "in quotes",
         ),
     ]
@@ -280,10 +280,11 @@ commands:
   tools:
     braces:
       run: [/usr/bin/printf, "%s|", '{"path":"{x}"}', '{print $1}', '${HOME}', '{!x}', 0042, {value: --to, if: to}, {value: "{to}", if: to}, end]
+      user: inherit
       parameters: {x: .*, to: .*}
-    echo: {run: [/usr/bin/printf, "%s", "{x}"], parameters: {x: .*}}
-    latin1: {run: [/usr/bin/printf, 'K\366ln\303']}
-    worker: {run: [/bin/sh, -c, 'read call; echo ''{"id": 1, "result": 1.10}''; read call'], persistent: true}"#;
+    echo: {user: inherit, run: [/usr/bin/printf, "%s", "{x}"], parameters: {x: .*}}
+    latin1: {user: inherit, run: [/usr/bin/printf, 'K\366ln\303']}
+    worker: {user: inherit, run: [/bin/sh, -c, 'read call; echo ''{"id": 1, "result": 1.10}''; read call'], persistent: true}"#;
     let fixture = CommandFixture::new(&[file]);
     let mcp = r#"{"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": "echo", "arguments": {"x": 1.10}}}"#;
     let mut mismatches = Vec::new();

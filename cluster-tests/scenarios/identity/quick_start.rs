@@ -62,24 +62,30 @@ fn environment_variables_alone_publish_one_resource() {
 }
 
 #[test]
-fn container_image_needs_an_egress_choice() {
-    let dump = |variables: &[(&str, &str)]| {
+fn agent_needs_an_allow_list_unless_its_target_or_its_gateways_imply_one() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("deny.yaml"), "egress: {deny: [10.0.0.1]}").unwrap();
+    let run = |flags: &str| {
         let mut agent = warren_testkit::warren();
         agent
-            .args(["agent", "--gateway", "https://g", "--dump-config"])
-            .env("WARREN_REQUIRE_EGRESS_POLICY", "true");
-        warren_testkit::CliOutput::from(agent.envs(variables.iter().copied()).output().unwrap())
+            .current_dir(dir.path())
+            .args(["agent", "--data-dir=data"]);
+        warren_testkit::CliOutput::from(agent.args(flags.split(' ')).output().unwrap())
     };
-    let undecided = dump(&[]);
-    assert!(
-        undecided.code == 2 && undecided.stderr.contains("WARREN_EGRESS_ALLOW"),
-        "{undecided:?}"
-    );
-    assert!(
-        dump(&[("WARREN_EGRESS_ALLOW", "db.corp:1,10.0.0.0/8")])
-            .assert_success()
-            .stdout
-            .contains("10.0.0.0/8")
-    );
-    dump(&[("NAME", "db"), ("APP_HOST", "db.corp"), ("APP_PORT", "1")]).assert_success();
+    let local = "--gateway=https://localhost:1,https://[::1]:1";
+    for (flags, is_refused) in [
+        ("--gateway=https://g", true),
+        ("--gateway=https://g --config=deny.yaml", true),
+        ("--gateway=https://127.0.0.1:1,https://g", true),
+        ("--gateway=https://g --egress-allow=*", false),
+        ("--gateway=https://g --app-host=db --app-port=1", false),
+        (local, false),
+    ] {
+        // The others exit for lack of a token.
+        let output = run(flags);
+        let has_advice = output.code == 2 && output.stderr.contains("WARREN_EGRESS_ALLOW");
+        assert_eq!(has_advice, is_refused, "{flags}: {output:?}");
+    }
+    let dump = run(&format!("{local} --dump-config")).assert_success();
+    assert!(dump.stdout.contains("127.0.0.0/8"), "{dump:?}");
 }

@@ -156,7 +156,7 @@ fn port_held_on_a_peer_gateway_is_reported() {
 fn resource_conditions_name_their_cause() {
     let mut site = Site::builder().start();
     let config = site.path("agent.yaml");
-    fs::write(&config, "egress: {deny: [127.0.0.66/32]}\n").unwrap();
+    fs::write(&config, "egress: {allow: ['*'], deny: [127.0.0.66/32]}\n").unwrap();
     site.add_agent("agent-1", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);
     let echo = target::echo().to_string();

@@ -99,7 +99,7 @@ fn doctor_passes_without_disturbing_running_agent() {
     ] {
         assert_eq!(find_check(&report, name)["status"], "ok", "{report}");
     }
-    assert_eq!(find_check(&report, "egress")["status"], "warn", "{report}");
+    assert_eq!(find_check(&report, "egress")["status"], "ok", "{report}");
     let target_check = find_check(&report, "target");
     assert_eq!(
         (&target_check["subject"], &target_check["status"]),

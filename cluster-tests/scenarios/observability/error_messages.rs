@@ -39,7 +39,7 @@ struct ErrorFixture {
 
 impl ErrorFixture {
     fn start() -> Self {
-        Self::with_agent_config("egress: {deny: ['127.0.0.9']}\n")
+        Self::with_agent_config("egress: {allow: ['*'], deny: ['127.0.0.9']}\n")
     }
 
     fn with_agent_config(text: &str) -> Self {

@@ -152,8 +152,8 @@ secrets:
   oauth: {{source: 'file:{client_secret}', token_url: '{token_url}', {policy}}}
 commands:
   tools:
-    once: {{run: [/bin/echo, {CANARY}-argument], description: {CANARY}-description}}
-    worker: {{run: [/bin/sh, -c, 'read call; echo {CANARY}-stderr >&2'], persistent: true}}
+    once: {{user: inherit, run: [/bin/echo, {CANARY}-argument], description: {CANARY}-description}}
+    worker: {{user: inherit, run: [/bin/sh, -c, 'read call; echo {CANARY}-stderr >&2'], persistent: true}}
 "#,
         data = data.display(),
         gateway = site.url(),

@@ -19,7 +19,7 @@ fn mcp_tool_call(tool: &str) -> Value {
 #[ignore = "needs curl"]
 fn response_links_to_session_record_with_command_and_exit_code() {
     let fixture = CommandFixture::new(&[
-        "commands: {tools: {fails: {run: [/bin/sh, -c, 'echo no; exit 3']}}}",
+        "commands: {tools: {fails: {user: inherit, run: [/bin/sh, -c, 'echo no; exit 3']}}}",
     ]);
     for (path, extra, status) in [
         ("fails", &[][..], 500),
@@ -58,9 +58,9 @@ fn output_limit_kills_command_but_background_child_survives_normal_exit() {
     let file = "
 commands:
   tools:
-    floods: {run: [/bin/sh, -c, 'sleep 60 & echo $!; yes; wait'], max_output: 1KiB}
-    fits: {run: [/bin/echo, abc], max_output: 4B}
-    leaves: {run: [/bin/sh, -c, 'sleep 60 & echo $!']}";
+    floods: {user: inherit, run: [/bin/sh, -c, 'sleep 60 & echo $!; yes; wait'], max_output: 1KiB}
+    fits: {user: inherit, run: [/bin/echo, abc], max_output: 4B}
+    leaves: {user: inherit, run: [/bin/sh, -c, 'sleep 60 & echo $!']}";
     let fixture = CommandFixture::new(&[file]);
     let child = |output: &Value| {
         output
@@ -121,7 +121,7 @@ fn command_runs_as_configured_user_or_fails() {
 #[test]
 fn doctor_reports_missing_folders_and_executables() {
     let home = tempfile::tempdir().unwrap();
-    let text = "folders: {good: {path: /usr/share}, lost: {path: /no/folder}}\ncommands: {tools: {a: {run: [/no/program]}}}";
+    let text = "folders: {good: {path: /usr/share}, lost: {path: /no/folder}}\ncommands: {tools: {a: {user: inherit, run: [/no/program]}}}";
     fs::write(home.path().join("agent.yaml"), text).unwrap();
     let mut doctor = warren();
     doctor.args([
@@ -163,7 +163,7 @@ fn doctor_reports_missing_folders_and_executables() {
 fn calls_over_the_limit_wait_in_order_until_they_time_out_or_leave() {
     let dir = tempfile::tempdir().unwrap();
     let command = format!(
-        "run: [/bin/sh, -c, 'echo $0 >> log; until [ -e gate ]; do sleep 0.05; done', '{{tag}}'], \
+        "user: inherit, run: [/bin/sh, -c, 'echo $0 >> log; until [ -e gate ]; do sleep 0.05; done', '{{tag}}'], \
          parameters: {{tag: '[a-z]+'}}, working_dir: '{}', timeout: 60s, max_concurrency: 1",
         dir.path().display()
     );
@@ -235,7 +235,7 @@ fn calls_over_the_limit_wait_in_order_until_they_time_out_or_leave() {
 fn call_in_an_old_process_counts_toward_the_limit_after_a_hot_restart() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = CommandFixture::new(&[&format!(
-        "commands: {{tools: {{once: {{run: [/bin/sh, -c, 'mkdir started || exit 0; until [ -e gate ]; do sleep 0.05; done'], \
+        "commands: {{tools: {{once: {{user: inherit, run: [/bin/sh, -c, 'mkdir started || exit 0; until [ -e gate ]; do sleep 0.05; done'], \
          working_dir: '{}', timeout: 60s, max_concurrency: 1, queue_timeout: 100ms}}}}}}",
         dir.path().display()
     )]);
@@ -263,8 +263,9 @@ fn call_in_an_old_process_counts_toward_the_limit_after_a_hot_restart() {
 #[test]
 #[ignore = "needs curl"]
 fn result_names_the_signal_that_killed_the_command() {
-    let fixture =
-        CommandFixture::new(&["commands: {tools: {dies: {run: [/bin/sh, -c, 'kill -KILL $$']}}}"]);
+    let fixture = CommandFixture::new(&[
+        "commands: {tools: {dies: {user: inherit, run: [/bin/sh, -c, 'kill -KILL $$']}}}",
+    ]);
     let (status, response) = fixture.post("dies", &Value::Null);
     assert_eq!(
         (status, response.get("exit_code"), &response["signal"]),

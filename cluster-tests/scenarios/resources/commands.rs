@@ -102,12 +102,12 @@ fn caller_can_run_only_commands_in_agent_config() {
     let file = r#"
 commands:
   tools:
-    greet: {run: [/bin/echo, "to={whom}"], description: Greets somebody, parameters: {whom: "[a-z$( )]+"}}
-    pair: {run: [/usr/bin/printf, "1=%s 2=%s", "{a}", "{b}"], parameters: {a: "[a-z]*", b: "[a-z]*"}}
-    leaves: {run: [/bin/sh, -c, "sleep 60 & echo $!"]}
-    hangs: {run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, max_concurrency: 1}
+    greet: {user: inherit, run: [/bin/echo, "to={whom}"], description: Greets somebody, parameters: {whom: "[a-z$( )]+"}}
+    pair: {user: inherit, run: [/usr/bin/printf, "1=%s 2=%s", "{a}", "{b}"], parameters: {a: "[a-z]*", b: "[a-z]*"}}
+    leaves: {user: inherit, run: [/bin/sh, -c, "sleep 60 & echo $!"]}
+    hangs: {user: inherit, run: [/bin/sh, -c, "sleep 61 & echo $! ; wait"], timeout: 1s, max_concurrency: 1}
   other:
-    hidden: {run: [/bin/true]}"#;
+    hidden: {user: inherit, run: [/bin/true]}"#;
     let fixture = CommandFixture::new(&[file]);
     let (status, response) = fixture.post("greet", &json!({ "whom": "$(id) world" }));
     assert_eq!(
@@ -208,7 +208,7 @@ for line in sys.stdin:
     let path = dir.path().join("program.py");
     fs::write(&path, program).unwrap();
     let file = format!(
-        "commands: {{tools: {{ask: {{run: [/usr/bin/python3, '{}'], persistent: true, timeout: 5s, parameters: {{what: '[a-z]+'}}}}}}}}",
+        "commands: {{tools: {{ask: {{user: inherit, run: [/usr/bin/python3, '{}'], persistent: true, timeout: 5s, parameters: {{what: '[a-z]+'}}}}}}}}",
         path.display()
     );
     let fixture = CommandFixture::new(&[&file]);
@@ -253,8 +253,8 @@ pub(crate) fn is_alive(process: i32) -> bool {
 #[test]
 #[ignore = "needs curl"]
 fn commands_are_routed_to_agent_that_has_the_executable() {
-    let good = "commands: {tools: {where: {run: [/bin/echo, here]}}}";
-    let missing = "commands: {tools: {where: {run: [/no/such/program]}}}";
+    let good = "commands: {tools: {where: {user: inherit, run: [/bin/echo, here]}}}";
+    let missing = "commands: {tools: {where: {user: inherit, run: [/no/such/program]}}}";
     let fixture = CommandFixture::new(&["", good, missing]);
     for _ in 0..6 {
         assert_eq!(fixture.post("where", &Value::Null).1["stdout"], "here\n");
@@ -454,9 +454,9 @@ fn command_output_streams_and_caller_disconnect_kills_command() {
     let file = r#"
 commands:
   tools:
-    works: {run: [/bin/sh, -c, "echo begun; echo odd >&2; sleep 0.3; exit 3"]}
-    talks: {run: [/bin/sh, -c, "head -c 4000000 /dev/zero | tr '\\0' x"]}
-    goes-on: {run: [/bin/sh, -c, "echo $$; sleep 60"]}"#;
+    works: {user: inherit, run: [/bin/sh, -c, "echo begun; echo odd >&2; sleep 0.3; exit 3"]}
+    talks: {user: inherit, run: [/bin/sh, -c, "head -c 4000000 /dev/zero | tr '\\0' x"]}
+    goes-on: {user: inherit, run: [/bin/sh, -c, "echo $$; sleep 60"]}"#;
     let fixture = CommandFixture::new(&[file]);
     let stream_output = |path: &str| {
         let mut curl = fixture.curl(path);

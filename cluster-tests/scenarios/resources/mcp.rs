@@ -22,6 +22,7 @@ commands:
   tools:
     wait:
       run: [/bin/sh, -c, 'echo $$ >"$0"; while [ -e "$0" ]; do sleep 0.1; done; echo done', "{file}"]
+      user: inherit
       parameters: {file: ".+"}"#;
 
 #[derive(Clone, Copy)]

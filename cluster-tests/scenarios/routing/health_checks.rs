@@ -209,7 +209,7 @@ fn application_checks_judge_the_response_within_the_sites_policies() {
     let config = site.path("agent.yaml");
     fs::write(
         &config,
-        format!("egress: {{deny: ['{denied}']}}\nsecrets: {{api: {{{secret}}}}}\n"),
+        format!("egress: {{allow: ['*'], deny: ['{denied}']}}\nsecrets: {{api: {{{secret}}}}}\n"),
     )
     .unwrap();
     site.add_agent("agent-1", &["--config", config.to_str().unwrap()]);

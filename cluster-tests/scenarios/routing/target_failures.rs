@@ -23,7 +23,7 @@ fn each_target_failure_has_distinct_outcome() {
     let config_file = site.path("veto.yaml");
     std::fs::write(
         &config_file,
-        "dial_timeout: 1s\negress:\n  deny: [127.0.0.66/32, '*.forbidden.example']\n",
+        "dial_timeout: 1s\negress:\n  allow: ['*']\n  deny: [127.0.0.66/32, '*.forbidden.example']\n",
     )
     .unwrap();
     site.add_agent("agent-1", &["--config", config_file.to_str().unwrap()]);

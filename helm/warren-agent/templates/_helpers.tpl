@@ -97,7 +97,7 @@ tolerations:
 {{- if not .Values.gateways }}
 {{- fail "gateways is required: set it to a list of gateway URLs, such as [https://gateway.example.com]" }}
 {{- end }}
-{{- if not (or .Values.config.egress .Values.config.app) }}
+{{- if not (or (.Values.config.egress).allow .Values.config.app) }}
 {{- fail "config.egress is required: set config.egress.allow to the destinations that the agents may connect to, such as [db.corp:5432], or to ['*']" }}
 {{- end }}
 {{- if and .Values.token.value .Values.token.secret }}

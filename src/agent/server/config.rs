@@ -228,9 +228,8 @@ pub struct ReloadableConfig {
     /// Who can view the [status page](../guides/monitoring.md): `off`, `local` (this host only)
     /// or `public`.
     pub status_page: StatusPageAccess,
-    /// The site's egress policy, which applies whatever the group's config says. By default,
-    /// everything is allowed except cloud metadata endpoints, which only the allow list can
-    /// open.
+    /// The site's egress policy, which applies whatever the group's config says. Cloud metadata
+    /// endpoints need an entry of their own in the allow list.
     #[serde(skip)]
     pub egress: EgressRules,
     /// The addresses that this agent may use for other agents, if they differ from `egress`.
@@ -291,8 +290,9 @@ pub struct HealthCheckConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct EgressSection {
-    /// If set, the agent connects only to these destinations. Must not be empty: to allow
-    /// nothing, deny `'*'`. See [egress policy](../guides/resources.md).
+    /// The agent connects only to these destinations, or to all with `'*'`. See
+    /// [egress policy](../guides/resources.md#set-an-egress-policy). Default: Required, except with
+    /// `app` or a gateway on loopback.
     #[schemars(length(min = 1))]
     allow: Vec<DestinationPattern>,
     /// Destinations that the agent never connects to. Takes precedence over `egress.allow`.
@@ -375,7 +375,7 @@ pub struct ConfigOverrides {
     pub keys: KeyOverrides,
     /// The site key, from `--site-key` or `WARREN_SITE_KEY`.
     pub site_key: Option<SiteKeyArgument>,
-    /// Makes a config without an egress policy an error. The container image sets this.
+    /// Makes a config without an egress allow list an error, as it is for running an agent.
     pub require_egress_policy: bool,
     /// The outbound proxy, from `--proxy` or `WARREN_PROXY`.
     pub proxy: Option<ProxyUrl>,

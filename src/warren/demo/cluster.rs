@@ -189,7 +189,9 @@ impl<'a> DemoCluster<'a> {
         // A proxy from the environment could not reach a gateway on this machine's loopback
         // interface.
         let network = ["--peer-listen", "127.0.0.1:0", "--proxy", "none"];
-        let arguments = [&identity[..], &network, extra].concat();
+        // The same user runs the gateway, and may add any target.
+        let egress = ["--egress-allow", "*"];
+        let arguments = [&identity[..], &network, &egress, extra].concat();
         self.processes.spawn(name, "agent", &arguments)
     }
 

@@ -29,7 +29,7 @@ pub(super) fn require_choice(
             .any(|pattern| !pattern.is_empty())
         || args.site.app_host.is_some()
         || given.as_deref().into_iter().chain(existing).any(|text| {
-            ["/egress/allow", "/egress/deny", "/app"]
+            ["/egress/allow", "/app"]
                 .iter()
                 .any(|key| has_key(text, key))
         });

@@ -303,7 +303,7 @@ fn reload_log_filter_on_change(
 
 fn overrides(args: &AgentArgs) -> ConfigOverrides {
     let overrides = ConfigOverrides {
-        require_egress_policy: args.require_egress_policy,
+        require_egress_policy: !args.dump_config,
         ..site_overrides(&args.site)
     };
     overrides.with(&args.log).with(json!({

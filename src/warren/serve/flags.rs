@@ -278,7 +278,7 @@ pub(crate) struct GatewaySettings {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  warren agent --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --token @site-1.jwt
+  warren agent --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --token @site-1.jwt --egress-allow db.corp:5432
   warren agent install --gateway https://gateway.example.com --token @site-1.jwt --egress-allow db.corp:5432
   WARREN_URL=https://gateway.example.com REGISTRATION_JWT=eyJ... NAME='Acme SQL' APP_HOST=sql.acme APP_PORT=1433 warren agent
 
@@ -343,10 +343,6 @@ pub(crate) struct AgentArgs {
         help_heading = "Runtime"
     )]
     pub(super) ready_file: Option<PathBuf>,
-    /// Refuse to start without an egress policy or a quick-start target (set in the container
-    /// image)
-    #[arg(long, env = "WARREN_REQUIRE_EGRESS_POLICY", hide = true)]
-    pub(super) require_egress_policy: bool,
     /// Exit immediately when stdin is closed, such as when the parent process exits
     #[arg(long, hide = true)]
     pub(super) stop_with_stdin: bool,

@@ -239,7 +239,11 @@ fn wrong_config_files_get_actionable_errors() {
         ),
         (
             "commands:\n  tools:\n    dump:\n      run: [/bin/dump]\n      user:",
-            "line 6: commands.tools.dump.user: must not be empty",
+            "line 6: commands.tools.dump.user: required",
+        ),
+        (
+            "commands: {tools: {dump: {run: [/bin/dump]}}}",
+            "line 2: commands.tools.dump.user: required",
         ),
         (
             "secrets:\n  ldap:\n    source: env:A\n    for: dc:636\n    read_only:",

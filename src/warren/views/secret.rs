@@ -27,7 +27,7 @@ impl TableRow for v1::Secret {
 impl View for v1::Secret {
     fn render(&self, page: &mut TextPage) {
         const DEFAULT_TLS: &str =
-            "verify for methods that send the value, none for challenge-response";
+            "verify for methods that send the value, and for all with a CA or a pin";
         let policy = self.policy.clone().unwrap_or_default();
         let weak_auth = if policy.allow_weak_auth {
             "allowed"

@@ -223,7 +223,7 @@ impl Fixture {
         site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
 
         let file = site.path("agent.yaml").display().to_string();
-        fs::write(&file, "{}").unwrap();
+        fs::write(&file, "egress: {}").unwrap();
         let flags = ["--gateway", &second.url, "--config", &file];
         let mut agent = site.start_agent("plant-1", &site.create_token_for(PLANT, &[]), &flags);
         let agent_metrics = agent.process.address("metrics");
@@ -307,8 +307,8 @@ impl Fixture {
             },
             "folders": { "drop": { "path": folder, "writable": true } },
             "commands": { "tools": {
-                "never": { "run": ["/bin/sleep", "300"], "timeout": "5m", "max_concurrency": 32 },
-                "quick": { "run": ["/bin/true"] }
+                "never": { "user": "inherit", "run": ["/bin/sleep", "300"], "timeout": "5m", "max_concurrency": 32 },
+                "quick": { "user": "inherit", "run": ["/bin/true"] }
             } },
             "health_check": { "interval": "1s", "timeout": "1s" }
         });

@@ -6,8 +6,8 @@
 
 use super::{
     cases::{
-        APPLICATION_HOST, Address, Case, Content, HeaderName, Host, Identity, Method, MinTls,
-        Protocol, ResourceTls, Secret, Server, TokenUrl, Trigger, Use,
+        APPLICATION_HOST, Address, Anchor, Case, Content, HeaderName, Host, Identity, Method,
+        MinTls, Protocol, ResourceTls, Secret, Server, TokenUrl, Trigger, Use,
     },
     servers::{Carrier, Disclosure, Form, RequestLine},
 };
@@ -190,6 +190,7 @@ fn allows_transport(secret: &Secret, seen: &Disclosure) -> bool {
         MinTls::None => true,
         MinTls::Require => seen.is_encrypted,
         MinTls::Verify => is_verified,
+        MinTls::Unset if secret.policy.anchor != Anchor::SystemRoots => is_verified,
         MinTls::Unset => is_verified || matches!(seen.form, Form::Proof | Form::WeakProof),
     }
 }

@@ -14,9 +14,12 @@ use warren_core::{
 };
 use warren_exec::{CommandArgument, CommandLimits, CommandSet, CommandSpec, MCP_PATH, find_user};
 
+/// The value of `user` that runs a command as the agent's own user.
+const INHERIT_USER: &str = "inherit";
+
 #[derive(Debug, Clone, PartialEq, Eq, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-#[schemars(extend("required" = ["run"]))]
+#[schemars(extend("required" = ["run", "user"]))]
 pub(crate) struct CommandSection {
     /// [Command](../guides/commands.md) to run, as a list: the absolute path, then the
     /// arguments.
@@ -48,8 +51,8 @@ pub(crate) struct CommandSection {
     #[default(CommandLimits::default().working_dir)]
     #[schemars(extend("format" = "path"))]
     working_dir: PathBuf,
-    /// User to run the command as. To use this setting, run the agent as root. Default: The
-    /// agent's user.
+    /// User to run the command as, which needs an agent that runs as root. With `inherit`, it runs
+    /// as the agent's user and can read the agent's keys. Default: Required.
     user: Option<String>,
     /// Maximum output size. The agent terminates a command whose output exceeds this limit.
     max_output: Option<ByteSize>,
@@ -57,15 +60,20 @@ pub(crate) struct CommandSection {
 
 impl CommandSection {
     fn build_spec(&self, section: &SectionReader<'_>) -> Option<CommandSpec> {
-        // The command would run as the agent's user, which is root if this key is used.
-        section.reject_null("user");
+        if self.user.is_none() {
+            section.report(
+                "user",
+                "required: name an unprivileged account, or write `user: inherit` to run the command as the agent's user, who can read the agent's keys",
+            );
+        }
         if self.persistent && self.max_output.is_some() {
             section.report(
                 "max_output",
                 "not supported for persistent commands, which have a fixed limit of 4MiB per response",
             );
         }
-        let user = self.user.as_deref().map(find_user);
+        let user = self.user.as_deref().filter(|name| *name != INHERIT_USER);
+        let user = user.map(find_user);
         let limits = CommandLimits {
             timeout: self.timeout,
             max_concurrency: self.max_concurrency,

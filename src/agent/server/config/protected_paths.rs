@@ -194,7 +194,7 @@ mod tests {
             ),
             (
                 share.as_path(),
-                "commands: {tools: {a: {run: [SHARE/a]}}}",
+                "commands: {tools: {a: {user: inherit, run: [SHARE/a]}}}",
                 "the executable of command `a`",
             ),
         ] {

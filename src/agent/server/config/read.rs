@@ -1,6 +1,6 @@
 //! Loads an [`AgentConfig`], checks combinations of keys, and builds what is computed from them.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::{
@@ -17,8 +17,9 @@ use warren_net::{
 use warren_secrets::{SecretSource, SecretsConfig, VaultConfig, load_site_key};
 
 use super::{
-    AgentConfig, ConfigOverrides, ConfigSource, EgressSection, MAX_TUNNELS, QuickStartResource,
-    ReloadableConfig, SiteKeyArgument, commands, folders, protected_paths, secrets,
+    AgentConfig, ConfigOverrides, ConfigSource, EgressSection, GatewayUrl, MAX_TUNNELS,
+    QuickStartResource, ReloadableConfig, SiteKeyArgument, commands, folders, protected_paths,
+    secrets,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started
@@ -175,8 +176,9 @@ fn apply_environment(
     running: Option<&AgentConfig>,
 ) {
     allow_only_quick_start_target(config);
+    allow_only_loopback_for_local_gateways(config);
     let overrides = &config.source.overrides;
-    if overrides.require_egress_policy && config.reloadable.egress.is_empty() {
+    if overrides.require_egress_policy && config.reloadable.egress.allow.is_empty() {
         root.report("egress.allow", EgressRules::CHOICE_ADVICE);
     }
     config.proxy.resolve(root, overrides);
@@ -223,10 +225,14 @@ fn apply_environment(
     });
 }
 
-/// Limits a quick-start agent to its own target, unless the site has written an egress policy.
+/// Limits a quick-start agent to its own target, unless the site has written an allow list.
 fn allow_only_quick_start_target(config: &mut AgentConfig) {
     let reloadable = &mut config.reloadable;
-    let Some(app) = config.app.as_ref().filter(|_| reloadable.egress.is_empty()) else {
+    let Some(app) = config
+        .app
+        .as_ref()
+        .filter(|_| reloadable.egress.allow.is_empty())
+    else {
         return;
     };
     match app.target.to_string().parse() {
@@ -243,6 +249,18 @@ fn allow_only_quick_start_target(config: &mut AgentConfig) {
         deny: reloadable.egress.deny.clone(),
         peers: reloadable.allowed_peers.clone(),
     };
+}
+
+/// Without an allow list, gateways on this host can reach only what they could reach anyway.
+fn allow_only_loopback_for_local_gateways(config: &mut AgentConfig) {
+    let is_loopback = |url: &GatewayUrl| {
+        url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    let allow = &mut config.reloadable.egress.allow;
+    if allow.is_empty() && config.gateways.iter().all(is_loopback) {
+        allow.extend(["127.0.0.0/8", "::1"].into_iter().flat_map(str::parse));
+        config.reloadable.egress_section.allow.clone_from(allow);
+    }
 }
 
 fn read_site_key(

@@ -46,8 +46,8 @@ pub(crate) struct SecretSection {
     /// The OAuth token endpoint that may receive the secret.
     token_url: Option<TokenUrl>,
     /// `none`, `require` (any TLS) or `verify`. By default, methods that send the value itself
-    /// need `verify`, and challenge-response methods need `none`. Default: Depends on the
-    /// method.
+    /// need `verify`, and challenge-response methods need `none` unless `server_ca` or `server_pin`
+    /// is set. Default: Depends on the method.
     #[schemars(extend("enum" = ["none", "require", "verify"]))]
     min_tls: Option<MinTls>,
     /// CA certificate file for `verify`. A resource's own CA or pin does not count. Default:

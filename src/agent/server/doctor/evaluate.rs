@@ -27,14 +27,15 @@ pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 
 /// Warns if the site does not limit what the gateway can reach.
 pub(super) fn egress_check(rules: &EgressRules) -> CheckResult {
-    if rules.allow.is_empty() {
-        let message = "no allow list: the gateway can reach any service that this host can reach, including on loopback";
-        return CheckKind::Egress.warning(
-            message,
-            "list the targets under `egress.allow` in the agent's config file",
-        );
-    }
-    CheckKind::Egress.passed("an allow list is configured")
+    let message = if rules.allow.is_empty() {
+        "no allow list: the agent does not start without one"
+    } else if rules.allow.iter().any(|entry| entry.to_string() == "*") {
+        "the gateway can reach any service that this host can reach, including on loopback"
+    } else {
+        return CheckKind::Egress.passed("an allow list is configured");
+    };
+    let hint = "list the targets under `egress.allow` in the agent's config file";
+    CheckKind::Egress.warning(message, hint)
 }
 
 /// Returns the failed check for a step that timed out.

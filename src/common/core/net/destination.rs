@@ -323,10 +323,12 @@ pub enum EgressDenial {
 impl EgressRules {
     /// What to do if an installation has no egress policy.
     pub const CHOICE_ADVICE: &str = "choose what this agent may connect to: set --egress-allow or WARREN_EGRESS_ALLOW to \
-        a list such as db.corp:5432,10.20.0.0/16, or to '*' for everything that this host can reach";
+        a list such as db.corp:5432,10.20.0.0/16, or write `egress: {allow: [db.corp:5432]}` in the config file; \
+        '*' allows everything that this host can reach";
 
     /// What to write instead of an empty allow list.
-    pub const EMPTY_ALLOW_ADVICE: &str = "to allow nothing, set `deny: ['*']`; to allow everything that is not denied, remove the key";
+    pub const EMPTY_ALLOW_ADVICE: &str =
+        "to allow nothing, set `deny: ['*']`; to allow everything that is not denied, list '*'";
 
     /// Checks a connection against the group's rules. Call this for every resolved address, because
     /// an allowed name may resolve to a denied address.

@@ -148,12 +148,14 @@ impl SecretPolicy {
     }
 
     /// The transport security that `method` needs: `min_tls` if it is set. Otherwise cleartext
-    /// methods need verified TLS, and the others need none.
+    /// methods need verified TLS, and so do the others if the policy has a CA or a pin.
     pub fn required_tls(&self, method: AuthMethod) -> MinTls {
-        self.min_tls.unwrap_or(match method {
-            AuthMethod::Cleartext => MinTls::Verify,
-            AuthMethod::ChallengeResponse | AuthMethod::Weak => MinTls::None,
-        })
+        let has_anchor = self.server_ca.is_some() || !self.server_pins.is_empty();
+        match self.min_tls {
+            Some(min_tls) => min_tls,
+            None if has_anchor || method == AuthMethod::Cleartext => MinTls::Verify,
+            None => MinTls::None,
+        }
     }
 }
 
@@ -298,6 +300,19 @@ mod tests {
             check(&policy, "login.corp:443", "oauth-client", &[]),
             Err(PolicyRefusal::Server)
         );
+    }
+
+    #[test]
+    fn ca_or_pin_requires_verification_unless_the_policy_says_otherwise() {
+        let pin = format!(r#""server_pin":["sha256:{}"]"#, "ab".repeat(32));
+        let ca = r#""server_ca":"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n""#;
+        for anchor in [&pin, ca] {
+            let mut policy = policy(&format!(r#""use":["database"],{anchor}"#));
+            let method = AuthMethod::ChallengeResponse;
+            assert_eq!(policy.required_tls(method), MinTls::Verify);
+            policy.min_tls = Some(MinTls::None);
+            assert_eq!(policy.required_tls(method), MinTls::None);
+        }
     }
 
     #[test]

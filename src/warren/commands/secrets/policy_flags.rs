@@ -33,7 +33,7 @@ pub(super) struct PolicyFlags {
     #[arg(long, value_name = "URL")]
     token_url: Option<TokenUrl>,
     /// Minimum TLS for every authentication method: none, require or verify [default: verify for
-    /// methods that send the value, none for challenge-response]
+    /// methods that send the value, and for all with --server-ca or --server-pin; otherwise none]
     #[arg(long, value_name = "MODE")]
     min_tls: Option<MinTls>,
     /// PEM file with the CA certificates that verify the server [default: the system CA

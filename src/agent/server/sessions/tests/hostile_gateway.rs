@@ -63,7 +63,7 @@ async fn hostile_gateway_cannot_reach_undeclared_commands_or_paths() {
         fs::write(folder.join("a"), text).unwrap();
     }
     symlink("../beside", drop.join("link")).unwrap();
-    let say = json!({ "run": ["/bin/echo", "{what}"], "parameters": { "what": ".*" }, "working_dir": outside });
+    let say = json!({ "user": "inherit", "run": ["/bin/echo", "{what}"], "parameters": { "what": ".*" }, "working_dir": outside });
     let folders = json!({ "drop": { "path": drop, "writable": true }, "shown": { "path": drop } });
     let text = json!({ "gateways": "https://gateway", "commands": { "tools": { "say": say } }, "folders": folders });
     fs::write(&file, text.to_string()).unwrap();

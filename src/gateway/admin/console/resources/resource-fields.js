@@ -57,7 +57,7 @@ export function resourceFields({ group, secrets }, initial) {
 /** @param {Parts} parts */
 function entryField({ type, input }) {
   const example = type === 'folder' ? 'folders:\n  invoices:\n    path: /srv/invoices'
-    : 'commands:\n  tools:\n    reindex:\n      run: [/usr/local/bin/reindex]';
+    : 'commands:\n  tools:\n    reindex:\n      run: [/usr/local/bin/reindex]\n      user: inherit';
   const hint = t`Only the site can define what is shared. Add an entry like this to each agent, and reload it:`;
   return [
     input('entry', t`Name in the agents’ config file`, hint, { required: true }),
