@@ -88,12 +88,13 @@ pub(super) fn supervise(name: &str) -> ExitCode {
     command.args(["--in-process", name]).stdin(Stdio::null());
     let scenario = Pid::from_child(&command.spawn().expect("the test binary starts"));
 
-    // Chaos and differential runs can be told to last for hours.
+    // Chaos and differential runs can be told to last for hours. The manual removal matrices need
+    // about as long as the limit.
     let is_extended = env::vars_os().any(|(name, _)| {
         let name = name.to_string_lossy();
         name.starts_with("WARREN_") && name.ends_with("_SECONDS")
     });
-    if !is_extended {
+    if !is_extended && !name.contains("removal::manual::") {
         thread::spawn(|| {
             sleep(TIME_LIMIT);
             println!("the scenario has not finished in {TIME_LIMIT:?}");
