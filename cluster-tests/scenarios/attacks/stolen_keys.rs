@@ -155,7 +155,7 @@ fn nothing_from_the_copy_works_after_a_rotation_and_every_agent_returns() {
 
     // Both have to replicate entries with the old signature.
     site.agents[2].restart();
-    site.add_agent("new", &[]);
+    site.add_agent("new", &["--config", &config]);
     site.wait_for_members(4);
 
     let data = site.path("gateway/data").display().to_string();
@@ -172,7 +172,7 @@ fn nothing_from_the_copy_works_after_a_rotation_and_every_agent_returns() {
 }
 
 #[test]
-fn agent_leaves_the_thiefs_gateway_and_its_changes_stay_closed() {
+fn agent_leaves_the_thiefs_gateway_and_its_changes_are_discarded() {
     let mut site = Site::builder().gateway_config(CONFIG).start();
     site.add_agent_in(&LaunchEnv::default().with_learned_gateways(), "agent", &[]);
     site.wait_for_members(1);
@@ -209,12 +209,12 @@ fn agent_leaves_the_thiefs_gateway_and_its_changes_stay_closed() {
     eventually("the agent is back", TIMEOUT, || {
         caller::open_echo(echo).ok()
     });
-    eventually("the thief's change is a conflict", TIMEOUT, || {
-        site.status()
-            .to_string()
-            .contains("config_conflict")
-            .then_some(())
+    eventually("the thief's change is reported", TIMEOUT, || {
+        site.run(&["audit", "list", "--action", "config.conflict"])
+            .stdout
+            .find("backdoor")
     });
+    assert_eq!(site.try_resource("backdoor"), None);
     assert_eq!(
         site.run_with_env(&["groups", "list"], &[("WARREN_TOKEN", &old_token)])
             .code,

@@ -191,9 +191,7 @@ pub fn gateway_roots(
         },
     };
     if let Some(pem) = from_enrollment {
-        roots
-            .roots
-            .retain(|root| !pem.contains(&revocation_line(root)));
+        roots.roots.retain(|root| !is_revoked(root, pem));
         roots.extend(roots_from_pem(pem)?.roots);
     }
     Ok(roots)
@@ -210,6 +208,11 @@ pub fn revocation_lines(pem: &str) -> Result<String, TlsError> {
         .iter()
         .map(revocation_line)
         .collect())
+}
+
+/// Returns whether `bundle` has one of the [`revocation_lines`] for `root`.
+pub fn is_revoked(root: &rustls::pki_types::TrustAnchor<'_>, bundle: &str) -> bool {
+    bundle.contains(&revocation_line(root))
 }
 
 fn revocation_line(root: &rustls::pki_types::TrustAnchor<'_>) -> String {

@@ -70,51 +70,36 @@ pub(crate) struct RenewalTask {
 impl RenewalTask {
     pub(crate) async fn run(self) {
         tokio::select! {
-            () = Box::pin(self.follow_configured_urls()) => {}
             () = self.swept.cancelled() => {}
             () = Box::pin(self.renew_loop()) => {}
         }
     }
 
-    /// Returns to the configured URLs when they have a new CA. Whoever has stolen the previous one
-    /// could otherwise keep this agent at a URL that they have advertised.
-    async fn follow_configured_urls(&self) {
-        let configured = self.late_client.without_learned_urls();
-        loop {
-            sleep(Timing::current().configured_url_check_interval).await;
-            if !self.late_client.uses_only_learned_urls() || !self.has_new_ca(&configured).await {
-                continue;
-            }
-            match self.renew_late(&configured).await {
-                Ok(()) => {
-                    tracing::warn!("a configured gateway URL has a new CA, reconnecting");
-                    self.bundles.close("the gateway's CA has changed");
-                }
-                Err(error) => tracing::warn!(
-                    error = error_chain(&error),
-                    "failed to renew at a configured gateway URL"
-                ),
+    /// Finds a configured URL whose CA has replaced this agent's. Whoever has stolen the previous
+    /// one could otherwise keep the agent at another URL.
+    async fn find_new_ca(&self) -> Option<FailoverClient> {
+        let own = self.identity.peer_cas.roots();
+        for client in self.late_client.for_each_bypassed_url() {
+            let response = client.call_any_gateway(|mut client| async move {
+                client.get_ca(v1::GetCaRequest {}).await
+            });
+            if let Ok(response) = response.await
+                && let Ok(listed) = tls::roots_from_pem(&response.certificates)
+                && let [current, former @ ..] = &listed.roots[..]
+                && !own.roots.contains(current)
+                && former.iter().any(|root| own.roots.contains(root))
+            {
+                return Some(client);
             }
         }
-    }
-
-    /// Returns whether a gateway has an unknown root. The handshake succeeds only if a trusted root
-    /// has cross-signed it, so it is a later one.
-    async fn has_new_ca(&self, client: &FailoverClient) -> bool {
-        let response = client
-            .call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await });
-        let roots = response
-            .await
-            .ok()
-            .and_then(|it| tls::roots_from_pem(&it.certificates).ok());
-        let current = roots.and_then(|store| store.roots.into_iter().next());
-        current.is_some_and(|root| !self.identity.gateway_cas.roots().roots.contains(&root))
+        None
     }
 
     async fn renew_loop(&self) {
         let mut rejections = self.rejections.clone();
         // If new certificates are rejected too, renewing faster will not help.
         let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
+        let mut checked_at = tokio::time::Instant::now();
         while let Some(schedule) = self.compute_renewal_schedule() {
             let mut is_rejected = false;
             while let Some(wait) = schedule
@@ -123,6 +108,12 @@ impl RenewalTask {
             {
                 is_rejected =
                     sleep_unless_rejected(wait.min(CLOCK_CHECK_INTERVAL), &mut rejections).await;
+                if !is_rejected
+                    && checked_at.elapsed() >= Timing::current().configured_url_check_interval
+                {
+                    is_rejected = Box::pin(self.find_new_ca()).await.is_some();
+                    checked_at = tokio::time::Instant::now();
+                }
             }
             if self
                 .renew_with_retry(&schedule, is_rejected, &mut rejections)
@@ -177,7 +168,9 @@ impl RenewalTask {
             let urgency = schedule.urgency(SystemTime::now());
             let is_late = is_rejected || urgency == RenewalUrgency::Expired;
             let result = if is_late {
-                self.renew_late(&self.late_client).await
+                let preferred = Box::pin(self.find_new_ca()).await;
+                self.renew_late(preferred.as_ref().unwrap_or(&self.late_client))
+                    .await
             } else {
                 self.renew().await
             };
@@ -344,7 +337,16 @@ impl RenewalTask {
     }
 
     async fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
+        let trusted = self.identity.gateway_cas.roots();
         self.identity.replace_certificate(issued)?;
+        if trusted
+            .roots
+            .iter()
+            .any(|root| tls::is_revoked(root, &issued.bundle))
+        {
+            tracing::warn!("the gateway's previous CA was revoked, closing all tunnels");
+            self.bundles.close("the gateway's CA was revoked");
+        }
         self.identity.clone().try_save_certificate().await;
         // A full channel already holds a notification.
         let _ = self.renewed.try_send(());

@@ -108,14 +108,23 @@ impl FailoverClient {
         }
     }
 
-    /// Returns whether the agent has tunnels, but none to a configured URL.
-    pub(crate) fn uses_only_learned_urls(&self) -> bool {
+    /// Returns a client for each configured URL that has no tunnel while another URL has one.
+    pub(crate) fn for_each_bypassed_url(&self) -> Vec<Self> {
         let in_use: Vec<_> = self
             .learned
             .iter()
             .flat_map(GatewayList::urls_in_use)
             .collect();
-        !in_use.is_empty() && !in_use.iter().any(|url| self.gateways.contains(url))
+        let bypassed = self
+            .gateways
+            .iter()
+            .filter(|url| !in_use.is_empty() && !in_use.contains(url));
+        bypassed
+            .map(|url| Self {
+                gateways: vec![url.clone()],
+                ..self.without_learned_urls()
+            })
+            .collect()
     }
 
     /// Returns a client that uses only the configured URLs.

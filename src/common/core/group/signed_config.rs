@@ -372,12 +372,13 @@ impl SignedConfig {
     /// Returns a config that includes both, at a revision above both. Each entry comes from the
     /// side that knew the other's. If neither did and the values differ, the entry is in conflict.
     pub fn merge(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
-        self.merge_if(other, input, |key| other.knows_entry_of(self, key))
+        self.merge_with(other, input, true)
     }
 
-    /// Like [`Self::merge`], with a config that may be forged. Each of its changes is a conflict.
+    /// Like [`Self::merge`], with a config that may be forged. Each of its changes is a conflict,
+    /// and none of its resources is kept, because agents check even a closed one.
     pub fn merge_untrusted(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
-        self.merge_if(other, input, |_| false)
+        self.merge_with(other, input, false)
     }
 
     /// Returns whether the head is within the bounds that leave room for a merge. A forged one
@@ -399,11 +400,11 @@ impl SignedConfig {
         Self::sign(self.entries.clone(), version, self.lineage(), input)
     }
 
-    fn merge_if(
+    fn merge_with(
         &self,
         other: &Self,
         input: RevisionInput<'_>,
-        is_other_later: impl Fn(&SettingKey) -> bool,
+        is_trusted: bool,
     ) -> (Self, Vec<Conflict>) {
         let version = input.version_after(self.revision().max(other.revision()));
         let keys: BTreeSet<_> = self.entries.keys().chain(other.entries.keys()).collect();
@@ -415,14 +416,19 @@ impl SignedConfig {
                 self.entry(key).cloned()
             } else if self.knows_entry_of(other, key) {
                 self.entry(key).map(carry_over)
-            } else if is_other_later(key) {
+            } else if is_trusted && other.knows_entry_of(self, key) {
                 other.entry(key).map(carry_over)
             } else {
                 let ours = self.setting(key);
                 let theirs = other.setting(key);
                 let is_in_conflict =
                     ours != theirs || self.is_in_conflict(key) || other.is_in_conflict(key);
-                let kept = ours.safest_with(&theirs);
+                let (kept, is_in_conflict) = match &ours {
+                    Setting::Resource(_, own) if !is_trusted => {
+                        (ours.clone(), is_in_conflict && own.is_some())
+                    }
+                    _ => (ours.safest_with(&theirs), is_in_conflict),
+                };
                 for discarded in [ours, theirs].into_iter().filter(|side| *side != kept) {
                     let kept = kept.clone();
                     conflicts.push(Conflict { kept, discarded });

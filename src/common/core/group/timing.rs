@@ -46,7 +46,7 @@ pub struct Timing {
     pub condition_delay: Duration,
     /// Maximum delay before a change to the CA takes effect.
     pub ca_reload_interval: Duration,
-    /// How often an agent that uses only learned URLs looks for a new CA at the configured ones.
+    /// How often an agent looks for a new CA at the configured URLs that it does not use.
     pub configured_url_check_interval: Duration,
     /// How long a credential that has worked is suspended after its first rejection.
     pub login_recheck_delay: Duration,

@@ -14,7 +14,8 @@ use warren_store::{Store, audit_writer, clock::now_s};
 
 use super::{
     CA_SETTING, GatewayState, KEY_RING_SETTING, SetupError, ca::StoredCa,
-    ca_rotation::LOCAL_ADMIN_ACTOR, load_operator_key, read_setting, reset_admin_token,
+    ca_rotation::LOCAL_ADMIN_ACTOR, create_data_dir, load_operator_key, read_setting,
+    reset_admin_token,
 };
 use crate::config::GatewayConfig;
 
@@ -25,6 +26,8 @@ const VERSION_SETTING: &str = "key_ring_version";
 #[derive(Debug)]
 pub struct RotatedKeys {
     pub version: usize,
+    /// Whether the given operator key could decrypt the store before.
+    pub reuses_operator_key: bool,
     /// The kind, ID and name of each credential to reissue.
     pub credentials: Vec<[String; 3]>,
     /// The file with the new admin token, if the tokens were revoked.
@@ -46,6 +49,7 @@ pub async fn rotate_keys(
     revokes_tokens: bool,
 ) -> Result<RotatedKeys, SetupError> {
     let store = Store::open_existing(&config.store).await?;
+    create_data_dir(&config.data_dir)?;
     let new_key = OperatorKey::load_or_create(path).map_err(SetupError::OperatorKey)?;
     let sealed_ring = read_setting(&store, KEY_RING_SETTING).await?;
     let old_key = match new_key.find_own_ciphertext(&sealed_ring) {
@@ -89,6 +93,7 @@ pub async fn rotate_keys(
     };
     Ok(RotatedKeys {
         version,
+        reuses_operator_key: old_key.fingerprint() == new_key.fingerprint(),
         credentials,
         admin_token,
     })

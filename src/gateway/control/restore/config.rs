@@ -55,10 +55,11 @@ fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
         ..entry(group, ACTOR, action, outcome)
     };
     let conflicts = write.conflicts.iter().map(|conflict| {
-        let outcome = format!(
-            "{} is in conflict until it is saved again",
-            conflict.kept.key()
-        );
+        let key = conflict.kept.key();
+        let outcome = match write.next.is_in_conflict(&key) {
+            true => format!("{key} is in conflict until it is saved again"),
+            false => format!("discarded {key}"),
+        };
         with_changes(
             "config.conflict",
             &outcome,

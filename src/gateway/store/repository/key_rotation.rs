@@ -54,7 +54,8 @@ impl SettingRepository<'_> {
         let select = "SELECT 'user' AS kind, id, name FROM users WHERE sso_subject IS NULL \
              UNION ALL SELECT 'caller', id, name FROM callers WHERE coalesce(expires_s, $1) >= $1 \
              UNION ALL SELECT 'webhook', id, description FROM webhooks \
-             UNION ALL SELECT 'registration_token', t.id, g.name FROM tokens t \
+             UNION ALL SELECT 'registration_token', t.id, coalesce(c.name || '/', '') || g.name \
+             FROM tokens t LEFT JOIN customers c ON c.id = t.customer \
              JOIN groups g ON g.id = t.group_id AND g.generation > t.generation \
              WHERE g.deleted_s IS NULL AND t.revoked_s IS NULL AND t.expires_s > $1 \
              AND (t.max_uses IS NULL OR t.uses < t.max_uses) ORDER BY 1, 3";

@@ -59,9 +59,14 @@ pub(super) async fn run_if_requested(
                 .collect(),
         })?;
         print_stderr(format!(
-            "Replaced all keys. Start each gateway with the operator key in {}, give clients the new ca.pem, and take a new backup.",
+            "Replaced the CA and the key ring. Start each gateway with the operator key in {}, give clients the new ca.pem, and take a new backup.",
             path.display()
         ));
+        if rotated.reuses_operator_key {
+            print_stderr(
+                "warning: that operator key is not new; if it existed during the breach, run this again with another file",
+            );
+        }
     } else if args.caller_ca {
         print(&setup::caller_ca(config).await?)?;
     } else {
