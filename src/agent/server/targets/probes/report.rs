@@ -63,8 +63,10 @@ impl HealthReport {
 
     /// Returns the resources that pass their health checks, or else those that fail them.
     pub(crate) fn resources_with(&self, is_passing: bool) -> BTreeSet<Name> {
+        // A status without an error is left over from the previous process.
+        let passes = |it: &HealthRecord| it.status == HealthState::Up || it.detail.is_empty();
         let checked = self.health.iter();
-        let chosen = checked.filter(|(_, it)| (it.status == HealthState::Up) == is_passing);
+        let chosen = checked.filter(|(_, it)| passes(it) == is_passing);
         chosen.map(|(name, _)| name.clone()).collect()
     }
 
