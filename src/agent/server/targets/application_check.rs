@@ -120,7 +120,7 @@ async fn send_and_expect(
         let is_expected = check.expect.is_in(&response[start..length]);
         // A short packet with sequence ID 0, protocol version 10 and the server's version.
         if let [_, 0, 0, 0, 10, b'0'..=b'9', ..] = response[..length] {
-            budget.record_failure(AttemptFailure::Rejected, MysqlGreeting { is_expected });
+            budget.record_failure(AttemptFailure::Incompatible, MysqlGreeting { is_expected });
         }
         if is_expected {
             return Ok(());

@@ -1,22 +1,26 @@
 //! Decides when a credential that has failed at a server may be tried again.
 //!
-//! Each suspension is twice as long as the last, without a limit. Some servers, such as MySQL,
-//! forget failures only after a success, so any fixed rate would reach their threshold.
+//! Each suspension is twice as long as the last, up to an hour. Failed handshakes have no such
+//! limit: MySQL forgets them only after a success, so any fixed rate would reach its threshold.
 
 use std::time::{Duration, Instant};
 
 use crate::group::timing::Timing;
 
-/// The suspension after the second consecutive [`AttemptFailure::Abandoned`].
-const ABANDONED_SUSPENSION: Duration = Duration::from_secs(5);
+/// The suspension after the second consecutive failure that may not happen again.
+const SHORT_SUSPENSION: Duration = Duration::from_secs(5);
 /// Keeps a deadline from overflowing.
 const MAX_DOUBLINGS: u32 = 16;
 
 /// A failed attempt that the server may count against the account or the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptFailure {
-    /// One side has rejected the other's credential, and will do so until somebody intervenes.
+    /// The server has rejected the credential.
     Rejected,
+    /// The server has rejected either the credential or only this request.
+    Ambiguous,
+    /// This side has ended the handshake, and will do so until somebody intervenes.
+    Incompatible,
     /// The handshake broke off or timed out, which may not happen again.
     Abandoned,
 }
@@ -26,7 +30,7 @@ pub enum AttemptFailure {
 pub struct FailureBudget {
     accepted_at: Option<Instant>,
     rejections: u32,
-    abandonments: u32,
+    doubts: u32,
     /// The start and the length of the latest suspension since the last success.
     suspension: Option<(Instant, Duration)>,
 }
@@ -57,26 +61,31 @@ impl FailureBudget {
             return length;
         }
         let timing = Timing::current();
+        let long = timing.login_suspension;
         let (count, first, base) = match failure {
-            AttemptFailure::Abandoned => {
-                (&mut self.abandonments, Duration::ZERO, ABANDONED_SUSPENSION)
+            // A password that has never worked is probably mistyped.
+            AttemptFailure::Ambiguous if self.accepted_at.is_none() => {
+                (&mut self.doubts, Duration::ZERO, timing.login_recheck_delay)
+            }
+            AttemptFailure::Ambiguous | AttemptFailure::Abandoned => {
+                (&mut self.doubts, Duration::ZERO, SHORT_SUSPENSION)
             }
             // A server also rejects a correct password while its own directory is down.
-            AttemptFailure::Rejected if self.accepted_at.is_some() => (
-                &mut self.rejections,
-                timing.login_recheck_delay,
-                timing.login_suspension,
-            ),
-            AttemptFailure::Rejected => (
-                &mut self.rejections,
-                timing.login_suspension,
-                timing.login_suspension * 2,
-            ),
+            _ if self.accepted_at.is_some() => {
+                (&mut self.rejections, timing.login_recheck_delay, long)
+            }
+            _ => (&mut self.rejections, long, long * 2),
         };
-        let length = match count.checked_sub(1) {
+        let mut length = match count.checked_sub(1) {
             None => first,
             Some(doublings) => base * 2_u32.pow(doublings.min(MAX_DOUBLINGS)),
         };
+        if matches!(
+            failure,
+            AttemptFailure::Rejected | AttemptFailure::Ambiguous
+        ) {
+            length = length.min(long);
+        }
         *count += 1;
         self.suspension = Some((now, length));
         length
@@ -109,13 +118,13 @@ mod tests {
 
     #[test]
     fn only_a_credential_that_has_worked_is_retried_within_an_hour() {
-        assert_eq!(attempts(false, Rejected, 400), [0, 60, 180]);
-        assert_eq!(attempts(true, Rejected, 400), [0, 3, 63, 183]);
+        assert_eq!(attempts(false, Rejected, 200), [0, 60, 120, 180]);
+        assert_eq!(attempts(true, Rejected, 200), [0, 3, 63, 123, 183]);
     }
 
     #[test]
     fn three_agents_on_one_host_stay_below_the_limit_of_mysql_for_a_month() {
-        for failure in [Rejected, Abandoned] {
+        for failure in [Incompatible, Abandoned] {
             assert!(3 * attempts(true, failure, 31 * 24 * 60).len() < 100);
         }
     }

@@ -5,7 +5,7 @@
 //! requests start with whichever worked.
 //!
 //! A challenge suspends a password (see [`warren_net::login_budget`]). Since that too may be the
-//! request's fault, [`ChallengeEvidence`] lets up to three different requests disprove it.
+//! request's fault, [`ChallengeEvidence`] lets a few different requests disprove it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,6 +23,8 @@ use warren_secrets::Secret;
 /// public URL.
 const PREVIOUS_RETENTION: Duration = Duration::from_secs(300);
 const MAX_KNOWN_URLS: usize = 256;
+/// How many callers get a try of their own with a suspended password.
+const MAX_CALLERS: usize = 4;
 
 /// The rotation state of each secret at each target. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -52,9 +54,10 @@ pub(super) struct RequestTraits {
 pub(super) struct ChallengeEvidence {
     /// The URLs of recent successful requests.
     known_urls: VecDeque<u64>,
-    first: Option<RequestTraits>,
+    first_url: Option<u64>,
+    callers: Vec<u64>,
     /// For each result of [`Self::classify`], whether such a request was challenged.
-    challenged: [bool; 3],
+    challenged: [bool; 2],
 }
 
 /// Whether the application accepts the current value.
@@ -228,7 +231,16 @@ impl ChallengeEvidence {
     /// Returns whether `request` is of a kind that has not been challenged yet.
     pub(super) fn may_be_disproved_by(&self, request: RequestTraits) -> bool {
         let mut kinds = self.classify(request).into_iter().zip(self.challenged);
-        self.first.is_some() && kinds.any(|(is_kind, was_challenged)| is_kind && !was_challenged)
+        let is_new_kind = kinds.any(|(is_kind, was_challenged)| is_kind && !was_challenged);
+        self.first_url.is_some() && (is_new_kind || self.has_try_for(request.caller))
+    }
+
+    pub(super) fn has_worked(&self, url: u64) -> bool {
+        self.known_urls.contains(&url)
+    }
+
+    fn has_try_for(&self, caller: u64) -> bool {
+        self.callers.len() < MAX_CALLERS && !self.callers.contains(&caller)
     }
 
     pub(super) fn record_challenge(&mut self, request: RequestTraits) {
@@ -237,7 +249,10 @@ impl ChallengeEvidence {
         {
             *was_challenged |= is_kind;
         }
-        self.first.get_or_insert(request);
+        self.first_url.get_or_insert(request.url);
+        if self.has_try_for(request.caller) {
+            self.callers.push(request.caller);
+        }
     }
 
     pub(super) fn record_success(&mut self, request: RequestTraits) {
@@ -249,17 +264,16 @@ impl ChallengeEvidence {
     }
 
     fn forget_challenges(&mut self) {
-        self.first = None;
-        self.challenged = [false; 3];
+        self.first_url = None;
+        self.callers.clear();
+        self.challenged = [false; 2];
     }
 
-    /// Returns whether the request has another caller, another URL, and a URL that has worked.
-    fn classify(&self, request: RequestTraits) -> [bool; 3] {
-        let first = self.first.unwrap_or(request);
+    /// Returns whether the request has another URL than the first, and one that has worked.
+    fn classify(&self, request: RequestTraits) -> [bool; 2] {
         [
-            request.caller != first.caller,
-            request.url != first.url,
-            self.known_urls.contains(&request.url),
+            self.first_url.is_some_and(|first| first != request.url),
+            self.has_worked(request.url),
         ]
     }
 }
@@ -343,7 +357,10 @@ mod tests {
             (1, 0, true),
             (1, 0, false),
             (2, 1, true),
-            (3, 4, false),
+            (2, 4, false),
+            (3, 4, true),
+            (4, 4, true),
+            (5, 4, false),
         ] {
             let request = RequestTraits { caller, url };
             assert_eq!(

@@ -523,11 +523,11 @@ const fn classify_handshake_error(error: &LoginError) -> Option<AttemptFailure> 
             TargetTlsError::Handshake(
                 TlsFailure::Closed | TlsFailure::NotTls | TlsFailure::Other(_),
             ) => Some(AttemptFailure::Abandoned),
-            _ => Some(AttemptFailure::Rejected),
+            _ => Some(AttemptFailure::Incompatible),
         },
         LoginError::TlsUnsupported
         | LoginError::NotAllowed(_)
-        | LoginError::UnsupportedMethod(_) => Some(AttemptFailure::Rejected),
+        | LoginError::UnsupportedMethod(_) => Some(AttemptFailure::Incompatible),
         _ => Some(AttemptFailure::Abandoned),
     }
 }
