@@ -10,7 +10,8 @@ use std::{
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 use tracing_subscriber::{
-    EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
+    EnvFilter, Layer, Registry, filter::FilterExt, fmt, layer::SubscriberExt, reload,
+    util::SubscriberInitExt,
 };
 use warren_agent::LogBuffer;
 use warren_core::{group::timing::Timing, settings::log_format::LogFormat};
@@ -21,10 +22,12 @@ use crate::{
     output::supports_color,
 };
 use log_buffer_layer::LogBufferFilter;
+use log_rate_limit::LogRateLimit;
 
 mod log_buffer_layer;
 #[cfg(windows)]
 pub(crate) mod log_file;
+mod log_rate_limit;
 mod log_writer;
 pub(crate) mod metrics_catalog;
 pub(crate) mod metrics_server;
@@ -77,7 +80,11 @@ impl Telemetry {
             LogFormat::Text => layer.with_ansi(supports_color(&io::stderr())).boxed(),
             LogFormat::Json => layer.json().flatten_event(true).boxed(),
         };
-        let layer = layer.with_filter(filter);
+        // Only an agent has a buffer.
+        let layer = match buffer_filter {
+            Some(_) => layer.with_filter(filter.and(LogRateLimit::new())).boxed(),
+            None => layer.with_filter(filter).boxed(),
+        };
         tracing_subscriber::registry()
             .with(layer)
             .with(buffer)

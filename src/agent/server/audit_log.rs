@@ -177,9 +177,14 @@ impl AuditLog {
 
     /// Returns whether the site refuses access by `source`, because it could not be recorded.
     pub(crate) fn refuses(&self, source: &str) -> bool {
-        let OpenFile { appender, budget } = &self.files[AuditFile::Sessions as usize];
-        self.is_required
-            && (appender.gap().is_some() || !budget.lock().has_room_for(source, Instant::now()))
+        if !self.is_required {
+            return false;
+        }
+        let is_unusable = |file: &OpenFile| {
+            file.appender.gap().is_some() || file.budget.lock().space == LogSpace::Full
+        };
+        let sessions = &self.files[AuditFile::Sessions as usize].budget;
+        self.files.iter().any(is_unusable) || !sessions.lock().has_room_for(source, Instant::now())
     }
 
     /// Waits until all earlier entries and the markers for gaps are written, or have failed. A marker
@@ -243,7 +248,11 @@ impl BudgetedWriter {
         let mut budget = self.budget.lock();
         let fits = budget.charge(source, bytes, Instant::now());
         // Such entries are limited by refusing access instead.
-        let is_mandatory = self.config.required && line.entry.is_access();
+        let is_mandatory = self.config.required
+            && match self.file {
+                AuditFile::Sessions => line.entry.is_access(),
+                AuditFile::Secrets | AuditFile::Changes => budget.space != LogSpace::Full,
+            };
         if !fits && !is_mandatory {
             text.truncate(start);
             budget.record_omitted(source, line.time);
@@ -374,7 +383,7 @@ mod tests {
             AuditLog::open(dir.path(), &config).unwrap().refuses("etl")
         };
         assert!(!refuses(true));
-        for path in AuditFile::Sessions.paths(dir.path()) {
+        for path in AuditFile::Changes.paths(dir.path()) {
             File::create(path).unwrap().set_len(16 << 20).unwrap();
         }
         assert_eq!([refuses(false), refuses(true)], [false, true]);
