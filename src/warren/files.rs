@@ -17,3 +17,14 @@ pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 pub(crate) fn absolute(path: impl AsRef<Path>) -> PathBuf {
     path::absolute(&path).unwrap_or_else(|_| path.as_ref().to_owned())
 }
+
+pub(crate) fn shell_quote(word: &str) -> String {
+    if word
+        .chars()
+        .all(|char| char.is_ascii_alphanumeric() || "/._-:@".contains(char))
+    {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}

@@ -70,9 +70,7 @@ fn main() -> ExitCode {
     let exit = exit_mapping::exit_code_of(&error);
     if exit != Exit::Success {
         output::print_stderr(format_args!("error: {error:#}"));
-        if let Some(note) = path_owner::SWITCH_NOTE.get()
-            && format!("{error:#}").contains("denied")
-        {
+        if let Some(note) = path_owner::explain(&format!("{error:#}")) {
             output::print_stderr(format_args!("note: {note}"));
         }
     }

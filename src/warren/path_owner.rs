@@ -15,8 +15,15 @@ mod linux;
 #[cfg(target_os = "linux")]
 pub(crate) use linux::find_owner;
 
-/// Explains why root may be denied access, once it has acted as another user.
-pub(crate) static SWITCH_NOTE: OnceLock<String> = OnceLock::new();
+/// The first user that root has acted as, and for which path.
+static SWITCHED: OnceLock<(u32, String)> = OnceLock::new();
+
+/// Returns a note for an error that may have come from acting as another user.
+pub(crate) fn explain(error: &str) -> Option<String> {
+    let (uid, path) = SWITCHED.get()?;
+    let is_related = error.contains("denied") || error.contains(path);
+    is_related.then(|| format!("root has acted as user {uid}, who controls `{path}`"))
+}
 
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn find_owner(_: &Path) -> io::Result<Option<u32>> {
@@ -29,11 +36,13 @@ pub(crate) fn become_owner(path: &Path) -> io::Result<()> {
     let Some(uid) = find_owner(path)? else {
         return Ok(());
     };
-    let user = format!("user {uid}, who controls `{}`", path.display());
+    let path = path.display().to_string();
     #[cfg(target_os = "linux")]
-    linux::switch_user(uid)
-        .map_err(|error| io::Error::other(format!("failed to switch to {user}: {error}")))?;
-    SWITCH_NOTE.get_or_init(|| format!("root has acted as {user}"));
+    linux::switch_user(uid).map_err(|error| {
+        let message = format!("failed to switch to user {uid}, who controls `{path}`: {error}");
+        io::Error::other(message)
+    })?;
+    SWITCHED.get_or_init(|| (uid, path));
     Ok(())
 }
 

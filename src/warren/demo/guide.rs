@@ -11,7 +11,7 @@ use super::{
     cluster::{AGENTS, DemoCluster, DemoEndpoint, DemoGateway, GROUP},
     process::kill_command,
 };
-use crate::client::resolve_token;
+use crate::{client::resolve_token, files::shell_quote};
 
 const PROXY_VARIABLES: [&str; 6] = [
     "WARREN_PROXY",
@@ -185,17 +185,6 @@ fn client_command(target: &Target, listen: &str, curl: &str) -> String {
         5432 | 5433 => format!("psql -h {host} -p {port} -U postgres"),
         6379 => format!("redis-cli -h {host} -p {port}"),
         _ => format!("{http}  # if the service uses HTTP; otherwise, use its own client"),
-    }
-}
-
-fn shell_quote(word: &str) -> String {
-    if word
-        .chars()
-        .all(|char| char.is_ascii_alphanumeric() || "/._-:@".contains(char))
-    {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 

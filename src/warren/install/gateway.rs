@@ -28,6 +28,7 @@ use super::{
 use crate::{
     cli::value_parsers::parse_timeout,
     exit::CliError,
+    files::shell_quote,
     output::{self, OutputFormat, print_stderr},
     serve::{GatewaySettings, gateway_overrides},
 };
@@ -188,8 +189,12 @@ fn print_install_result(
             paths.config().display()
         ),
         (Some(url), Some(ca), Some(token)) => format!(
-            "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}",
-            paths.config().display()
+            "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={} WARREN_CA={} WARREN_TOKEN=@{}",
+            paths.config().display(),
+            // The service has written these, and root will paste them.
+            shell_quote(url),
+            shell_quote(ca),
+            shell_quote(token)
         ),
         _ => format!("Installed but not started. To start it, run: systemctl start {unit}"),
     };
