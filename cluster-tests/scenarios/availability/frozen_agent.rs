@@ -3,7 +3,7 @@
 
 use std::{thread, time::Duration};
 
-use warren_testkit::{Site, caller, eventually, target, wait};
+use warren_testkit::{LaunchEnv, Site, caller, eventually, target, wait};
 
 /// An agent becomes suspect after 4 s of silence plus one check interval. Its tunnels are closed
 /// after 8 s.
@@ -23,7 +23,10 @@ fn freeze_agent_until_detected(site: &Site) {
 
 #[test]
 fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
-    let site = Site::with_agents(3);
+    let mut site = Site::builder().start();
+    // The short freeze could leave a peer's link on the relay, which cannot confirm a loss.
+    let config = site.write_file("agent.yaml", "peer_relay: false");
+    site.grow_to(3, &LaunchEnv::default(), &["--config", &config]);
     let echo = site.create_resource("echo", target::echo());
     let id = site.agents[0].id.clone();
     let mut open_sessions: Vec<_> = (0..12)
