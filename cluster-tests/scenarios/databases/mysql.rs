@@ -265,29 +265,33 @@ fn mariadb_logins_avoid_agent_with_wrong_password() {
 
 #[test]
 #[ignore = "needs MariaDB"]
-fn each_mistake_costs_one_failed_handshake_until_a_reload() {
+fn failed_handshakes_are_not_repeated_until_a_restart() {
     let fixture = MysqlFixture::new(&["next"]);
     let MysqlFixture { site, database, .. } = &fixture;
     let target = format!("127.0.0.1:{}", database.port());
     let stale_pin = format!("user=app,password=secret:shop,tls=pin:{}", "ab".repeat(32));
     site.create_resource_with("pinned", &target, &["--mysql", &stale_pin]);
     site.create_resource_with("plain", &target, &["--health-check", "1s,expect=_password"]);
+    site.create_resource_with("web", &target, &["--health-check", "1s,path=/"]);
     eventually("the suspension is reported", TIMEOUT, || {
         site.status()
             .to_string()
             .contains("logins_suspended")
             .then_some(())
     });
-    for name in ["shop", "pinned", "plain"].repeat(3) {
+    let aborted = || database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
+    // The HTTP check needs a second connection to recognize the server.
+    eventually("the server has counted five", TIMEOUT, || {
+        (aborted() == "Aborted_connects\t5").then_some(())
+    });
+    for name in ["shop", "pinned", "plain", "web"].repeat(3) {
+        site.agents[0].process.signal(Signal::HUP);
         site.run(&["resources", "test", name]);
     }
-    eventually("the server has counted three", TIMEOUT, || {
-        let aborted = database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'");
-        (aborted == "Aborted_connects\t3").then_some(())
-    });
+    assert_eq!(aborted(), "Aborted_connects\t5");
 
     database.sql("ALTER USER app@'%' IDENTIFIED BY 'next'");
-    site.agents[0].process.signal(Signal::HUP);
+    site.agents[0].process.upgrade().unwrap();
     eventually("the password is tried again", TIMEOUT, || {
         fixture.query(&fixture.token, &[], "SELECT 1").ok()
     });

@@ -250,6 +250,7 @@ impl Agent {
                 .after_taking_over(stop.clone(), task)
                 .boxed()
         };
+        login_budget::share_with_group(group.watch_view());
         for task in [
             run_until(&serving, sessions.clone().enforce_rules()),
             run_until(&serving, background.bandwidth.run()),
@@ -320,9 +321,6 @@ impl Agent {
                     let is_rejected = matches!(result, AuditEntry::ConfigFileRejected { .. });
                     conditions.set(ConditionKind::ConfigFileRejected, is_rejected.then_some(""));
                     audit_log.record(result);
-                    // The site may have fixed a server. The notification starts the health checks.
-                    sessions.end_login_suspensions();
-                    reloadable_config.send_modify(|_| {});
                 }
             }
         }

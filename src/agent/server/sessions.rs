@@ -183,10 +183,6 @@ impl SessionHandler {
         self.0.tracker.skip_to(first);
     }
 
-    pub(crate) fn end_login_suspensions(&self) {
-        self.0.logins.end_suspensions();
-    }
-
     /// Makes new sessions wait, or lets them go on.
     pub(crate) fn set_on_hold(&self, is_on_hold: bool) {
         self.0.is_on_hold.send_replace(is_on_hold);

@@ -14,12 +14,14 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Mutex as AsyncMutex, OwnedMutexGuard},
+    sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch},
     time::{sleep, timeout},
 };
 pub use warren_core::limits::failure_budget::AttemptFailure;
 use warren_core::{
-    limits::failure_budget::FailureBudget, message_formatting::display_duration,
+    group::view::GroupView,
+    limits::failure_budget::{BudgetShare, FailureBudget},
+    message_formatting::display_duration,
     status::ConditionKind,
 };
 
@@ -38,6 +40,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The keys are hashes with the map's random key, so they reveal no credential.
 static BUDGETS: LazyLock<Mutex<HashMap<u64, LoginBudget>>> = LazyLock::new(Mutex::default);
+static GROUP: Mutex<Option<watch::Receiver<Arc<GroupView>>>> = Mutex::new(None);
 
 /// The budget of one credential at one server. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -134,8 +137,12 @@ impl LoginBudget {
         cause: impl Into<Box<dyn Error + Send + Sync>>,
     ) -> Duration {
         let error = cause.into();
+        let group = GROUP.lock().clone();
+        let share = group.and_then(|view| BudgetShare::of(&view.borrow()));
         let mut state = self.state.lock();
-        let length = state.failures.record_failure(failure, Instant::now());
+        let length = state
+            .failures
+            .record_failure(failure, share, Instant::now());
         let retry_in = display_duration(length);
         crate::sampled!(warn, server = %self.server, %error, %retry_in, "login failed, suspending attempts");
         state.cause = Some(error.into());
@@ -163,9 +170,15 @@ impl LoginBudget {
     }
 }
 
-/// Gives each failing credential another attempt. Only an admin of this host may cause this.
-pub fn end_suspensions() {
-    BUDGETS.lock().retain(|_, budget| budget.is_working());
+/// Divides every budget among the agents in `view`.
+pub fn share_with_group(view: watch::Receiver<Arc<GroupView>>) {
+    *GROUP.lock() = Some(view);
+}
+
+/// Forgets all results, for a fuzzer whose inputs must not affect each other.
+#[doc(hidden)]
+pub fn reset() {
+    BUDGETS.lock().clear();
 }
 
 /// Keeps [`ConditionKind::LoginsSuspended`] up to date. Never returns.

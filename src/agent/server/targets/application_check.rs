@@ -3,14 +3,15 @@
 //! The gateway chooses the check, so a check connects as a session does, under the same egress and
 //! secret policies, and sends only what a caller of the resource could send.
 
-use std::time::Duration;
+use std::{mem::discriminant, time::Duration};
 
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     time::timeout,
 };
-use warren_core::config::{ApplicationCheck, Resource, ResourceKind, SendExpectCheck};
+use warren_core::config::{ApplicationCheck, LoginTarget, Resource, ResourceKind, SendExpectCheck};
 use warren_net::login_budget::{AttemptFailure, LoginBudget};
+use warren_protocols::backend_for;
 
 use crate::targets::{
     CheckFailure, ProxySource, TargetDialer,
@@ -20,6 +21,7 @@ use crate::targets::{
 
 /// How much of a response is searched for the expected bytes.
 const MAX_RESPONSE_LEN: usize = 16 << 10;
+const GREETING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A check has reached a MySQL server, which counts it toward `max_connect_errors`.
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +101,60 @@ impl ApplicationChecker<'_> {
     }
 }
 
+/// Runs `check`, unless it has turned out to speak another protocol to a MySQL server.
+pub(crate) async fn unless_mysql(
+    targets: &TargetDialer,
+    resource: &Resource,
+    check: impl Future<Output = Result<(), LoginFailure>>,
+) -> Result<(), LoginFailure> {
+    let speaks_mysql = |server: &LoginTarget| backend_for(server.protocol).servers_block_hosts();
+    let target = match resource.target() {
+        Some(target) if !resource.login_target().is_some_and(speaks_mysql) => target,
+        _ => return check.await,
+    };
+    let budget = LoginBudget::of(
+        target,
+        (
+            discriminant(&resource.kind),
+            resource.application_check.as_ref().map(discriminant),
+        ),
+    );
+    budget.check().map_err(LoginFailure::suspended(target))?;
+    let result = check.await;
+    let is_garbled = matches!(
+        result,
+        Err(LoginFailure::Login { .. }
+            | LoginFailure::Check {
+                source: CheckFailure::InvalidHttp,
+                ..
+            })
+    );
+    // The check's parser has consumed the response, so one more connection asks what it was.
+    if is_garbled
+        && !budget.is_working()
+        && let Ok(mut socket) = targets
+            .dial_for_caller(target, None, GREETING_TIMEOUT)
+            .await
+    {
+        let mut start = [0; 6];
+        let _ = timeout(GREETING_TIMEOUT, socket.read_exact(&mut start)).await;
+        if is_mysql_greeting(&start) {
+            budget.record_failure(
+                AttemptFailure::Incompatible,
+                MysqlGreeting { is_expected: false },
+            );
+        } else {
+            budget.record_success();
+        }
+    }
+    result
+}
+
+/// Matches a short packet with sequence ID 0, protocol version 10 and the server's version.
+const fn is_mysql_greeting(bytes: &[u8]) -> bool {
+    matches!(bytes, [_, 0, 0, 0, 10, b'0'..=b'9', ..])
+}
+
 async fn send_and_expect(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     check: &SendExpectCheck,
@@ -118,8 +174,7 @@ async fn send_and_expect(
         let start = length.saturating_sub(check.expect.as_bytes().len());
         length += count;
         let is_expected = check.expect.is_in(&response[start..length]);
-        // A short packet with sequence ID 0, protocol version 10 and the server's version.
-        if let [_, 0, 0, 0, 10, b'0'..=b'9', ..] = response[..length] {
+        if is_mysql_greeting(&response[..length]) {
             budget.record_failure(AttemptFailure::Incompatible, MysqlGreeting { is_expected });
         }
         if is_expected {

@@ -23,10 +23,7 @@ use warren_core::{
     net::destination::Target,
     status::{ConditionKind, target_health::CheckResult},
 };
-use warren_net::{
-    login_budget::{self, LoginSuspended},
-    tls::ClientCertificateError,
-};
+use warren_net::{login_budget::LoginSuspended, tls::ClientCertificateError};
 use warren_protocols::{
     backend::{LoginOutcome, abort_login},
     backend_for,
@@ -218,12 +215,6 @@ impl LoginClient {
     /// Forgets the earlier values of every secret for which `exists` returns false.
     pub(crate) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
         self.passwords.lock().retain_secrets(exists);
-    }
-
-    /// Gives every credential that has failed in this process another attempt.
-    pub(crate) fn end_suspensions(&self) {
-        login_budget::end_suspensions();
-        self.passwords.lock().forget_rejections();
     }
 
     /// Starts a login. Call this before connecting, which may be enough to get this host blocked.

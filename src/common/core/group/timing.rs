@@ -48,7 +48,7 @@ pub struct Timing {
     pub ca_reload_interval: Duration,
     /// How often an agent looks for a new CA at the configured URLs that it does not use.
     pub configured_url_check_interval: Duration,
-    /// How long a credential that has worked is suspended after its first rejection.
+    /// How long a rejected credential is suspended if its budget allows an early retry.
     pub login_recheck_delay: Duration,
     /// How long any other rejected credential is suspended at first.
     pub login_suspension: Duration,

@@ -1,12 +1,17 @@
 //! Decides when a credential that has failed at a server may be tried again.
 //!
-//! Each suspension is twice as long as the last, up to an hour. Failed handshakes have no such
-//! limit: MySQL forgets them only after a success, so any fixed rate would reach its threshold.
+//! A group may fail three times an hour. Each agent needs one of those attempts, because a server
+//! can accept one host and reject another. An attempt that is left over pays for an early retry.
+//!
+//! Suspensions for failed handshakes double without a limit: MySQL forgets such failures only after
+//! a success, so any fixed rate would reach its threshold.
 
 use std::time::{Duration, Instant};
 
-use crate::group::timing::Timing;
+use crate::group::{state::HealthState, timing::Timing, view::GroupView};
 
+/// Below the strictest common lockout policy, which is five failures.
+const FAILURES_PER_HOUR: usize = 3;
 /// The suspension after the second consecutive failure that may not happen again.
 const SHORT_SUSPENSION: Duration = Duration::from_secs(5);
 /// Keeps a deadline from overflowing.
@@ -17,12 +22,37 @@ const MAX_DOUBLINGS: u32 = 16;
 pub enum AttemptFailure {
     /// The server has rejected the credential.
     Rejected,
-    /// The server has rejected either the credential or only this request.
-    Ambiguous,
+    /// Like [`Self::Rejected`], by the proxy on which the whole site depends.
+    RejectedByProxy,
     /// This side has ended the handshake, and will do so until somebody intervenes.
     Incompatible,
     /// The handshake broke off or timed out, which may not happen again.
     Abandoned,
+}
+
+/// An agent's place among the agents that share its credentials.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BudgetShare {
+    /// Whether no live agent has a lower ID.
+    pub is_first: bool,
+    pub live_agents: usize,
+}
+
+impl BudgetShare {
+    /// Returns the share of the agent that has `view`, or `None` if it has not joined yet.
+    pub fn of(view: &GroupView) -> Option<Self> {
+        view.state.members.get(&view.me)?;
+        let live_peers = view
+            .state
+            .members
+            .keys()
+            .filter(|id| **id != view.me)
+            .filter(|id| view.state.members[id].health.status != HealthState::Down);
+        Some(Self {
+            is_first: live_peers.clone().all(|id| *id > view.me),
+            live_agents: 1 + live_peers.count(),
+        })
+    }
 }
 
 /// The results of one credential at one server.
@@ -54,8 +84,13 @@ impl FailureBudget {
         };
     }
 
-    /// Returns the length of the suspension that is now in effect.
-    pub fn record_failure(&mut self, failure: AttemptFailure, now: Instant) -> Duration {
+    /// Returns the length of the suspension that is now in effect. `share` is `None` outside a group.
+    pub fn record_failure(
+        &mut self,
+        failure: AttemptFailure,
+        share: Option<BudgetShare>,
+        now: Instant,
+    ) -> Duration {
         // Attempts that were already in progress say nothing new.
         if let Some(length) = self.suspension(now) {
             return length;
@@ -63,15 +98,9 @@ impl FailureBudget {
         let timing = Timing::current();
         let long = timing.login_suspension;
         let (count, first, base) = match failure {
-            // A password that has never worked is probably mistyped.
-            AttemptFailure::Ambiguous if self.accepted_at.is_none() => {
-                (&mut self.doubts, Duration::ZERO, timing.login_recheck_delay)
-            }
-            AttemptFailure::Ambiguous | AttemptFailure::Abandoned => {
-                (&mut self.doubts, Duration::ZERO, SHORT_SUSPENSION)
-            }
+            AttemptFailure::Abandoned => (&mut self.doubts, Duration::ZERO, SHORT_SUSPENSION),
             // A server also rejects a correct password while its own directory is down.
-            _ if self.accepted_at.is_some() => {
+            _ if self.may_retry_early(failure, share) => {
                 (&mut self.rejections, timing.login_recheck_delay, long)
             }
             _ => (&mut self.rejections, long, long * 2),
@@ -82,13 +111,23 @@ impl FailureBudget {
         };
         if matches!(
             failure,
-            AttemptFailure::Rejected | AttemptFailure::Ambiguous
+            AttemptFailure::Rejected | AttemptFailure::RejectedByProxy
         ) {
             length = length.min(long);
         }
         *count += 1;
         self.suspension = Some((now, length));
         length
+    }
+
+    fn may_retry_early(&self, failure: AttemptFailure, share: Option<BudgetShare>) -> bool {
+        let has_worked = self.accepted_at.is_some();
+        let Some(share) = share else {
+            return has_worked;
+        };
+        // Nobody can repair a site from the cloud while it is offline, which is worth a fourth failure.
+        let is_cut_off = has_worked && failure == AttemptFailure::RejectedByProxy;
+        share.is_first && (share.live_agents < FAILURES_PER_HOUR || is_cut_off)
     }
 }
 
@@ -97,11 +136,16 @@ mod tests {
     use super::{AttemptFailure::*, *};
 
     /// Returns the minutes at which a client that always fails is admitted, two attempts at a time.
-    fn attempts(has_worked: bool, failure: AttemptFailure, minutes: u64) -> Vec<u64> {
+    fn attempts(
+        has_worked: bool,
+        failure: AttemptFailure,
+        share: Option<BudgetShare>,
+        minutes: u64,
+    ) -> Vec<u64> {
         let start = Instant::now();
         let mut budget = FailureBudget::default();
         if has_worked {
-            budget.record_failure(Rejected, start);
+            budget.record_failure(Rejected, share, start);
             budget.record_success(start);
         }
         let mut admitted = Vec::new();
@@ -109,8 +153,8 @@ mod tests {
             let now = start + Duration::from_mins(minute);
             if budget.suspension(now).is_none() {
                 admitted.push(minute);
-                budget.record_failure(failure, now);
-                budget.record_failure(failure, now);
+                budget.record_failure(failure, share, now);
+                budget.record_failure(failure, share, now);
             }
         }
         admitted
@@ -118,14 +162,33 @@ mod tests {
 
     #[test]
     fn only_a_credential_that_has_worked_is_retried_within_an_hour() {
-        assert_eq!(attempts(false, Rejected, 200), [0, 60, 120, 180]);
-        assert_eq!(attempts(true, Rejected, 200), [0, 3, 63, 123, 183]);
+        assert_eq!(attempts(false, Rejected, None, 200), [0, 60, 120, 180]);
+        assert_eq!(attempts(true, Rejected, None, 200), [0, 3, 63, 123, 183]);
+    }
+
+    #[test]
+    fn agents_share_the_failures_of_an_hour() {
+        let by_group_size = |has_worked, failure| {
+            [1, 2, 3].map(|live_agents| {
+                let shares = (0..live_agents).map(|rank| BudgetShare {
+                    is_first: rank == 0,
+                    live_agents,
+                });
+                shares
+                    .flat_map(|share| attempts(has_worked, failure, Some(share), 60))
+                    .count()
+            })
+        };
+        assert_eq!(by_group_size(false, Rejected), [2, 3, 3]);
+        assert_eq!(by_group_size(true, Rejected), [2, 3, 3]);
+        assert_eq!(by_group_size(false, RejectedByProxy), [2, 3, 3]);
+        assert_eq!(by_group_size(true, RejectedByProxy), [2, 3, 4]);
     }
 
     #[test]
     fn three_agents_on_one_host_stay_below_the_limit_of_mysql_for_a_month() {
         for failure in [Incompatible, Abandoned] {
-            assert!(3 * attempts(true, failure, 31 * 24 * 60).len() < 100);
+            assert!(3 * attempts(true, failure, None, 31 * 24 * 60).len() < 100);
         }
     }
 }

@@ -177,7 +177,7 @@ condition_kinds! {
         AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write every entry to the site's audit log",
             "free disk space, stop the caller that floods the log, or lower `audit_log.min_age`; a `gap` entry says what is missing";
         LoginsSuspended: Warning "logins_suspended", "has suspended logins to a server, to avoid a lockout",
-            "correct the credential, or fix the server and then reload the agent";
+            "correct the credential, or fix the server and then restart the agent";
         ConfigFileRejected: Warning "config_file_rejected", "its config file is invalid, so the previous settings apply",
             "correct the file, as the agent's log explains, and reload the agent", "warren doctor";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",

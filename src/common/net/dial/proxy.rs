@@ -212,7 +212,7 @@ impl Proxy {
                 // Squid also answers 407 if the account may not reach this one destination.
                 let is_new_route = account.is_working() && !route.is_working();
                 let budget = if is_new_route { route } else { account };
-                budget.record_failure(AttemptFailure::Rejected, failure.clone());
+                budget.record_failure(AttemptFailure::RejectedByProxy, failure.clone());
             }
             Err(_) => {}
         }

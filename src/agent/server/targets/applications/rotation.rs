@@ -235,10 +235,6 @@ impl ChallengeEvidence {
         self.first_url.is_some() && (is_new_kind || self.has_try_for(request.caller))
     }
 
-    pub(super) fn has_worked(&self, url: u64) -> bool {
-        self.known_urls.contains(&url)
-    }
-
     fn has_try_for(&self, caller: u64) -> bool {
         self.callers.len() < MAX_CALLERS && !self.callers.contains(&caller)
     }
@@ -273,7 +269,7 @@ impl ChallengeEvidence {
     fn classify(&self, request: RequestTraits) -> [bool; 2] {
         [
             self.first_url.is_some_and(|first| first != request.url),
-            self.has_worked(request.url),
+            self.known_urls.contains(&request.url),
         ]
     }
 }

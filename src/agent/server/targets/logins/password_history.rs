@@ -271,10 +271,6 @@ impl PasswordHistory {
         push_bounded(&mut self.rejected, record);
     }
 
-    pub(super) fn forget_rejections(&mut self) {
-        self.rejected.clear();
-    }
-
     /// Forgets the values of every secret for which `exists` returns false.
     pub(super) fn retain_secrets(&mut self, exists: impl Fn(&Name) -> bool) {
         self.accepted

@@ -24,7 +24,7 @@ use crate::{
     sessions::local_services::LocalService,
     targets::{
         DialFailure, ProxySource, TargetDialer,
-        application_check::ApplicationChecker,
+        application_check::{ApplicationChecker, unless_mysql},
         applications::ApplicationClient,
         failover::TargetFailover,
         logins::{LoginCaller, LoginClient, LoginFailure},
@@ -108,7 +108,10 @@ impl Prober {
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
         let name = failover.name;
-        let check = || Box::pin(self.run_check(name, &resource, time_limit));
+        let check = || {
+            let check = Box::pin(self.run_check(name, &resource, time_limit));
+            Box::pin(unless_mysql(&self.targets, &resource, check))
+        };
         match &resource.kind {
             ResourceKind::Tcp(target) => self.probe_tcp(failover, target, time_limit, check).await,
             ResourceKind::Login(database) => {

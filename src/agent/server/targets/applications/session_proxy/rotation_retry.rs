@@ -133,11 +133,8 @@ impl HttpSessionProxy {
                 budget.record_success();
             } else if asks_for_password(response) {
                 rotation.evidence.record_challenge(request);
-                // With Basic, many applications also answer 401 for a URL that is forbidden.
-                let may_be_forbidden =
-                    !application.http.has_ntlm() && !rotation.evidence.has_worked(request.url);
-                let failure = if is_undecided || may_be_forbidden {
-                    AttemptFailure::Ambiguous
+                let failure = if is_undecided {
+                    AttemptFailure::Abandoned
                 } else {
                     AttemptFailure::Rejected
                 };
