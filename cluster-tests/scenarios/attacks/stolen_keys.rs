@@ -1,6 +1,6 @@
 //! A thief has a copy of the gateway's data directory, with every key, and runs a gateway on it.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
 use serde_json::json;
 use warren_identity::{
@@ -176,7 +176,18 @@ fn agent_leaves_the_thiefs_gateway_and_its_changes_are_discarded() {
     let mut site = Site::builder().gateway_config(CONFIG).start();
     site.add_agent_in(&LaunchEnv::default().with_learned_gateways(), "agent", &[]);
     site.wait_for_members(1);
-    let echo = site.create_resource("echo", target::echo());
+    let target = target::echo().to_string();
+    // Without `--listen`, each gateway serves the port at its own address.
+    let echo = site.run_json(&[
+        "resources",
+        "create",
+        "echo",
+        "--group",
+        "site",
+        "--target",
+        &target,
+    ]);
+    let echo: SocketAddr = echo["listen"].as_str().unwrap().parse().unwrap();
     let old_token = site.admin_token();
     let thief = copy_for_thief(&mut site);
     site.write_file("gateway.yaml", &format!("public_url: {}", thief.url));
@@ -189,7 +200,6 @@ fn agent_leaves_the_thiefs_gateway_and_its_changes_are_discarded() {
             .then_some(())
     });
     site.kill_gateway();
-    let target = target::echo().to_string();
     eventually("the thief has changed the config", TIMEOUT, || {
         let create = [
             "resources",
@@ -205,7 +215,17 @@ fn agent_leaves_the_thiefs_gateway_and_its_changes_are_discarded() {
             .then_some(())
     });
 
+    // The recovered config allows this session too, so it keeps the old process alive.
+    let ((mut held, _), _) = eventually("the thief has a session", TIMEOUT, || {
+        caller::open_echo(([127, 0, 0, 2], echo.port()).into()).ok()
+    });
+    site.agents[0].process.upgrade().unwrap();
+    caller::round_trip(&mut held, b"lingering").unwrap();
+
     recover(&mut site, &["--revoke-tokens"]);
+    eventually("the lingering process has left the thief", TIMEOUT, || {
+        caller::round_trip(&mut held, b"recovered").err()
+    });
     eventually("the agent is back", TIMEOUT, || {
         caller::open_echo(echo).ok()
     });

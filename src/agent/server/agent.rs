@@ -253,6 +253,7 @@ impl Agent {
         login_budget::share_with_group(group.watch_view());
         for task in [
             run_until(&serving, sessions.clone().enforce_rules()),
+            run_until(&serving, handover.clone().follow_ca_revocations()),
             run_until(&serving, background.bandwidth.run()),
             background.vault_client.run(serving.clone()).boxed(),
             run_until(

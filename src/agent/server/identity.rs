@@ -43,7 +43,8 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use warren_core::{
     group::instance::AgentInstance,
     id::{AgentId, GroupId},
@@ -70,6 +71,8 @@ pub const LEAVE_REQUEST_FILE: &str = "leave-requested";
 const LEAVE_REQUEST_TTL: Duration = Duration::from_secs(300);
 /// How long a renewal or a hot restart waits for the certificate to be stored.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a lingering process reads the CA bundle that its successor maintains.
+const BUNDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The agent's identity could not be loaded or stored.
 #[derive(Debug, Error)]
@@ -186,6 +189,7 @@ impl DataDir {
             certificate: SwappableKey::new(&issued.certificate, key.to_rustls())?,
             peer_cas: TrustStore::from_pem(&issued.bundle)?,
             gateway_cas: TrustStore::new(tls::gateway_roots(ca, Some(&issued.bundle))?)?,
+            ca_revocations: CaRevocations::default(),
             ca: ca.map(str::to_owned),
             data_dir: self.clone(),
             unsaved: Mutex::default(),
@@ -440,8 +444,25 @@ pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
     })
 }
 
+/// Signals that a trusted CA was revoked, which ends every connection that it may have
+/// authenticated. A planned rotation revokes nothing. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CaRevocations(Arc<Mutex<CancellationToken>>);
+
+impl CaRevocations {
+    /// Returns a token that the next revocation cancels. Call this before the handshake, because
+    /// the other side can stall after its certificate has been verified.
+    pub(crate) fn subscribe(&self) -> CancellationToken {
+        self.0.lock().child_token()
+    }
+
+    fn notify(&self) {
+        std::mem::take(&mut *self.0.lock()).cancel();
+    }
+}
+
 /// An enrolled agent's TLS identity. The certificate and CA bundle can be replaced without
-/// affecting established connections.
+/// affecting established connections, unless the bundle revokes a trusted CA.
 #[derive(Debug)]
 pub(crate) struct AgentIdentity {
     pub(crate) ids: AgentIds,
@@ -451,6 +472,7 @@ pub(crate) struct AgentIdentity {
     pub(crate) peer_cas: Arc<TrustStore>,
     /// The CA certificates that verify gateways.
     pub(crate) gateway_cas: Arc<TrustStore>,
+    pub(crate) ca_revocations: CaRevocations,
     key: PrivateKey,
     ca: Option<String>,
     data_dir: DataDir,
@@ -487,17 +509,48 @@ impl AgentIdentity {
         self.use_certificate(&offload!(data_dir.load_certificate()).await?)
     }
 
+    /// Adopts each CA revocation that this process's successors store. Never returns.
+    pub(crate) async fn follow_stored_revocations(&self) {
+        loop {
+            let data_dir = self.data_dir.clone();
+            if let Ok(stored) = offload!(data_dir.load_certificate()).await
+                && self.trusts_ca_revoked_by(&stored.bundle)
+                && let Err(error) = self.use_certificate(&stored)
+            {
+                warren_net::sampled!(
+                    warn,
+                    error = error_chain(&error),
+                    "failed to load the new CA, retrying"
+                );
+            }
+            sleep(BUNDLE_POLL_INTERVAL).await;
+        }
+    }
+
+    fn trusts_ca_revoked_by(&self, bundle: &str) -> bool {
+        let trusted = self.gateway_cas.roots();
+        trusted
+            .roots
+            .iter()
+            .any(|root| tls::is_revoked(root, bundle))
+    }
+
     fn use_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         let peers = tls::roots_from_pem(&issued.bundle)?;
         let gateways =
             block_in_place!(tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle)))?;
         let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
         self.check_agent_id(&renewed, SystemTime::now())?;
+        let is_revocation = self.trusts_ca_revoked_by(&issued.bundle);
         self.peer_cas.swap(peers)?;
         self.gateway_cas.swap(gateways)?;
-        Ok(self
-            .certificate
-            .swap(&issued.certificate, self.key.to_rustls())?)
+        self.certificate
+            .swap(&issued.certificate, self.key.to_rustls())?;
+        if is_revocation {
+            tracing::warn!("the gateway's previous CA was revoked, closing all connections");
+            self.ca_revocations.notify();
+        }
+        Ok(())
     }
 
     /// Stores the certificate if the disk allows it. Otherwise, the disk monitor does so later.

@@ -12,6 +12,7 @@ mod path_selector;
 mod paths;
 mod relay_endpoint;
 mod site_key_binding;
+mod stream;
 
 pub(crate) use dialer::TlsPeerDialer;
 pub(crate) use listener::PeerListener;

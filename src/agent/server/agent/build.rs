@@ -280,6 +280,7 @@ pub(super) async fn build(
         FailoverClient::new(config.gateways.clone(), connector.clone(), tls)
             .with_instance(&instance)
             .with_learned_urls(&gateways)
+            .with_ca_revocations(&identity.ca_revocations)
     };
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
     let (renewed_tx, renewed) = mpsc::channel(1);
@@ -301,7 +302,6 @@ pub(super) async fn build(
         conditions: conditions.clone(),
         renewed: renewed_tx,
         swept: CancellationToken::new(),
-        bundles: bundles.clone(),
     };
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
     let (expected_agents_tx, expected_agents) = watch::channel(0);

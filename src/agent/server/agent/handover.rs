@@ -223,6 +223,12 @@ impl AgentHandover {
         }
     }
 
+    /// A lingering process renews no certificate, so only its successor learns of a revoked CA.
+    pub(super) async fn follow_ca_revocations(self) {
+        self.wait_for_phase(|phase| phase == Phase::Lingering).await;
+        self.identity.follow_stored_revocations().await;
+    }
+
     /// Runs the health checks. A successor first learns which targets its predecessors' sessions
     /// occupy, because a check could displace such a session.
     pub(super) async fn run_health_checks(self, checker: HealthChecker, stop: CancellationToken) {

@@ -22,7 +22,6 @@ use warren_core::{
 };
 use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE, tls};
 use warren_net::{block_in_place, conditions::ProcessConditions};
-use warren_tunnel::Bundles;
 
 use crate::{
     config::RegistrationToken,
@@ -64,7 +63,6 @@ pub(crate) struct RenewalTask {
     pub(crate) renewed: mpsc::Sender<()>,
     /// Canceled when the agent must stop and enroll again.
     pub(crate) swept: CancellationToken,
-    pub(crate) bundles: Bundles,
 }
 
 impl RenewalTask {
@@ -337,16 +335,7 @@ impl RenewalTask {
     }
 
     async fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
-        let trusted = self.identity.gateway_cas.roots();
         self.identity.replace_certificate(issued)?;
-        if trusted
-            .roots
-            .iter()
-            .any(|root| tls::is_revoked(root, &issued.bundle))
-        {
-            tracing::warn!("the gateway's previous CA was revoked, closing all tunnels");
-            self.bundles.close("the gateway's CA was revoked");
-        }
         self.identity.clone().try_save_certificate().await;
         // A full channel already holds a notification.
         let _ = self.renewed.try_send(());
@@ -520,11 +509,6 @@ mod tests {
         };
         let (renewed_tx, renewed) = mpsc::channel(1);
         let task = RenewalTask {
-            bundles: Bundles::new(
-                warren_tunnel::TunnelRole::Agent,
-                Default::default(),
-                Default::default(),
-            ),
             identity: identity.clone(),
             client: client(Some(identity.certificate.clone())),
             late_client: client(None),

@@ -22,6 +22,7 @@ use warren_tunnel::dial::{GatewayChannel, dial_grpc};
 
 use crate::{
     config::GatewayUrl,
+    identity::CaRevocations,
     uplink::{gateway_list::GatewayList, gateway_tls::GatewayTls},
 };
 
@@ -69,6 +70,7 @@ pub(crate) struct FailoverClient {
     connector: Arc<dyn Connector>,
     tls: GatewayTls,
     instance: InstanceMetadata,
+    ca_revocations: CaRevocations,
 }
 
 /// Identifies this process in each request, once the agent is enrolled.
@@ -97,7 +99,14 @@ impl FailoverClient {
             connector,
             tls,
             instance: InstanceMetadata::default(),
+            ca_revocations: CaRevocations::default(),
         }
+    }
+
+    /// Discards the response to a request during which a CA was revoked.
+    pub(crate) fn with_ca_revocations(mut self, revocations: &CaRevocations) -> Self {
+        self.ca_revocations = revocations.clone();
+        self
     }
 
     /// Also uses the learned URLs that have carried a tunnel.
@@ -194,6 +203,7 @@ impl FailoverClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let ca_revoked = self.ca_revocations.subscribe();
         let stream = self.dial(gateway).await?;
         let channel = timeout(HANDSHAKE_TIMEOUT, Box::pin(channel(gateway, stream)))
             .await
@@ -202,6 +212,9 @@ impl FailoverClient {
         let client =
             EnrollmentClient::with_interceptor(GatewayChannel(channel), self.instance.clone());
         let response = timeout(REQUEST_TIMEOUT, call(client)).await;
+        if ca_revoked.is_cancelled() {
+            return Err(unreachable_error(gateway, "its CA was revoked".to_owned()));
+        }
         let response = response.map_err(|_| timeout_error(gateway, "request", REQUEST_TIMEOUT))?;
         response
             .map(Response::into_inner)

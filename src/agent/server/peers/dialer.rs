@@ -28,10 +28,10 @@ use warren_identity::{
 };
 use warren_net::dial::connect_first;
 
-use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths};
+use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths, stream::PeerStream};
 use crate::{
     config::{DEFAULT_PEER_PORT, RELAY_ONLY_ADDRESS},
-    identity::AgentIdentity,
+    identity::{AgentIdentity, CaRevocations},
     metrics,
     targets::{CanonicalResolver, EgressPolicy, RuleSet},
 };
@@ -58,6 +58,7 @@ pub(crate) struct TlsPeerDialer {
 #[derive(Debug)]
 struct TlsPeerDialerInner {
     tls: Arc<ClientConfig>,
+    ca_revocations: CaRevocations,
     egress: EgressPolicy,
     /// This agent's advertised peer port, which the other members most likely use too.
     port: u16,
@@ -85,6 +86,7 @@ impl TlsPeerDialer {
                 identity.ids.group,
                 ALPN,
             )?,
+            ca_revocations: identity.ca_revocations.clone(),
             egress,
             port: own_address.map_or(DEFAULT_PEER_PORT, |own| own.port()),
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
@@ -118,10 +120,11 @@ impl PeerDialer for TlsPeerDialer {
                 let inner = inner.clone();
                 let address = address.clone();
                 async move {
+                    let ca_revoked = inner.ca_revocations.subscribe();
                     inner
                         .connect_with_backoff(peer, &address)
                         .await
-                        .map(TokioIo::new)
+                        .map(|stream| TokioIo::new(PeerStream::new(stream, (), [ca_revoked])))
                 }
             }))
     }

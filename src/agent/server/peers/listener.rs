@@ -3,19 +3,12 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
     time::{Duration, SystemTime},
 };
 
 use rustls::ServerConfig;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-    sync::mpsc,
-    time::timeout,
-};
+use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{either::Either, sync::CancellationToken};
@@ -33,9 +26,9 @@ use warren_net::{
 use warren_tunnel::SessionStream;
 
 use super::ALPN;
-use super::{relay_endpoint::RelayedStream, site_key_binding::SiteKeyBinding};
+use super::{relay_endpoint::RelayedStream, site_key_binding::SiteKeyBinding, stream::PeerStream};
 use crate::{
-    identity::{AgentIdentity, enrollment_client::error_chain},
+    identity::{AgentIdentity, CaRevocations, enrollment_client::error_chain},
     metrics,
 };
 
@@ -69,6 +62,7 @@ pub(crate) struct PeerListener {
     socket: Option<Listener>,
     relayed: Option<mpsc::Receiver<RelayedStream>>,
     tls: Arc<ServerConfig>,
+    ca_revocations: CaRevocations,
     group_id: GroupId,
     limiter: KeyedLimiter<AgentId>,
 }
@@ -106,6 +100,7 @@ impl PeerListener {
             socket,
             relayed,
             tls,
+            ca_revocations: identity.ca_revocations.clone(),
             group_id,
             limiter: KeyedLimiter::default(),
         })
@@ -139,7 +134,7 @@ impl PeerListener {
 
     async fn accept_direct(
         &self,
-        ready: &mpsc::Sender<io::Result<PeerStream>>,
+        ready: &mpsc::Sender<io::Result<InboundStream>>,
         stop: &CancellationToken,
     ) {
         let Some(listener) = &self.socket else {
@@ -163,7 +158,7 @@ impl PeerListener {
     async fn accept_relayed(
         &self,
         relayed: Option<&mut mpsc::Receiver<RelayedStream>>,
-        ready: &mpsc::Sender<io::Result<PeerStream>>,
+        ready: &mpsc::Sender<io::Result<InboundStream>>,
         stop: &CancellationToken,
     ) {
         if let Some(streams) = relayed {
@@ -189,17 +184,17 @@ impl PeerListener {
         binding: Option<SiteKeyBinding>,
         from: SocketAddr,
         mut ticket: Ticket,
-        ready: &mpsc::Sender<io::Result<PeerStream>>,
+        ready: &mpsc::Sender<io::Result<InboundStream>>,
         stop: &CancellationToken,
     ) {
         let acceptor = TlsAcceptor::from(self.tls.clone());
         let ready = ready.clone();
         let group = self.group_id;
         let limiter = self.limiter.clone();
-        let stop = stop.clone();
+        let abort_on = [stop.clone(), self.ca_revocations.subscribe()];
         tokio::spawn(async move {
             let handshake = tokio::select! {
-                result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, binding, group, limiter, stop)) => result,
+                result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, binding, group, limiter, abort_on)) => result,
                 () = ticket.evicted() => return record_rejection("handshake_evicted", from, "too many concurrent handshakes"),
             };
             drop(ticket);
@@ -224,8 +219,8 @@ async fn authenticate_peer(
     binding: Option<SiteKeyBinding>,
     group: GroupId,
     limiter: KeyedLimiter<AgentId>,
-    stop: CancellationToken,
-) -> io::Result<PeerStream> {
+    abort_on: [CancellationToken; 2],
+) -> io::Result<InboundStream> {
     if let Either::Left(socket) = &socket {
         socket.set_nodelay(true)?;
     }
@@ -242,14 +237,9 @@ async fn authenticate_peer(
         agent: peer.agent,
     };
     let permit = limiter.try_acquire_up_to(peer.agent, MAX_CONNECTIONS_PER_AGENT);
-    let _permit = permit
+    let permit = permit
         .map_err(|_| io::Error::other(format!("too many connections from {}", peer.agent)))?;
-    Ok(PeerStream {
-        stream,
-        caller,
-        _permit,
-        stopped: Box::pin(stop.cancelled_owned()),
-    })
+    Ok(PeerStream::new(stream, (caller, permit), abort_on))
 }
 
 fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
@@ -257,51 +247,15 @@ fn record_rejection(reason: &'static str, from: SocketAddr, detail: &str) {
     tracing::debug!(remote_addr = %from, reason, error = detail, "peer connection rejected");
 }
 
-/// A connection from an authenticated peer. Reads fail once the listener has stopped.
-struct PeerStream {
-    stream: TlsStream<PeerTransport>,
-    caller: PeerCaller,
-    _permit: Permit<AgentId>,
-    stopped: Pin<Box<tokio_util::sync::WaitForCancellationFutureOwned>>,
-}
+/// A connection from an authenticated peer.
+type InboundStream = PeerStream<TlsStream<PeerTransport>, (PeerCaller, Permit<AgentId>)>;
 
 /// Makes the peer's authenticated identity available to the gRPC service, through each request's
 /// extensions.
-impl Connected for PeerStream {
+impl Connected for InboundStream {
     type ConnectInfo = PeerCaller;
 
     fn connect_info(&self) -> PeerCaller {
-        self.caller
-    }
-}
-
-impl AsyncRead for PeerStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if self.stopped.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        Pin::new(&mut self.stream).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for PeerStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        self.context.0
     }
 }

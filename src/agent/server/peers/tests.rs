@@ -83,6 +83,44 @@ async fn certificates_of_other_groups_or_cas_are_rejected() {
 }
 
 #[tokio::test]
+async fn open_connections_survive_a_ca_rotation_but_not_a_revocation() {
+    for (is_inbound, is_revoked) in [(true, false), (true, true), (false, false), (false, true)] {
+        let site = TestSite::new();
+        let member = site.start_member(1, 1).await;
+        let caller = site.create_identity(2, 1);
+        let egress = fixed_egress_policy(permissive_config());
+        let dialer = TlsPeerDialer::new(&caller, egress, "127.0.0.1:1").unwrap();
+        let mut client = PeerClient::new(dialer.channel(member.id, &member.address));
+        let mut ping = async || {
+            let response = timeout(TEST_TIMEOUT, client.ping(v1::PingRequest::default())).await;
+            response.unwrap().unwrap_err().message().to_owned()
+        };
+        // The service rejects the empty request, which shows that the connection works.
+        let rejection = ping().await;
+
+        let identity = if is_inbound {
+            &member.identity
+        } else {
+            &caller
+        };
+        let csr = identity.create_csr().unwrap();
+        let mut issued =
+            TestSite::new().issue_certificate(&csr, identity.ids.group, identity.ids.agent);
+        if is_revoked {
+            issued.bundle += &tls::revocation_lines(&site.authority.bundle_pem()).unwrap();
+        }
+        identity.replace_certificate(&issued).unwrap();
+        let message = ping().await;
+        assert_eq!(
+            message != rejection,
+            is_revoked,
+            "inbound: {is_inbound}, {message}"
+        );
+        member.shutdown().await;
+    }
+}
+
+#[tokio::test]
 async fn wrong_agent_at_peer_address_is_rejected() {
     let site = TestSite::new();
     let member = site.start_member(1, 1).await;

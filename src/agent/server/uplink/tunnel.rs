@@ -237,6 +237,7 @@ impl TunnelTask {
             ..
         } = &self.context;
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
+        let ca_revoked = self.context.identity.ca_revocations.subscribe();
         let dialed = self.dial(tls, &self.selectors).await?;
         let mut hello = Hello::for_generation(*generation, sequence, self.hello_slot);
         if self.context.relay.is_some() {
@@ -270,6 +271,10 @@ impl TunnelTask {
                 )
             };
             tokio::select! {
+                biased;
+                () = ca_revoked.cancelled() => {
+                    handle.close(CloseReason::Shutdown, "the gateway's CA was revoked");
+                }
                 () = self.serve(&handle, gateway, usage) => {}
                 never = bundles.dial_bulk_connections(&handle, dial_bulk) => match never {},
             }
