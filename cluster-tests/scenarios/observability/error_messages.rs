@@ -39,7 +39,7 @@ struct ErrorFixture {
 
 impl ErrorFixture {
     fn start() -> Self {
-        Self::with_agent_config("egress: {allow: ['*'], deny: ['127.0.0.9']}\n")
+        Self::with_agent_config("egress: {allow: ['*'], deny: ['127.0.0.9:1234']}\n")
     }
 
     fn with_agent_config(text: &str) -> Self {
@@ -431,7 +431,7 @@ fn dns_failures_timeouts_and_limits_are_named() {
     require(&["psql", "mariadb", "ldapsearch", "curl"].map(Requirement::Program));
     let mut fixture =
         ErrorFixture::with_agent_config("dial_timeout: 200ms\nlimits: {sessions: 4}\n");
-    let unknown = "db.invalid:1234";
+    let unknown = "db.invalid:1235";
     let silent = target::black_hole().to_string();
     fixture
         .site

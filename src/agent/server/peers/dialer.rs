@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
@@ -18,10 +18,7 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
-use warren_core::{
-    id::AgentId,
-    net::destination::{EgressDenial, Target},
-};
+use warren_core::{id::AgentId, net::destination::Target};
 use warren_group::{PeerCaller, PeerChannel, PeerDialer};
 use warren_identity::{
     PeerIdentity, SwappableKey, TlsError, TrustStore, ca::agent_server_name, tls,
@@ -196,8 +193,9 @@ impl TlsPeerDialerInner {
         let target = address.parse::<Target>().map_err(io::Error::other)?;
         // Resolve on every dial, because peer addresses change.
         let allowed = self.allowed_addresses(&target).await?;
-        let allowed =
-            allowed.map_err(|denial| self.report_egress_denial(peer, address, &denial))?;
+        if allowed.is_empty() {
+            return Err(self.report_egress_denial(peer, address));
+        }
         let socket = connect_first(allowed).await?;
         socket.set_nodelay(true)?;
         TlsConnector::from(self.tls.clone())
@@ -206,42 +204,27 @@ impl TlsPeerDialerInner {
             .map_err(warren_net::tls::describe_tls_error)
     }
 
-    /// Resolves `target` and returns the addresses that the egress policy allows for peers. If the
-    /// policy denies all of them, the inner error says why it denied the first.
-    async fn allowed_addresses(
-        &self,
-        target: &Target,
-    ) -> io::Result<Result<Vec<SocketAddr>, EgressDenial>> {
-        let mut addresses = self.resolver.resolve(target.host()).await?;
-        addresses.truncate(MAX_ADDRESSES);
+    /// Resolves `target` and returns the addresses that the egress policy allows for peers.
+    async fn allowed_addresses(&self, target: &Target) -> io::Result<Vec<SocketAddr>> {
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let rules = config.egress.for_peers(&config.allowed_peers, self.port);
-        let mut allowed = Vec::with_capacity(addresses.len());
-        let mut first_denial = None;
-        for address in addresses {
-            match rules.check_site_policy(target, address, &names) {
-                Ok(()) => allowed.push(SocketAddr::new(address, target.port())),
-                Err(denial) => first_denial = first_denial.or(Some(denial)),
-            }
-        }
-        Ok(match first_denial {
-            Some(denial) if allowed.is_empty() => Err(denial),
-            _ => Ok(allowed),
-        })
+        let host = target.host();
+        let addresses = match rules.allows_by_name(target) {
+            Some(true) => self.resolver.resolve(host).await?,
+            Some(false) if host.parse::<IpAddr>().is_err() => Vec::new(),
+            // A DNS error would distinguish a missing name from a denied one.
+            _ => self.resolver.resolve(host).await.unwrap_or_default(),
+        };
+        Ok(addresses
+            .into_iter()
+            .take(MAX_ADDRESSES)
+            .filter(|&address| rules.check_site_policy(target, address, &names).is_ok())
+            .map(|address| SocketAddr::new(address, target.port()))
+            .collect())
     }
 
-    fn report_egress_denial(
-        &self,
-        peer: AgentId,
-        address: &str,
-        denial: &EgressDenial,
-    ) -> io::Error {
-        let rule = match denial {
-            EgressDenial::Denied(pattern) | EgressDenial::MetadataEndpoint(pattern) => {
-                pattern.to_string()
-            }
-            EgressDenial::NotListed => "no matching allow rule".to_owned(),
-        };
+    /// Gateways can read the log and the error, so neither names a rule or a DNS result.
+    fn report_egress_denial(&self, peer: AgentId, address: &str) -> io::Error {
         if self.backoffs.lock().record_denial_if_new(peer, address) {
             // Count once, because the address is probed for as long as the relay is in use.
             ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.into_str())
@@ -249,13 +232,12 @@ impl TlsPeerDialerInner {
             tracing::warn!(
                 %peer,
                 address,
-                rule,
-                "peer address denied by egress policy; add the address to `egress.peers` to allow it"
+                "peer address denied by egress policy, or its name does not resolve; add the address to `egress.peers` to allow it"
             );
         }
         io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("the address is denied by the agent's egress policy ({rule})"),
+            "the address is denied by the agent's egress policy, or its name does not resolve",
         )
     }
 }

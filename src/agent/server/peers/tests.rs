@@ -212,6 +212,25 @@ async fn egress_policy_applies_to_peer_addresses() {
 }
 
 #[tokio::test]
+async fn peer_denial_reveals_neither_the_rule_nor_whether_the_name_exists() {
+    let site = TestSite::new();
+    let caller = site.create_identity(2, 1);
+    for address in ["localhost:1", "no-such-host.invalid:1"] {
+        let mut live = permissive_config();
+        live.egress.deny = vec!["127.0.0.0/8".parse().unwrap(), "::1".parse().unwrap()];
+        let dialer = TlsPeerDialer::new(&caller, fixed_egress_policy(live), "127.0.0.1:1").unwrap();
+        let mut client = PeerClient::new(dialer.channel(AgentId::from_random(3), address));
+        let error = client.ping(v1::PingRequest::default()).await.unwrap_err();
+        let message = crate::identity::enrollment_client::error_chain(&error);
+        assert!(
+            message.contains("egress policy, or its name does not resolve")
+                && !message.contains("127."),
+            "{message}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn idle_handshakes_do_not_block_peers() {
     let site = TestSite::new();
     let first = site.start_member(1, 1).await;

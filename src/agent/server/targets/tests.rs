@@ -236,9 +236,14 @@ async fn group_rules_and_egress_policy_must_both_allow() {
 
 #[tokio::test]
 async fn denial_is_the_same_whether_or_not_the_name_exists() {
-    for allowed in ["192.0.2.1", "db.corp"] {
+    for site in [
+        rules(&["192.0.2.1"], &[]),
+        rules(&["db.corp"], &[]),
+        rules(&[], &["127.0.0.0/8", "::1"]),
+        rules(&["*"], &["localhost"]),
+    ] {
         for target in ["localhost:1", "no-such-host.invalid:1"] {
-            let fixture = fixture(target, EgressRules::default(), rules(&[allowed], &[]));
+            let fixture = fixture(target, EgressRules::default(), site.clone());
             assert_eq!(
                 connect(&fixture).await.unwrap_err().to_string(),
                 format!(

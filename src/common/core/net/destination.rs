@@ -371,7 +371,7 @@ impl EgressRules {
         self.check_allow_list(target, address)
     }
 
-    /// Returns whether the lists allow a target with a host name, or `None` if the allow list needs
+    /// Returns whether the lists allow a target with a host name, or `None` if they need
     /// its address to decide. The address of an allowed target must still be checked.
     pub fn allows_by_name(&self, target: &Target) -> Option<bool> {
         let matches =
@@ -379,10 +379,14 @@ impl EgressRules {
         let may_match = |pattern: &DestinationPattern| {
             matches!(pattern.host, HostPattern::Net(_)) && pattern.covers_port(target.port)
         };
+        let may_deny = |pattern: &DestinationPattern| {
+            matches!(pattern.host, HostPattern::Net(_) | HostPattern::Name(_))
+                && pattern.covers_port(target.port)
+        };
         if self.deny.iter().any(matches) {
             Some(false)
         } else if self.allow.is_empty() || self.allow.iter().any(matches) {
-            Some(true)
+            (!self.deny.iter().any(may_deny)).then_some(true)
         } else if self.allow.iter().any(may_match) {
             None
         } else {

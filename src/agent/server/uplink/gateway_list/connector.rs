@@ -75,14 +75,14 @@ impl GatewayConnector {
     /// Connects to the very addresses that were checked, because a second lookup could return
     /// others.
     async fn connect_directly(&self, target: &Target) -> io::Result<Transport> {
+        let is_allowed = self.egress.config().egress.allows_by_name(target);
+        let addresses = match self.resolver.resolve(target.host()).await {
+            // Gateways see the error, which would distinguish a missing name from a denied one.
+            Err(_) if is_allowed != Some(true) => Vec::new(),
+            resolved => resolved?,
+        };
         let mut allowed = Vec::new();
-        for address in self
-            .resolver
-            .resolve(target.host())
-            .await?
-            .into_iter()
-            .take(MAX_ADDRESSES)
-        {
+        for address in addresses.into_iter().take(MAX_ADDRESSES) {
             if self.is_allowed(target, Some(address)).await {
                 allowed.push(SocketAddr::new(address, target.port()));
             }
@@ -118,7 +118,7 @@ impl Connector for GatewayConnector {
 fn denied_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::PermissionDenied,
-        "denied by the agent's egress policy",
+        "denied by the agent's egress policy, or its name does not resolve",
     )
 }
 
@@ -138,6 +138,7 @@ mod tests {
         for (allow, host, is_allowed) in [
             ("db:5432", "127.0.0.1", true),
             ("db:5432", "localhost", false),
+            ("db:5432", "no-such-host.invalid", false),
             ("127.0.0.0/8", "localhost", true),
         ] {
             let overrides = ConfigOverrides::default().with(serde_json::json!({
