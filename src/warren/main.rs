@@ -34,7 +34,6 @@ mod files;
 #[cfg_attr(windows, path = "install/windows.rs")]
 mod install;
 mod output;
-mod path_owner;
 mod ready_file;
 mod runtime;
 mod serve;
@@ -70,7 +69,7 @@ fn main() -> ExitCode {
     let exit = exit_mapping::exit_code_of(&error);
     if exit != Exit::Success {
         output::print_stderr(format_args!("error: {error:#}"));
-        if let Some(note) = path_owner::explain(&format!("{error:#}")) {
+        if let Some(note) = warren_net::path_owner::explain(&format!("{error:#}")) {
             output::print_stderr(format_args!("note: {note}"));
         }
     }

@@ -41,3 +41,11 @@ pub(crate) fn run_command_without_joining<T>(
     runtime.shutdown_background();
     result
 }
+
+/// Runs `work` as the user who controls `path`, on a runtime of its own.
+pub(crate) fn run_as_owner<T: Send>(
+    path: &std::path::Path,
+    work: impl AsyncFnOnce() -> anyhow::Result<T> + Send,
+) -> anyhow::Result<T> {
+    warren_net::path_owner::as_owner(path, || run_command_without_joining(work()))
+}

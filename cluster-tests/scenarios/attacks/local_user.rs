@@ -39,7 +39,11 @@ fn root_follows_no_link_of_the_service_user_to_its_own_files() {
     for name in files {
         fs::write(private.join(name), "canary").unwrap();
     }
+    fs::write(state.join("agent.yaml"), "site_key: private/ca.pem").unwrap();
     for line in [
+        "agent --dump-config --gateway https://127.0.0.1:1 --config state/agent.yaml",
+        "agent --dump-config --gateway https://127.0.0.1:1 --site-key state/data/ca.pem",
+        "status --api https://127.0.0.1:1 --token t --ca state/data/ca.pem",
         "ca",
         "agent pause",
         "agent resume",
@@ -66,6 +70,30 @@ fn root_follows_no_link_of_the_service_user_to_its_own_files() {
             files.len(),
             "{line}"
         );
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_refuses_a_directory_that_others_can_write_to() {
+    require(&[Requirement::Root]);
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    fs::create_dir(&data).unwrap();
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).unwrap();
+    chown(dir.path(), None, Some(65_534)).unwrap();
+    for (mode, is_refused) in [(0o775, true), (0o757, true), (0o1777, false)] {
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+        for line in ["ca", "agent audit"] {
+            let mut command = warren();
+            command.args(line.split(' ')).env("WARREN_DATA_DIR", &data);
+            let output = CliOutput::from(command.output().unwrap());
+            assert_eq!(
+                output.stderr.contains("chmod go-w"),
+                is_refused,
+                "{line}: {output:?}"
+            );
+        }
     }
 }
 

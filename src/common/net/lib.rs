@@ -19,6 +19,7 @@ pub mod listen;
 pub mod listener;
 pub mod log_sampling;
 pub mod login_budget;
+pub mod path_owner;
 pub mod preauth_pool;
 pub mod tcp_info;
 pub mod text_file;

@@ -9,9 +9,14 @@ use std::{
 
 use warren_core::settings::text_file::decode;
 
-/// Reads a file as text.
-#[allow(clippy::disallowed_methods, reason = "blocking API")]
+/// Reads a file as text. Root reads it as the user who controls its directory.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    decode(crate::path_owner::read(path.as_ref())?)
+}
+
+/// Reads a file that Warren wrote as the current user, even in another user's directory.
+#[allow(clippy::disallowed_methods, reason = "blocking API")]
+pub fn read_own(path: impl AsRef<Path>) -> io::Result<String> {
     decode(fs::read(path)?)
 }
 

@@ -55,10 +55,9 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         }
         CliCommand::Doctor(args) => {
             hide_secrets_if_possible();
-            // Do not wait for a thread that is still blocked on a DNS lookup.
-            runtime::run_command_without_joining(doctor::run(*args, cli.output))
+            doctor::run(*args, cli.output)
         }
-        // Likewise, a DNS lookup may outlast the timeout.
+        // A DNS lookup may outlast the timeout.
         CliCommand::Version(args) => {
             runtime::run_command_without_joining(version::run(args, cli.output))
         }

@@ -51,7 +51,7 @@ impl ContextFile {
     /// Reads the file. A missing file is treated as empty.
     pub(crate) fn load(path: &Path) -> anyhow::Result<Self> {
         let message = format!("failed to read context file `{}`", path.display());
-        let Some(text) = if_exists(text_file::read(path)).or_usage(message)? else {
+        let Some(text) = if_exists(text_file::read_own(path)).or_usage(message)? else {
             return Ok(Self::default());
         };
         Ok(Self::parse(&path.display().to_string(), &text)?)

@@ -50,7 +50,7 @@ impl SiteKeyPins {
     pub(crate) fn load() -> anyhow::Result<Self> {
         let path = context_file::path()?.with_file_name("site-keys.yaml");
         let unreadable = format!("failed to read pinned site keys from `{}`", path.display());
-        let groups = match if_exists(text_file::read(&path)).or_usage(&unreadable)? {
+        let groups = match if_exists(text_file::read_own(&path)).or_usage(&unreadable)? {
             Some(text) => serde_saphyr::from_str(&text).or_usage(&unreadable)?,
             None => BTreeMap::new(),
         };

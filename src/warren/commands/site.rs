@@ -78,7 +78,9 @@ pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result
         SiteCommand::Pause(dir)
         | SiteCommand::Resume(dir)
         | SiteCommand::Audit(audit::SearchArgs { dir, .. })
-        | SiteCommand::AcceptFolder { dir, .. } => crate::path_owner::become_owner(&dir.data_dir)?,
+        | SiteCommand::AcceptFolder { dir, .. } => {
+            warren_net::path_owner::become_owner(&dir.data_dir)?
+        }
         // It has to find its data directory first.
         #[cfg(unix)]
         SiteCommand::Upgrade(_) => {}

@@ -11,6 +11,7 @@ use anyhow::Context;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 use warren_agent::doctor::BbrSupport;
+use warren_net::path_owner::{as_owner, as_parent_owner};
 
 use super::{
     describe, detect,
@@ -23,7 +24,6 @@ use crate::{
     exit::{CliError, Exit},
     files::if_exists,
     output::print_stderr,
-    path_owner::{as_owner, as_parent_owner},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -3,7 +3,7 @@
 
 use std::{
     fs, io,
-    os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown},
+    os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, fchown},
     path::{Path, PathBuf},
     process::{Output, Stdio},
     time::Duration,
@@ -12,8 +12,9 @@ use std::{
 use anyhow::Context;
 use rustix::fs::OFlags;
 use tokio::{process::Command, time::timeout};
+use warren_net::path_owner::{NOBODY, find_owner};
 
-use crate::exit::CliError;
+use crate::{exit::CliError, files::absolute};
 
 /// Timeout for any command. The slowest one stops an agent, which includes its drain.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
@@ -284,7 +285,7 @@ impl Machine {
         mode: u32,
         owner: FileOwner,
     ) -> anyhow::Result<()> {
-        let dir = crate::path_owner::as_parent_owner(self.resolve_path(path), |path| {
+        let dir = warren_net::path_owner::as_parent_owner(self.resolve_path(path), |path| {
             fs::create_dir_all(path)?;
             let no_follow = (OFlags::NOFOLLOW | OFlags::DIRECTORY).bits().cast_signed();
             let mut options = fs::OpenOptions::new();
@@ -328,18 +329,32 @@ impl Machine {
         Ok(())
     }
 
-    /// Durably copies a file or directory into `dir`, which only root can read. Does not follow
-    /// symlinks, which the service user may have placed.
+    /// Durably copies a file or directory into `dir`, which only root can read. `cp` runs as the
+    /// user who controls `path`, who could replace a directory with a link during the copy.
     pub(super) async fn back_up(&self, path: &Path, dir: &Path) -> anyhow::Result<()> {
         self.create_dir(dir, 0o700, FileOwner::Root).await?;
         let dir = self.resolve_path(dir);
-        run_to_success(
-            Command::new("cp")
-                .args(["-a", "--"])
-                .arg(self.resolve_path(path))
-                .arg(&dir),
-        )
-        .await?;
+        let path = absolute(self.resolve_path(path));
+        let name = path.file_name().context("the path has no file name")?;
+        // That user cannot enter `dir`, but can write to a working directory inside it.
+        let staging = tempfile::tempdir_in(&dir)?;
+        let mut command = Command::new("cp");
+        if let Some(uid) = find_owner(&path)? {
+            chown(staging.path(), Some(uid), None)?;
+            let service = self.service_ids().await.filter(|ids| ids.uid == uid);
+            let gid = service.map_or(NOBODY, |ids| ids.gid);
+            // That user can trace the process, so it gets neither root's terminal nor environment.
+            command = Command::new("setsid");
+            command
+                .env_clear()
+                .args(["--wait", "setpriv", "--clear-groups"]);
+            command
+                .args([format!("--reuid={uid}"), format!("--regid={gid}")])
+                .arg("cp");
+        }
+        command.args(["-a", "--"]).arg(&path).arg(".");
+        run_to_success(command.current_dir(staging.path())).await?;
+        fs::rename(staging.path().join(name), dir.join(name))?;
         run_to_success(Command::new("sync").arg("-f").arg(&dir)).await
     }
 
@@ -418,6 +433,27 @@ mod tests {
         );
         assert!(state.is_failed() && !state.is_active() && !state.is_binary_replaced());
         assert!(UnitState::parse("ActiveState=active\nNeedDaemonReload=yes\n").needs_daemon_reload);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn backup_copies_only_what_the_owner_can_read() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        for dir in ["state", "private"] {
+            fs::create_dir_all(path(dir).join("agent")).unwrap();
+            fs::write(path(dir).join("agent/key"), dir).unwrap();
+        }
+        fs::set_permissions(path("private"), fs::Permissions::from_mode(0o700)).unwrap();
+        chown(path("state"), Some(NOBODY), None).unwrap();
+        std::os::unix::fs::symlink("../private", path("state/link")).unwrap();
+        let machine = Machine::new(Some(root.path().to_owned()), "nobody".to_owned());
+        for (from, is_copied) in [("/state/link/agent", false), ("/state/agent", true)] {
+            let result = machine.back_up(Path::new(from), Path::new("/backup")).await;
+            assert_eq!(result.is_ok(), is_copied, "{result:?}");
+            assert_eq!(path("backup/agent/key").exists(), is_copied);
+        }
     }
 
     #[tokio::test]

@@ -11,7 +11,10 @@ use warren_agent::{
     UplinkStatus,
 };
 use warren_core::status::ConditionKind;
-use warren_net::{conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes, offload};
+use warren_net::{
+    conditions::ProcessConditions, dial::proxy_env, drain::ReadinessProbes, offload,
+    path_owner::become_owner,
+};
 
 use super::{
     AgentArgs, SiteArgs,
@@ -20,9 +23,7 @@ use super::{
     nonempty_env_var, remove_ready_file,
 };
 use crate::{
-    output,
-    path_owner::become_owner,
-    ready_file, runtime,
+    output, ready_file, runtime,
     serve::process_limits,
     signals::ShutdownSignals,
     telemetry::{
@@ -52,6 +53,8 @@ struct AgentReadyFile {
 pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
     let load_config = || {
         hot_restart::run_current_release(args)?;
+        // Whoever controls the config file chooses the files that it names.
+        args.config.as_deref().map_or(Ok(()), become_owner)?;
         Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?)
     };
     hot_restart::run_detached(load_config, |config| run_with_config(args, config))

@@ -12,7 +12,10 @@ use warren_gateway::{
     Gateway, GatewayConfig, GatewayInfo,
     config::{GatewayOverrides, StoreLocation},
 };
-use warren_net::drain::ReadinessProbes;
+use warren_net::{
+    drain::ReadinessProbes,
+    path_owner::{become_owner, find_owner},
+};
 
 use super::{
     GatewayArgs, GatewaySettings,
@@ -24,7 +27,6 @@ use crate::{
     exit::CliError,
     files::absolute,
     output::{self, OutputFormat},
-    path_owner::{become_owner, find_owner},
     ready_file, runtime,
     serve::process_limits,
     signals::ShutdownSignals,
@@ -85,6 +87,8 @@ fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
         "apply.file": args.apply,
         "apply.prune": args.apply_prune.then_some(true),
     }));
+    // Whoever controls the config file chooses the files that it names.
+    args.config.as_deref().map_or(Ok(()), become_owner)?;
     Ok(GatewayConfig::load(args.config.as_deref(), &overrides)?)
 }
 

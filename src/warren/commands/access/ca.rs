@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::Args;
 use warren_identity::CaFingerprint;
 
-use crate::{output, path_owner::read_as_owner};
+use crate::output;
 
 /// Run this on the gateway's machine. It also works in container images that have no shell.
 #[derive(Debug, Args)]
@@ -25,6 +25,7 @@ pub(crate) struct CaArgs {
     fingerprint: bool,
 }
 
+#[allow(clippy::disallowed_methods, reason = "one-shot command")]
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
     let missing = || {
@@ -33,7 +34,7 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
             path.display()
         )
     };
-    let pem = read_as_owner(&path).with_context(missing)?;
+    let pem = warren_net::text_file::read(&path).with_context(missing)?;
     if !args.fingerprint {
         return output::print(&pem);
     }

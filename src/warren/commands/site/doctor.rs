@@ -21,7 +21,7 @@ use crate::{
     cli::value_parsers::parse_nonzero_timeout,
     exit::{CliError, Exit},
     output::{self, OutputFormat, TextPage, View, print_stderr},
-    path_owner::run_as_owner,
+    runtime::{run_as_owner, run_command_without_joining},
     serve::{SiteArgs, overrides_from_site_and_env},
 };
 
@@ -65,7 +65,20 @@ pub(crate) struct DoctorArgs {
     throughput: bool,
 }
 
-pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
+pub(crate) fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let file = args.config.clone().or_else(|| default_config_path(&args));
+    // Whoever controls the config file chooses the files that it names.
+    file.as_deref()
+        .map_or(Ok(()), warren_net::path_owner::become_owner)?;
+    // Do not wait for a thread that is still blocked on a DNS lookup.
+    run_command_without_joining(diagnose(args, file, format))
+}
+
+async fn diagnose(
+    args: DoctorArgs,
+    file: Option<PathBuf>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     let bundle_path = args.bundle.clone().flatten();
     let prints_report = bundle_path.as_deref() != Some(Path::new(bundle::STDOUT));
     let mut print_error = None;
@@ -78,7 +91,6 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
             print_error = output::print(&page.finish()).err();
         }
     };
-    let file = args.config.clone().or_else(|| default_config_path(&args));
     let unit = file.as_deref().and_then(installed_unit);
     let options = DoctorOptions {
         total_timeout: args.timeout,

@@ -21,7 +21,7 @@ use warren_net::text_file;
 use crate::{
     exit::{CliError, OrUsage},
     output::{OutputFormat, print_stderr},
-    path_owner::run_as_owner,
+    runtime::run_as_owner,
 };
 
 /// The path that stands for stdin or stdout.
@@ -115,7 +115,7 @@ fn read_input(file: &Path) -> anyhow::Result<String> {
         return text_file::read_limited(io::stdin().lock(), u64::MAX)
             .context("failed to read stdin");
     }
-    Ok(text_file::read(file).or_usage(format!("failed to read `{}`", file.display()))?)
+    Ok(text_file::read_own(file).or_usage(format!("failed to read `{}`", file.display()))?)
 }
 
 impl TransferSummary {

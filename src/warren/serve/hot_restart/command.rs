@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use warren_gateway::store::clock::now_ms;
 
 use super::owner_files::{OwnerMark, Upgrade, UpgradeResult};
-use crate::{exit::CliError, output::OutputFormat, path_owner::run_as_owner};
+use crate::{exit::CliError, output::OutputFormat, runtime::run_as_owner};
 
 /// Longer than the timeouts of the running process together, and shorter than systemd's for a
 /// reload.

@@ -21,9 +21,10 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use serde_json::Value;
 use warren_agent::{admit_release_start, config::DEFAULT_DATA_DIR, find_current_release};
 use warren_core::settings::config_reader::parse_yaml;
+use warren_net::path_owner::find_owner;
 
 use super::{ENVIRONMENT_VARIABLE, old_process::find_program};
-use crate::{install::PACKAGED_BINARY_PATH, output, path_owner::find_owner, serve::AgentArgs};
+use crate::{install::PACKAGED_BINARY_PATH, output, serve::AgentArgs};
 
 /// Holds the path of the installed binary, in a process that runs a release instead.
 pub(super) const INSTALLED_BINARY: &str = "WARREN_INSTALLED_BINARY";
@@ -73,8 +74,10 @@ fn exec_current_release(args: &AgentArgs, is_hot_restart: bool) -> anyhow::Resul
         return Ok(());
     }
     // Even under that user's ID, the release would have root's terminal and environment.
-    let is_own = find_owner(data_dir)?.is_none();
-    ensure!(is_own, "`{}` belongs to another user", data_dir.display());
+    for path in args.config.as_deref().into_iter().chain([data_dir]) {
+        let is_own = find_owner(path)?.is_none();
+        ensure!(is_own, "`{}` belongs to another user", path.display());
+    }
     let Some((path, file)) = find_current_release(data_dir, &keys)? else {
         return Ok(());
     };

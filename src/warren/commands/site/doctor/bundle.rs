@@ -20,8 +20,9 @@ use warren_agent::{
 };
 use warren_core::{release, settings::config_reader::ConfigError};
 use warren_identity::permissions;
+use warren_net::path_owner::as_owner;
 
-use crate::{output::print_stderr, path_owner::as_owner};
+use crate::output::print_stderr;
 
 mod redact;
 

@@ -6,33 +6,40 @@
 
 #![allow(clippy::disallowed_methods, reason = "blocking API")]
 
-use std::{io, panic::resume_unwind, path::Path, sync::OnceLock, thread};
-
-use crate::{files::absolute, runtime};
+use std::{
+    fs, io,
+    panic::resume_unwind,
+    path::{self, Path, PathBuf},
+    sync::OnceLock,
+    thread,
+};
 
 #[cfg(target_os = "linux")]
 mod linux;
 #[cfg(target_os = "linux")]
-pub(crate) use linux::find_owner;
+pub use linux::find_owner;
+
+/// The ID of the user and the group that have no privileges.
+pub const NOBODY: u32 = 65_534;
 
 /// The first user that root has acted as, and for which path.
 static SWITCHED: OnceLock<(u32, String)> = OnceLock::new();
 
 /// Returns a note for an error that may have come from acting as another user.
-pub(crate) fn explain(error: &str) -> Option<String> {
+pub fn explain(error: &str) -> Option<String> {
     let (uid, path) = SWITCHED.get()?;
     let is_related = error.contains("denied") || error.contains(path);
     is_related.then(|| format!("root has acted as user {uid}, who controls `{path}`"))
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn find_owner(_: &Path) -> io::Result<Option<u32>> {
+pub fn find_owner(_: &Path) -> io::Result<Option<u32>> {
     Ok(None)
 }
 
 /// Permanently switches this thread, and all that it starts afterward, to the user who controls
 /// `path`. Call it before starting a runtime.
-pub(crate) fn become_owner(path: &Path) -> io::Result<()> {
+pub fn become_owner(path: &Path) -> io::Result<()> {
     let Some(uid) = find_owner(path)? else {
         return Ok(());
     };
@@ -47,32 +54,30 @@ pub(crate) fn become_owner(path: &Path) -> io::Result<()> {
 }
 
 /// Runs `work` as the user who controls `path`. The calling thread stays root.
-pub(crate) fn as_owner<T: Send, E: From<io::Error> + Send>(
+pub fn as_owner<T: Send, E: From<io::Error> + Send>(
     path: &Path,
+    work: impl FnOnce() -> Result<T, E> + Send,
+) -> Result<T, E> {
+    run_on_thread(|| {
+        become_owner(path)?;
+        work()
+    })
+}
+
+fn run_on_thread<T: Send, E: From<io::Error> + Send>(
     work: impl FnOnce() -> Result<T, E> + Send,
 ) -> Result<T, E> {
     // As much as the main thread has.
     const STACK_BYTES: usize = 8 << 20;
     thread::scope(|scope| {
         let builder = thread::Builder::new().stack_size(STACK_BYTES);
-        let worker = builder.spawn_scoped(scope, || {
-            become_owner(path)?;
-            work()
-        })?;
+        let worker = builder.spawn_scoped(scope, work)?;
         worker.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
 
-/// Like [`as_owner`], on a runtime of its own.
-pub(crate) fn run_as_owner<T: Send>(
-    path: &Path,
-    work: impl AsyncFnOnce() -> anyhow::Result<T> + Send,
-) -> anyhow::Result<T> {
-    as_owner(path, || runtime::run_command_without_joining(work()))
-}
-
 /// Calls `work` with `path`, as the user who controls the directory that contains it.
-pub(crate) fn as_parent_owner<T: Send>(
+pub fn as_parent_owner<T: Send>(
     path: impl AsRef<Path>,
     work: impl FnOnce(&Path) -> io::Result<T> + Send,
 ) -> io::Result<T> {
@@ -80,7 +85,24 @@ pub(crate) fn as_parent_owner<T: Send>(
     as_owner(absolute(path).parent().unwrap_or(path), || work(path))
 }
 
-/// Reads a text file that may be in a data directory.
-pub(crate) fn read_as_owner(path: impl AsRef<Path>) -> io::Result<String> {
-    as_parent_owner(path, |path| warren_net::text_file::read(path))
+/// Reads a file as the user who controls the directory that contains it.
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    match find_owner(absolute(path).parent().unwrap_or(path)) {
+        Ok(None) => fs::read(path),
+        // Several users control it, as in many CI checkouts. A public file is still safe to read.
+        #[cfg(target_os = "linux")]
+        Err(refusal) => run_on_thread(|| {
+            linux::switch_user(NOBODY)?;
+            fs::read(path)
+        })
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied => refusal,
+            _ => error,
+        }),
+        _ => as_parent_owner(path, |path| fs::read(path)),
+    }
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

@@ -6,21 +6,23 @@ use std::{
 };
 
 use rustix::{
-    fs::{FileType, Mode, OFlags, fstat, open, openat},
+    fs::{FileType, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, open, openat},
     io::Errno,
     process::{Gid, Uid, geteuid},
     thread::{set_thread_gid, set_thread_groups, set_thread_uid},
 };
 
-use crate::files::absolute;
+use super::{NOBODY, absolute};
 
 /// The kernel's limit for one path.
 const MAX_LINKS: u32 = 40;
-/// The group of a user who is not in the user database.
-const NO_GROUP: u32 = 65_534;
 
 /// If this thread runs as root, returns the last other user who owns a part of `path`.
-pub(crate) fn find_owner(path: &Path) -> io::Result<Option<u32>> {
+///
+/// # Errors
+///
+/// Fails if other users can write to one of root's directories on it, so that no one user controls it.
+pub fn find_owner(path: &Path) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);
     }
@@ -52,15 +54,25 @@ fn walk(path: &Path, links_left: u32) -> io::Result<Option<u32>> {
             return walk(&target.join(rest), links_left);
         }
         walked.push(name);
+        let mode = Mode::from_raw_mode(status.st_mode);
+        let is_shared = owner.is_none()
+            && FileType::from_raw_mode(status.st_mode).is_dir()
+            && (mode.contains(Mode::WOTH) || mode.contains(Mode::WGRP) && status.st_gid != 0)
+            && !mode.contains(Mode::SVTX);
+        // Kubernetes mounts a ConfigMap read-only, with mode 0777.
+        if is_shared && !fstatvfs(&dir)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            return Err(io::Error::other(format!(
+                "other users can write to `{}`; run `chmod go-w` on it, or do not run this command as root",
+                walked.display()
+            )));
+        }
     }
     Ok(owner)
 }
 
 pub(super) fn switch_user(uid: u32) -> io::Result<()> {
     let user = uzers::get_user_by_uid(uid);
-    let gid = user
-        .as_ref()
-        .map_or(NO_GROUP, uzers::User::primary_group_id);
+    let gid = user.as_ref().map_or(NOBODY, uzers::User::primary_group_id);
     let groups = user.and_then(|user| user.groups()).unwrap_or_default();
     let groups: Vec<_> = groups.iter().map(|it| Gid::from_raw(it.gid())).collect();
     set_thread_groups(&groups)?;
