@@ -36,7 +36,8 @@ const COMMIT_FLOOR_TIMEOUT: Duration = Duration::from_secs(15);
 /// What a gateway tells a member about whom to trust.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustUpdate {
-    /// Revoked agents. They stay revoked even if later updates omit them.
+    /// Revoked agents. They stay revoked even if later updates omit them, until the signing key
+    /// is replaced.
     pub revoked: Vec<AgentId>,
     /// The group's epoch according to the gateway, or 0 if unknown.
     pub epoch: u64,
@@ -107,10 +108,6 @@ impl PeerTrust {
         }
         let signers = state.persisted.signers.clone();
         let keys = GatewayKeys(&signers);
-        state
-            .persisted
-            .known_voters
-            .take_if(|known| known.is_retired(group, &keys));
         state.persisted.learn_voters(
             update
                 .signed_voters
@@ -155,10 +152,25 @@ impl PeerTrust {
 
     /// Sets the keys that verify what gateways sign, and returns whether they have changed. An
     /// empty list changes nothing.
+    ///
+    /// Only the recovery from a breach replaces the current key. Whatever gateways said before may
+    /// have come from the attacker, so it is discarded. The next update restores what is true.
     pub(crate) fn set_signers(&self, signers: &[GatewayPublicKey]) -> bool {
-        !signers.is_empty()
-            && std::mem::replace(&mut self.state.write().persisted.signers, signers.to_vec())
-                != signers
+        let Some(current) = signers.first() else {
+            return false;
+        };
+        let mut state = self.state.write();
+        if state
+            .persisted
+            .signers
+            .first()
+            .is_some_and(|key| key != current)
+        {
+            let discarded = std::mem::take(&mut *state);
+            // This records what the member itself has done.
+            state.persisted.started_grant = discarded.persisted.started_grant;
+        }
+        std::mem::replace(&mut state.persisted.signers, signers.to_vec()) != signers
     }
 
     pub(crate) fn signers(&self) -> Vec<GatewayPublicKey> {
@@ -278,5 +290,42 @@ impl VerifyingKey for PeerTrust {
 
     fn verify_retired(&self, message: &[u8], signature: &[u8]) -> bool {
         GatewayKeys(&self.state.read().persisted.signers).verify_retired(message, signature)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_signing_key_discards_earlier_updates() {
+        let [me, peer] = [1, 2].map(AgentId::from_random);
+        let (stolen, new) = ([1; 32], [2; 32]);
+        let update = TrustUpdate {
+            revoked: vec![peer],
+            epoch: 9,
+            voters: [me].into(),
+            ..TrustUpdate::default()
+        };
+        let trust = PeerTrust::default();
+        trust.set_signers(&[stolen]);
+        trust.update(&update, GroupId::from_random(1), me, |_| true);
+        assert!(!trust.set_signers(&[stolen]) && !trust.set_signers(&[]));
+        assert!(trust.is_revoked(peer) && trust.is_epoch_outdated(1));
+
+        let stored = trust.persisted();
+        assert!(trust.set_signers(&[new, stolen]));
+        trust.restore(&stored);
+        assert!(!trust.is_revoked(peer) && !trust.is_epoch_outdated(1));
+        assert_eq!(trust.is_voter_per_gateway(peer), None);
+
+        // A later revocation survives a restart, even if the config file is missing or behind.
+        trust.update(&update, GroupId::from_random(1), me, |_| true);
+        for keys in [vec![], vec![stolen], vec![new, stolen]] {
+            let restarted = PeerTrust::default();
+            restarted.set_signers(&keys);
+            restarted.restore(&trust.persisted());
+            assert!(restarted.is_revoked(peer));
+        }
     }
 }

@@ -31,6 +31,14 @@ impl PersistedTrust {
 
     /// Adds what was read from disk to this newer data.
     pub(crate) fn merge_stored(&mut self, stored: &Self) {
+        self.started_grant.clone_from(&stored.started_grant);
+        // What was stored before the signing key was replaced may have come from an attacker.
+        if let Some(current) = self.signers.first()
+            && !stored.signers.is_empty()
+            && !stored.signers.contains(current)
+        {
+            return;
+        }
         if self.revoked != stored.revoked {
             let newer = std::mem::replace(&mut self.revoked, stored.revoked.clone());
             self.revoked
@@ -40,6 +48,5 @@ impl PersistedTrust {
             self.signers.clone_from(&stored.signers);
         }
         self.learn_voters(stored.known_voters.as_ref());
-        self.started_grant.clone_from(&stored.started_grant);
     }
 }

@@ -1,4 +1,4 @@
-//! The list of agents that a gateway has revoked. Revocation is permanent.
+//! The list of agents that a gateway has revoked. It lasts as long as the signing key.
 
 use serde::{Deserialize, Serialize};
 use warren_core::id::AgentId;
