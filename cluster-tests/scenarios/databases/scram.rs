@@ -44,6 +44,19 @@ fn caller_authenticates_with_scram() {
         "app|psql (lease-1)"
     );
 
+    // With dedicated ports, only a lease for PostgreSQL has a verifier.
+    let api = fixture.site.admin_client();
+    let lease = |name, resource| api.create_caller(name, resource, Some(600), true).unwrap();
+    let shop = lease("lease-2", "site/shop");
+    let login = format!("user=scram.lease-2 port={}", shop.endpoints[0].port);
+    assert_eq!(query(&shop.token, &login).unwrap(), "app|psql (lease-2)");
+    lease("lease-3", "site/web");
+    let update = ["callers", "update", "lease-3", "--allow", "site/shop"];
+    let refused = fixture.site.run(&update);
+    assert!(refused.stderr.contains("rotate it first"), "{refused:?}");
+    fixture.site.run_json(&["callers", "rotate", "lease-3"]);
+    fixture.site.run_json(&update);
+
     let error = query(&fixture.token, "channel_binding=require").unwrap_err();
     assert!(
         error.contains("channel binding required"),

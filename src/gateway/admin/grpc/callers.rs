@@ -12,7 +12,7 @@ use warren_api::{
     },
 };
 use warren_core::{
-    config::{SourceAcl, parse_network},
+    config::{LoginProtocol, ResourceType, SourceAcl, parse_network},
     id::{CallerId, GroupId, Name},
     limits::quota::Quota,
     metadata::MetadataFilter,
@@ -120,8 +120,7 @@ async fn create_caller(
     api.check_quota(Quota::Callers, 1).await?;
     let token = bearer_secret::generate_secret();
     let created_s = now_s();
-    let scram_verifier = Some(derive_scram_verifier(&token).await?);
-    let caller = CallerRecord {
+    let mut caller = CallerRecord {
         id: CallerId::from_random(rand::random()),
         name: validate::parse_field("name", &params.name)?,
         scope,
@@ -129,11 +128,14 @@ async fn create_caller(
         created_s,
         token_hash: bearer_secret::hash_secret(&token),
         is_token_declared: false,
-        scram_verifier,
+        scram_verifier: None,
         expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
         creator: Some(Creator::from(&api.user)),
         dedicated_port: parse_port_sources(&params)?,
     };
+    if needs_scram_verifier(&api, &caller) {
+        caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
+    }
     api.audit.set_scope(&caller.scope);
     api.audit.record_new_value(format_args!(
         "caller {}, {}",
@@ -174,6 +176,11 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
         .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
     let mut groups = find_groups_granted_by_id(&api, &params.allow).await?;
     caller.allow = parse_grants(&api, &params.allow, &caller.scope, &mut groups).await?;
+    // Only the token's hash is stored, so a verifier cannot be derived later.
+    if caller.is_lease() && caller.scram_verifier.is_none() && needs_scram_verifier(&api, &caller) {
+        let message = "this lease's token was not issued for PostgreSQL resources; rotate it first, or create another lease";
+        return Err(Problem::invalid_field("allow", message));
+    }
     // A token that predates the maximum lifetime must not gain access that lasts longer.
     let expires_s = cap_expiry(
         caller.expires_s,
@@ -486,6 +493,22 @@ fn caller_to_proto(
             .unwrap_or_default(),
         dedicated_ports: ports.iter().map(port).collect(),
     }
+}
+
+/// Returns `false` for a lease whose dedicated ports cannot lead to PostgreSQL. A port closes when
+/// its resource changes type. PBKDF2 would be the largest cost of such a lease.
+fn needs_scram_verifier(api: &ScopedApi, caller: &CallerRecord) -> bool {
+    let may_be_postgres = |grant: &ResourceGrant| {
+        let table = api.context.registry.routing_table(grant.group);
+        let name = grant.resource.as_ref();
+        name.and_then(|name| table.resources.get(name))
+            .is_none_or(|entry| {
+                entry.resource.resource_type() == ResourceType::Login(LoginProtocol::Postgres)
+            })
+    };
+    !caller.is_lease()
+        || caller.dedicated_port.is_none()
+        || caller.allow.iter().any(may_be_postgres)
 }
 
 /// Runs PBKDF2 on a blocking thread, so that a burst of new callers does not delay other requests.
