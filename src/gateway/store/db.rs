@@ -161,6 +161,7 @@ pub(crate) struct Transaction {
     revocations: Vec<Revocation>,
     quota_checks: Vec<QuotaCheck>,
     audit_entries: Vec<AuditRecord>,
+    deferred: Vec<Statement>,
     changed_rows: u64,
 }
 
@@ -549,6 +550,7 @@ impl Transaction {
             revocations: Vec::new(),
             quota_checks: Vec::new(),
             audit_entries: Vec::new(),
+            deferred: Vec::new(),
             changed_rows: 0,
         }
     }
@@ -594,11 +596,22 @@ impl Transaction {
         for entry in &mut entries {
             audit_log::insert(self, entry).await?;
         }
-        if let Some(recorder) = recorder {
+        if recorder.is_some() {
             idempotency_keys::claim_for_request(self).await?;
+        }
+        if let Some(last) = self.deferred.pop() {
+            last.execute_with_deferred(self).await?;
+        }
+        if let Some(recorder) = recorder {
             recorder.on_commit_attempt();
         }
         Ok(entries)
+    }
+
+    /// Postpones a write until the commit, where all such writes share a round trip. They run in
+    /// no particular order, and neither they nor the quota checks see each other's effects.
+    pub(crate) fn defer(&mut self, write: Statement) {
+        self.deferred.push(write);
     }
 
     pub(crate) fn audit_on_commit(&mut self, entries: Vec<AuditRecord>) {

@@ -50,7 +50,7 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
-pub use repository::idempotency_keys::with_idempotency_key;
+pub use repository::idempotency_keys::{stage_idempotent_response, with_idempotency_key};
 pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::selection::{Page, Selection};
 pub use repository::usage::with_tenant_account;

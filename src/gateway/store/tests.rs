@@ -36,7 +36,8 @@ use concurrency::{
 };
 use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
-    longest_quarantine_of_any_gateway_applies, resources_and_callers_cannot_take_each_others_ports,
+    longest_quarantine_of_any_gateway_applies, release_commits_with_its_key_or_not_at_all,
+    resources_and_callers_cannot_take_each_others_ports,
 };
 use group_states::{
     commit, contacts_are_listed_for_each_live_peer,
@@ -149,6 +150,7 @@ on_each_store![
     selections_are_scoped_and_paged,
     dedicated_port_has_one_caller_and_is_quarantined,
     dedicated_ports_follow_their_caller,
+    release_commits_with_its_key_or_not_at_all,
     deleted_resource_keeps_no_port_of_a_racing_caller,
     longest_quarantine_of_any_gateway_applies,
     resources_and_callers_cannot_take_each_others_ports,

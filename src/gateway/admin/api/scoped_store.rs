@@ -97,6 +97,16 @@ impl ScopedStore {
         Ok(self.store.read_retention_time().await?.trusted_s)
     }
 
+    /// Returns the lease with this ID from the view. It may have been released since.
+    pub(crate) fn cached_lease(&self, id: &str) -> Option<CallerRecord> {
+        let id = id.parse().ok()?;
+        let caller = self
+            .store
+            .view()
+            .read(|records| records.caller(id).cloned());
+        caller.filter(|caller| caller.is_lease() && self.scope.contains(&caller.scope))
+    }
+
     pub(crate) fn customers(&self) -> Selection<'_, CustomerRecord> {
         self.store.select_customers(&self.scope)
     }

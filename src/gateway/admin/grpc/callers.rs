@@ -21,7 +21,8 @@ use warren_core::{
 use warren_identity::bearer_secret;
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
 use warren_store::{
-    CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole, clock::now_s,
+    CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole,
+    audit_writer::amend_entry, clock::now_s,
 };
 
 use super::{AdminServices, RpcResult};
@@ -32,7 +33,8 @@ use crate::{
         revoke_issued_credentials::{creator_name, describe_expiry},
     },
     error::Problem,
-    limits::request_account::{RequestAccount, run_blocking},
+    limits::request_account::run_blocking,
+    rest::idempotency::stage_lease_response,
     validate,
 };
 
@@ -152,9 +154,15 @@ async fn create_caller(
             .record_new_value(format_args!("dedicated ports, sources {sources}"));
     }
     if caller.is_lease() {
-        RequestAccount::mark_lease("leases.create");
+        amend_entry(|entry| entry.action = "leases.create".to_owned());
     }
-    let ports = save_caller(&api, None, &caller)
+    let stage_response = |ports: &[DedicatedPort]| {
+        if caller.is_lease() {
+            let response = build_token_response(&api, &caller, &groups, ports, token.clone());
+            stage_lease_response(&response);
+        }
+    };
+    let ports = save_caller(&api, None, &caller, &stage_response)
         .await
         .map_err(|mut problem| {
             let name = caller.label();
@@ -197,7 +205,7 @@ async fn update_caller(api: ScopedApi, params: UpdateCallerRequest) -> Result<Ca
     for grant in caller_to_proto(&api, &caller, &groups, &[]).allow {
         api.audit.record_new_value(format_args!("allow {grant}"));
     }
-    let ports = save_caller(&api, Some(&previous), &caller).await?;
+    let ports = save_caller(&api, Some(&previous), &caller, &|_| ()).await?;
     Ok(caller_to_proto(&api, &caller, &groups, &ports))
 }
 
@@ -225,7 +233,7 @@ async fn rotate_caller(
     let groups = granted_groups(&api, slice::from_ref(&caller)).await?;
     api.audit
         .record_new_value(describe_expiry(caller.expires_s));
-    let ports = save_caller(&api, Some(&previous), &caller).await?;
+    let ports = save_caller(&api, Some(&previous), &caller, &|_| ()).await?;
     Ok(build_token_response(&api, &caller, &groups, &ports, token))
 }
 
@@ -233,22 +241,29 @@ async fn delete_caller(
     api: ScopedApi,
     params: DeleteCallerRequest,
 ) -> Result<DeleteCallerResponse, Problem> {
-    let caller = api.find_caller(&params.caller).await?;
+    let caller = match api.store.cached_lease(&params.caller) {
+        Some(lease) => lease,
+        None => api.find_caller(&params.caller).await?,
+    };
+    api.audit.set_scope(&caller.scope);
     let store = api.store.checked_for_scope(&caller.scope)?;
     api.audit
         .record_old_value(format_args!("caller {}", caller.id));
     if caller.is_lease() {
-        RequestAccount::mark_lease("leases.release");
+        amend_entry(|entry| entry.action = "leases.release".to_owned());
+        stage_lease_response(&DeleteCallerResponse {});
     }
     store.callers().delete(caller.id).await?;
     Ok(DeleteCallerResponse {})
 }
 
 /// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
+/// Calls `before_save` with the new ports before each attempt.
 async fn save_caller(
     api: &ScopedApi,
     previous: Option<&CallerRecord>,
     caller: &CallerRecord,
+    before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
 ) -> Result<Vec<DedicatedPort>, Problem> {
     let callers = api.store.checked_for_scope(&caller.scope)?.callers();
     if caller.dedicated_port.is_some() {
@@ -261,8 +276,13 @@ async fn save_caller(
                 "must name one resource, because the caller has a dedicated port for each";
             return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
         }
-        return Ok(api.context.ingress.lease_ports(previous, caller).await?);
+        return Ok(api
+            .context
+            .ingress
+            .lease_ports(previous, caller, before_save)
+            .await?);
     }
+    before_save(&[]);
     match previous {
         None => callers.create(caller).await?,
         Some(previous) if previous.token_hash == caller.token_hash => {

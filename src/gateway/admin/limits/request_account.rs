@@ -2,18 +2,14 @@
 //! its tenant.
 
 use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, OnceLock},
     time::Instant,
 };
 
 use tokio::task::{JoinError, spawn_blocking};
 use warren_proxy::cpu_time::thread_cpu_time;
-use warren_store::audit_writer::amend_entry;
 
-use crate::limits::api_quotas::ApiPermit;
+use crate::{limits::api_quotas::ApiPermit, rest::idempotency::ResponseSealer};
 
 tokio::task_local! {
     static ACCOUNT: RequestAccount;
@@ -24,26 +20,14 @@ tokio::task_local! {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestAccount {
     permit: Arc<OnceLock<ApiPermit>>,
-    is_lease: Arc<AtomicBool>,
+    /// Set if the request has an idempotency key.
+    pub(crate) sealer: Arc<OnceLock<Arc<ResponseSealer>>>,
 }
 
 impl RequestAccount {
     /// Returns the account of the request that this task works on.
     pub(crate) fn current() -> Option<Self> {
         ACCOUNT.try_with(Self::clone).ok()
-    }
-
-    /// Records that the current request creates or releases a lease. That is traffic rather than
-    /// administration, so its audit entry and its idempotency key are kept only briefly.
-    pub(crate) fn mark_lease(audit_action: &str) {
-        amend_entry(|entry| entry.action = audit_action.to_owned());
-        if let Some(account) = Self::current() {
-            account.is_lease.store(true, Relaxed);
-        }
-    }
-
-    pub(crate) fn is_lease() -> bool {
-        Self::current().is_some_and(|account| account.is_lease.load(Relaxed))
     }
 
     pub(crate) fn has_permit(&self) -> bool {

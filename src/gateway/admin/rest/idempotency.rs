@@ -2,17 +2,26 @@
 //! gateway.
 //!
 //! The transaction that makes the change also claims the key, so the store has both or neither. The
-//! response is saved afterward.
+//! response for a lease is part of that transaction too. Any other is saved afterward.
 //!
 //! A response may contain a new token. It is therefore stored encrypted with a key derived from the
 //! request's bearer token, of which the store has only a hash.
 
-use std::{error::Error, sync::Arc};
+use std::{
+    error::Error,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use axum::{
     body::{Body, to_bytes},
     extract::{Request, State},
-    http::{HeaderName, HeaderValue, header::IF_MATCH},
+    http::{
+        HeaderName, HeaderValue, StatusCode,
+        header::{CONTENT_TYPE, IF_MATCH},
+    },
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -24,16 +33,19 @@ use tonic::{Code, metadata::MetadataMap};
 use tracing::warn;
 use warren_core::id::UserId;
 use warren_identity::{OperatorKey, bearer_secret::hash_secret};
-use warren_store::{IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms};
+use warren_store::{
+    IdempotencyState, IdempotentRequest, StoreError, UserRecord, clock::now_ms,
+    stage_idempotent_response,
+};
 
-use super::RestOperation;
+use super::{RestOperation, frame_to_json};
 use crate::{
     auth::{
         self,
         method_table::{MethodSpec, find_spec},
     },
     error::Problem,
-    framing::{MAX_REQUEST_BYTES, unreadable_body_error},
+    framing::{MAX_REQUEST_BYTES, encode_frame, unreadable_body_error},
     limits::preauth_limits::ApiState,
     limits::request_account::RequestAccount,
 };
@@ -62,6 +74,41 @@ pub(crate) fn key_to_claim(metadata: &MetadataMap, user: UserId) -> Option<Idemp
     Some(IdempotentRequest { user, key, request })
 }
 
+/// Encrypts the response to one request.
+#[derive(Debug)]
+pub(crate) struct ResponseSealer {
+    operation: Arc<RestOperation>,
+    key: OperatorKey,
+    /// Whether the request's transaction saves the response.
+    is_staged: AtomicBool,
+}
+
+impl ResponseSealer {
+    /// Returns `None` if the response is too large to save.
+    fn seal(&self, response: &SavedResponse) -> Result<Option<String>, Problem> {
+        if response.body.len() > MAX_SAVED_BYTES {
+            return Ok(None);
+        }
+        let json = serde_json::to_vec(response).map_err(internal_error)?;
+        let sealed = self.key.seal(SEAL_CONTEXT, &json);
+        sealed.map(Some).map_err(internal_error)
+    }
+}
+
+/// Makes the request's next commit save `message` as its response, if it has an idempotency key.
+/// Leases are traffic rather than administration, so their keys are kept only briefly.
+pub(crate) fn stage_lease_response(message: &impl prost::Message) {
+    let account = RequestAccount::current().unwrap_or_default();
+    let Some(sealer) = account.sealer.get() else {
+        return;
+    };
+    let response = SavedResponse::render(&sealer.operation, &encode_frame(message));
+    // Even without a response, the key keeps the change from being repeated.
+    let sealed = response.and_then(|response| sealer.seal(&response));
+    let is_staged = stage_idempotent_response(sealed.unwrap_or_default(), LEASE_KEY_RETENTION_MS);
+    sealer.is_staged.store(is_staged, Relaxed);
+}
+
 pub(super) async fn idempotency_middleware(
     State((state, operation)): State<(ApiState, Arc<RestOperation>)>,
     request: Request,
@@ -74,14 +121,14 @@ pub(super) async fn idempotency_middleware(
     let Some(key) = key.map(|key| hash_secret(&STANDARD.encode(key))) else {
         return next.run(request).await;
     };
-    Box::pin(run_or_replay(state, &operation, key, request, next))
+    Box::pin(run_or_replay(state, operation, key, request, next))
         .await
         .into_response()
 }
 
 async fn run_or_replay(
     state: ApiState,
-    operation: &RestOperation,
+    operation: Arc<RestOperation>,
     key: [u8; 32],
     request: Request,
     next: Next,
@@ -125,11 +172,19 @@ async fn run_or_replay(
     head.extensions.insert(auth::Actor(user.clone()));
     let request = Request::from_parts(head, body.into());
     let threads = state.context.threads.clone();
+    let sealer = Arc::new(ResponseSealer {
+        operation,
+        key: seal_key,
+        is_staged: AtomicBool::new(false),
+    });
+    if let Some(account) = RequestAccount::current() {
+        account.sealer.get_or_init(|| sealer.clone());
+    }
     let attempt = KeyedAttempt {
         state,
         user,
         keyed,
-        seal_key,
+        sealer,
         claims_first,
     };
     // Use a separate task, so that the response is saved even if the client disconnects.
@@ -142,7 +197,7 @@ struct KeyedAttempt {
     state: ApiState,
     user: UserRecord,
     keyed: IdempotentRequest,
-    seal_key: OperatorKey,
+    sealer: Arc<ResponseSealer>,
     /// Whether the request has no transaction that could claim the key.
     claims_first: bool,
 }
@@ -156,11 +211,14 @@ impl KeyedAttempt {
         if self.claims_first {
             keys.claim(&self.keyed, now_ms()).await?;
         }
-        let response = SavedResponse::capture(next.run(request).await).await?;
+        let response = next.run(request).await;
+        if response.status().is_success() && self.sealer.is_staged.load(Relaxed) {
+            return Ok(response);
+        }
+        let response = SavedResponse::capture(response).await?;
         if response.may_have_changed() {
-            let json = serde_json::to_vec(&response).map_err(internal_error)?;
-            let sealed = self.seal_key.seal(SEAL_CONTEXT, &json);
-            if let Err(error) = self.save(&response, &sealed.map_err(internal_error)?).await {
+            let sealed = self.sealer.seal(&response)?;
+            if let Err(error) = self.save(&response, sealed.as_deref()).await {
                 warn!(
                     error = &error as &dyn Error,
                     "failed to save the response for an idempotency key"
@@ -181,7 +239,10 @@ impl KeyedAttempt {
         match keys.get(&self.keyed, now_ms()).await? {
             IdempotencyState::New => Ok(None),
             IdempotencyState::Completed(sealed) => {
-                replay_response(&self.seal_key, &sealed).map(Some)
+                // The attempt that has committed may still be waiting for the gateways' views.
+                let context = &self.state.context;
+                Box::pin(context.peers.refresh_views(&context.store)).await;
+                replay_response(&self.sealer.key, &sealed).map(Some)
             }
             IdempotencyState::Conflict => {
                 let message = "this idempotency key was already used for a different request or with a different token; use a new key";
@@ -201,19 +262,17 @@ impl KeyedAttempt {
         }
     }
 
-    async fn save(&self, response: &SavedResponse, sealed: &str) -> Result<(), StoreError> {
+    async fn save(&self, response: &SavedResponse, sealed: Option<&str>) -> Result<(), StoreError> {
         let keys = self.state.context.store.idempotency_keys();
-        let sealed = (response.body.len() <= MAX_SAVED_BYTES).then_some(sealed);
-        let expires_ms = RequestAccount::is_lease().then(|| now_ms() + LEASE_KEY_RETENTION_MS);
         // No key is evicted, so this quota is what bounds a tenant's keys.
-        if let (Some(text), None) = (sealed, expires_ms) {
+        if let Some(text) = sealed {
             self.state.charge_audit_bytes(&self.user, text.len());
         }
-        let is_saved = keys.complete(&self.keyed, sealed, expires_ms).await?;
+        let is_saved = keys.complete(&self.keyed, sealed, None).await?;
         // The request had nothing to change, but a later retry might.
         if !is_saved && response.status < 400 {
             keys.claim(&self.keyed, now_ms()).await?;
-            keys.complete(&self.keyed, sealed, expires_ms).await?;
+            keys.complete(&self.keyed, sealed, None).await?;
         }
         Ok(())
     }
@@ -241,6 +300,23 @@ struct SavedResponse {
 }
 
 impl SavedResponse {
+    /// Returns the response for a gRPC frame whose message has no config revision.
+    fn render(operation: &RestOperation, frame: &[u8]) -> Result<Self, Problem> {
+        if operation.output.fields().len() == 0 {
+            return Ok(Self {
+                status: StatusCode::NO_CONTENT.as_u16(),
+                headers: Vec::new(),
+                body: String::new(),
+            });
+        }
+        let (_, json) = frame_to_json(operation.output.clone(), frame).map_err(internal_error)?;
+        Ok(Self {
+            status: operation.success_status().as_u16(),
+            headers: vec![(CONTENT_TYPE.to_string(), "application/json".to_owned())],
+            body: String::from_utf8(json).map_err(internal_error)?,
+        })
+    }
+
     async fn capture(response: Response) -> Result<Self, Problem> {
         let (head, body) = response.into_parts();
         let header = |(name, value): (&HeaderName, &HeaderValue)| {

@@ -147,6 +147,39 @@ async fn lease_is_replayed_and_has_its_own_audit_log() {
     );
 }
 
+#[tokio::test]
+async fn lease_commits_with_its_response() {
+    let gateway = TestGateway::new().await;
+    add_group(&gateway.admin(), "site", "").await;
+    let lease = json!({ "name": "lease-1", "allow": ["site/db"], "ttl": "600s" });
+    for (method, path, body, status) in [
+        ("POST", "/v1/callers", lease.to_string(), 201),
+        ("DELETE", "/v1/callers/lease-1", String::new(), 204),
+    ] {
+        let send = async || {
+            let request = hyper::Request::builder()
+                .method(method)
+                .uri(path)
+                .header("authorization", format!("Bearer {}", gateway.admin_token()))
+                .header("idempotency-key", method)
+                .body(Body::from(body.clone()));
+            let (head, content) = gateway.handle_http(request.unwrap()).await.into_parts();
+            let content = to_bytes(content, usize::MAX).await.unwrap();
+            (
+                head.status.as_u16(),
+                head.headers.get("content-type").cloned(),
+                content,
+            )
+        };
+        for event in ["INSERT ON lease_audit", "INSERT ON idempotency_keys"] {
+            assert_eq!(while_failing(&gateway, event, send()).await.0, 503);
+        }
+        let first = while_failing(&gateway, "UPDATE ON idempotency_keys", send()).await;
+        assert_eq!(first.0, status);
+        assert_eq!(send().await, first);
+    }
+}
+
 async fn count_tokens(gateway: &TestGateway) -> usize {
     let tokens = gateway.context.store.select_tokens(&Scope::All).all().await;
     tokens.unwrap().len()

@@ -103,6 +103,25 @@ impl Statement {
         }
     }
 
+    /// Runs this write and the [deferred](Transaction::defer) ones, as one statement on PostgreSQL
+    /// (manual, "Data-Modifying Statements in WITH"). Returns the rows that this one has affected.
+    pub(crate) async fn execute_with_deferred(mut self, tx: &mut Transaction) -> Result<u64> {
+        let mut clauses = Vec::new();
+        for write in std::mem::take(&mut tx.deferred) {
+            if tx.database.is_sqlite() {
+                write.execute_in(tx).await?;
+                continue;
+            }
+            let text = shift_parameters(&write.text, self.values.len());
+            clauses.push(format!("write_{} AS ({text})", clauses.len()));
+            self.values.extend(write.values);
+        }
+        if !clauses.is_empty() {
+            self.text = format!("WITH {} {}", clauses.join(", "), self.text).into();
+        }
+        self.execute_in(tx).await
+    }
+
     async fn execute_in(&self, tx: &mut Transaction) -> Result<u64> {
         let count = tx.guard.execute(self).await?;
         tx.changed_rows += count;
@@ -248,6 +267,18 @@ impl Statement {
                 SqlValue::Bytes(bytes) => query.bind(bytes),
             })
     }
+}
+
+/// Adds `offset` to the number of each parameter in `text`.
+fn shift_parameters(text: &str, offset: usize) -> String {
+    let shift = |part: &str| {
+        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        match part[..part.len() - rest.len()].parse::<usize>() {
+            Ok(number) => format!("{}{rest}", number + offset),
+            Err(_) => part.to_owned(),
+        }
+    };
+    text.split('$').map(shift).collect::<Vec<_>>().join("$")
 }
 
 impl<'a> From<&'a Database> for SqlExecutor<'a> {

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use super::{AuditLogRepository, users::scope_columns};
 use crate::{
     AuditFilter, AuditRecord, Result,
-    db::{DbRow, Transaction, WriteLock, sql},
+    db::{DbRow, Statement, Transaction, WriteLock, sql},
     retention::{BATCH_PAUSE, DELETE_BATCH_SIZE},
 };
 
@@ -197,7 +197,15 @@ pub(crate) async fn insert(tx: &mut Transaction, entry: &mut AuditRecord) -> Res
             1 => entry.subject.clone(),
             count => format!("{} (part {} of {count})", entry.subject, index + 1),
         };
-        insert_row(tx, entry, &subject, changes).await?;
+        let row = insert_row(entry, &subject, changes);
+        // Other rows must keep their order, or return their customer.
+        let is_complete = entry.customer.is_some() || entry.group.is_none();
+        if table_for(&entry.action) == LEASE_TABLE && parts.len() == 1 && is_complete {
+            tx.defer(row);
+        } else {
+            let customer = row.fetch_optional(&mut *tx, |row| row.parse_optional("customer"));
+            entry.customer = customer.await?.flatten();
+        }
     }
     Ok(())
 }
@@ -224,12 +232,7 @@ fn split_changes(changes: &[String]) -> Vec<String> {
     parts
 }
 
-async fn insert_row(
-    tx: &mut Transaction,
-    entry: &mut AuditRecord,
-    subject: &str,
-    changes: &str,
-) -> Result<()> {
+fn insert_row(entry: &AuditRecord, subject: &str, changes: &str) -> Statement {
     let table = table_for(&entry.action);
     let (customer, group) = (
         entry.customer.map(|id| id.to_string()),
@@ -247,7 +250,7 @@ async fn insert_row(
          VALUES ($1, $2, $3, $4, $5, $6, $7, $8, coalesce($9, (SELECT customer FROM groups WHERE id = $10)), $10, $11) \
          RETURNING customer"
     );
-    let customer = sql(APPEND, text)
+    sql(APPEND, text)
         .bind(entry.at_ms)
         .bind(&entry.actor)
         .bind(&entry.actor_id)
@@ -259,10 +262,6 @@ async fn insert_row(
         .bind(customer)
         .bind(group)
         .bind(source)
-        .fetch_optional(tx, |row| row.parse_optional("customer"))
-        .await?;
-    entry.customer = customer.flatten();
-    Ok(())
 }
 
 fn entry_from_row(row: &DbRow) -> Result<AuditRecord> {

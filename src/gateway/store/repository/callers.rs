@@ -116,7 +116,6 @@ impl CallerRepository<'_> {
         DedicatedPortRepository { db: self.db }
             .delete_caller(id)
             .await
-            .map(drop)
     }
 
     /// Deletes a caller whose token passes to another caller, and therefore is not revoked.

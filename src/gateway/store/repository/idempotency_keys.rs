@@ -6,7 +6,7 @@ use super::IdempotencyKeyRepository;
 use crate::{
     IdempotencyState, IdempotentRequest, Result, StoreError,
     clock::now_ms,
-    db::{DbRow, SqlExecutor, Statement, Transaction, sql},
+    db::{DbRow, Statement, Transaction, sql},
     retention::DELETE_BATCH_SIZE,
 };
 
@@ -15,6 +15,8 @@ const RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 tokio::task_local! {
     /// The key of the current request, until a transaction has claimed it.
     static UNCLAIMED: Cell<Option<IdempotentRequest>>;
+    /// The response to save with that key, and how long to keep both, in milliseconds.
+    static STAGED: Cell<Option<(Option<String>, u64)>>;
 }
 
 /// Runs a request whose first audited change also claims `key`, or else fails with
@@ -24,33 +26,47 @@ pub async fn with_idempotency_key<F: Future>(
     request: F,
 ) -> (F::Output, bool) {
     let run = async { (request.await, UNCLAIMED.with(Cell::get) != key) };
+    let run = STAGED.scope(Cell::new(None), run);
     UNCLAIMED.scope(Cell::new(key), run).await
+}
+
+/// Makes the transaction that claims the current request's key save `response` too, and keep the
+/// key for `retention_ms`. Returns `false` if there is no key left to claim.
+pub fn stage_idempotent_response(response: Option<String>, retention_ms: u64) -> bool {
+    let has_key = matches!(UNCLAIMED.try_with(Cell::get), Ok(Some(_)));
+    if has_key {
+        STAGED.with(|staged| staged.set(Some((response, retention_ms))));
+    }
+    has_key
 }
 
 pub(crate) async fn claim_for_request(tx: &mut Transaction) -> Result<()> {
     if let Ok(Some(request)) = UNCLAIMED.try_with(Cell::get) {
-        claim(tx, &request, now_ms()).await?;
+        let (response, retention_ms) = STAGED.with(Cell::take).unwrap_or((None, RETENTION_MS));
+        let claim = claim_statement(&request, response, now_ms(), retention_ms);
+        if claim.execute_with_deferred(tx).await? == 0 {
+            return Err(StoreError::IdempotencyKeyInUse);
+        }
         UNCLAIMED.with(Cell::take);
     }
     Ok(())
 }
 
-async fn claim(
-    executor: impl Into<SqlExecutor<'_>>,
+/// Affects no row if the key is in use.
+fn claim_statement(
     request: &IdempotentRequest,
+    response: Option<String>,
     now_ms: u64,
-) -> Result<()> {
-    let text = "INSERT INTO idempotency_keys (user_id, key, request, expires_ms) VALUES ($1, $2, $3, $4) \
-         ON CONFLICT (user_id, key) DO UPDATE SET request = $3, expires_ms = $4, response = NULL \
+    retention_ms: u64,
+) -> Statement {
+    let text = "INSERT INTO idempotency_keys (user_id, key, request, expires_ms, response) VALUES ($1, $2, $3, $4, $6) \
+         ON CONFLICT (user_id, key) DO UPDATE SET request = $3, expires_ms = $4, response = $6 \
          WHERE idempotency_keys.expires_ms <= $5";
-    let insert = key_statement(text, request)
+    key_statement(text, request)
         .bind(&request.request)
-        .bind(now_ms + RETENTION_MS)
-        .bind(now_ms);
-    match insert.execute(executor).await? {
-        0 => Err(StoreError::IdempotencyKeyInUse),
-        _ => Ok(()),
-    }
+        .bind(now_ms + retention_ms)
+        .bind(now_ms)
+        .bind(response)
 }
 
 fn key_statement(text: &'static str, request: &IdempotentRequest) -> Statement {
@@ -80,7 +96,11 @@ impl IdempotencyKeyRepository<'_> {
     /// Claims a key for a request that does not change the store. Of several concurrent calls, all
     /// but one fail with [`StoreError::IdempotencyKeyInUse`].
     pub async fn claim(self, request: &IdempotentRequest, now_ms: u64) -> Result<()> {
-        claim(self.db, request, now_ms).await
+        let claim = claim_statement(request, None, now_ms, RETENTION_MS);
+        match claim.execute(self.db).await? {
+            0 => Err(StoreError::IdempotencyKeyInUse),
+            _ => Ok(()),
+        }
     }
 
     /// Undoes [`Self::claim`].

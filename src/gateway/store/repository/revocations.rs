@@ -19,7 +19,7 @@ use crate::{
     Changes, Credential, Result, Revocation, RevocationJournal, StoreError, Table,
     audit_writer::amend_entry,
     clock::now_s,
-    db::{DbRow, Owner, Transaction, WriteLock, sql},
+    db::{DbRow, Owner, Statement, Transaction, WriteLock, sql},
     retention::DELETE_BATCH_SIZE,
 };
 
@@ -72,7 +72,7 @@ impl<'a> RevocationRepository<'a> {
             .await?;
         let mut reapplied = ReappliedRevocations::default();
         for revocation in &missing {
-            if insert(&mut tx, revocation).await? {
+            if insert_row(revocation).execute(&mut tx).await? > 0 {
                 reapplied.count += 1;
                 reapplied
                     .changes
@@ -135,7 +135,7 @@ pub(super) async fn record(
     revocations: impl IntoIterator<Item = Revocation, IntoIter: Send>,
 ) -> Result<()> {
     for revocation in revocations {
-        insert(tx, &revocation).await?;
+        insert_row(&revocation).execute(&mut *tx).await?;
         tx.add_to_journal_on_commit(revocation);
     }
     Ok(())
@@ -168,20 +168,17 @@ pub(super) fn unusable_hash() -> [u8; 32] {
     rand::random()
 }
 
-/// Returns `false` if the row exists.
-async fn insert(tx: &mut Transaction, revocation: &Revocation) -> Result<bool> {
+/// Inserts nothing if the row exists.
+pub(super) fn insert_row(revocation: &Revocation) -> Statement {
     let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, tenant) \
                 VALUES ($1, $2, $3, $4, $5) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
     let tenant = usage::charged_tenant();
-    let inserted = sql("record a revocation", text)
+    sql("record a revocation", text)
         .bind(revocation.credential.to_string())
         .bind(revocation.created_ms)
         .bind(revocation.effective_s)
         .bind(revocation.expires_s)
         .bind_optional(tenant)
-        .execute(tx)
-        .await?;
-    Ok(inserted > 0)
 }
 
 /// Carries out a revocation again. Describes the change, if there is one.

@@ -216,3 +216,36 @@ pub(super) async fn longest_quarantine_of_any_gateway_applies(fixture: TestStore
     ports.require_quarantine(QUARANTINE_S).await.unwrap();
     assert!(!claim(3, "c").await);
 }
+
+pub(super) async fn release_commits_with_its_key_or_not_at_all(fixture: TestStore) {
+    let store = &fixture.store;
+    let ports = store.dedicated_ports();
+    let group = group_record(1, "acme", None);
+    let key = IdempotentRequest {
+        user: UserId::from_random(1),
+        key: [1; 32],
+        request: [2; 32],
+    };
+    // The second release finds the key in use.
+    for (number, is_released) in [(1, true), (2, false)] {
+        let lease = caller(number, &group, &["db"]);
+        let claims = [port(number.into(), &group, "db")];
+        ports.save_caller(None, &lease, &claims, 0).await.unwrap();
+        let entry = audit_writer::new_entry("admin", "leases.release", "run", "ok");
+        let release = audit_writer::audited(entry, async {
+            assert!(stage_idempotent_response(Some(number.to_string()), 60_000));
+            ports.delete_caller(lease.id).await
+        });
+        let (result, _) = with_idempotency_key(Some(key), Box::pin(release)).await;
+        assert_eq!(result.is_ok(), is_released, "{result:?}");
+        let held = ports.list_held_by(vec![lease.id]).await.unwrap();
+        assert_eq!(held.is_empty(), is_released);
+    }
+    let state = store.idempotency_keys().get(&key, 0).await.unwrap();
+    assert_eq!(state, IdempotencyState::Completed("1".into()));
+    let filter = AuditFilter {
+        action: Some("leases".into()),
+        ..AuditFilter::newest(9)
+    };
+    assert_eq!(store.audit_log().query(&filter).await.unwrap().len(), 1);
+}

@@ -59,7 +59,8 @@ pub enum LeaseError {
 
 impl Ingress {
     /// Creates `caller`, or replaces `previous` with it, and gives it a port for each resource that
-    /// it names. It keeps the ports that it has, unless its token has changed.
+    /// it names. It keeps the ports that it has, unless its token has changed. Before each attempt
+    /// to save it, `before_save` gets the new ports, ordered by resource.
     ///
     /// Returns all of its ports, which by then accept connections here.
     ///
@@ -70,6 +71,7 @@ impl Ingress {
         self: &Arc<Self>,
         previous: Option<&CallerRecord>,
         caller: &CallerRecord,
+        before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
     ) -> Result<Vec<DedicatedPort>, LeaseError> {
         let mut missing: BTreeSet<_> = caller
             .allow
@@ -94,8 +96,12 @@ impl Ingress {
                 });
             }
         }
-        let records = self.claim_ports(previous, caller, &missing).await.inspect_err(|error| {
-            if matches!(error, LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }) {
+        let claim = self.claim_ports(previous, caller, &missing, before_save);
+        let records = claim.await.inspect_err(|error| {
+            if matches!(
+                error,
+                LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }
+            ) {
                 count_dedicated_port_event(DedicatedPortEvent::Exhausted);
                 sampled!(warn, caller = caller.label(), %error, "no dedicated port is available");
             }
@@ -111,6 +117,7 @@ impl Ingress {
         previous: Option<&CallerRecord>,
         caller: &CallerRecord,
         resources: &BTreeSet<ResourceKey>,
+        before_save: &(dyn Fn(&[DedicatedPort]) + Sync),
     ) -> Result<Vec<PortRecord>, LeaseError> {
         let mut skipped = BTreeSet::new();
         let quarantine_s = self.dedicated.quarantine.as_secs();
@@ -141,6 +148,7 @@ impl Ingress {
                 }
                 reserved => reserved?,
             };
+            before_save(&ports);
             match self
                 .store
                 .dedicated_ports()

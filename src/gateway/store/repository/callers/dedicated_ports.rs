@@ -71,13 +71,13 @@ impl DedicatedPortRepository<'_> {
         Ok(outcome)
     }
 
-    /// Deletes a caller, and returns the ports that this released.
+    /// Deletes a caller, and releases its ports.
     ///
     /// # Errors
     ///
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a
     /// database error.
-    pub async fn delete_caller(self, id: CallerId) -> Result<Vec<PortRecord>> {
+    pub async fn delete_caller(self, id: CallerId) -> Result<()> {
         let op = "delete a caller";
         let mut tx = self
             .db
@@ -94,13 +94,13 @@ impl DedicatedPortRepository<'_> {
         let (mut tx, caller) = tx
             .continue_if_ok(caller.ok_or_else(|| not_found("caller", id)))
             .await?;
-        let released = match caller.dedicated_port {
-            Some(_) => release_all_of(&mut tx, id).await?,
-            None => Vec::new(),
-        };
-        revocations::record(&mut tx, Revocation::of_caller(&caller, None, now_ms())).await?;
-        tx.commit().await?;
-        Ok(released)
+        let release_ports = release(&tx, "caller = $1").bind(id);
+        tx.defer(release_ports);
+        for revocation in Revocation::of_caller(&caller, None, now_ms()) {
+            tx.defer(revocations::insert_row(&revocation));
+            tx.add_to_journal_on_commit(revocation);
+        }
+        tx.commit().await
     }
 
     /// Releases the ports of expired callers, and deletes the callers that expired `retention_s`
