@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -235,11 +236,25 @@ impl Store {
             );
             return Ok(text);
         };
-        for &table in COPIED_TABLES {
-            let name: &str = table.into();
-            let Keys::Only(keys) = changes.keys::<String>(table) else {
-                continue;
-            };
+        let mut tables = COPIED_TABLES.to_vec();
+        tables.retain(|table| changes.affects(*table));
+        // A lease changes two tables. More reads at once would only open more connections.
+        for pair in tables.chunks(2) {
+            let mut reads = Vec::new();
+            for &table in pair {
+                reads.push(self.copy_changed_rows(table, changes));
+            }
+            for rows in join_all(reads).await {
+                text += &rows?;
+            }
+        }
+        Ok(text)
+    }
+
+    async fn copy_changed_rows(&self, table: Table, changes: &Changes) -> Result<String> {
+        let mut text = String::new();
+        let name: &str = table.into();
+        if let Keys::Only(keys) = changes.keys::<String>(table) {
             let mut values = Vec::<SqlValue>::new();
             for key in keys {
                 values.push(match table {

@@ -25,7 +25,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    Result,
+    CallerRecord, PortRecord, Result,
     db::{ChangeListener, Database, sql},
 };
 
@@ -130,6 +130,16 @@ pub struct Changes {
     rows: ChangedRows,
     read_at: Option<Instant>,
     inbox: Arc<Inbox>,
+    pub(crate) prefetched: Option<PrefetchedRows>,
+}
+
+/// The rows of a batch that the view has read for its later steps.
+#[derive(Debug)]
+pub(crate) struct PrefetchedRows {
+    pub(crate) callers: Vec<CallerRecord>,
+    pub(crate) ports: Vec<PortRecord>,
+    /// Lines for the local copy.
+    pub(crate) copy: String,
 }
 
 impl ChangeFeed {
@@ -287,6 +297,7 @@ impl Subscription {
             rows: std::mem::take(&mut *self.inbox.pending.lock()),
             read_at,
             inbox: self.inbox.clone(),
+            prefetched: None,
         }
     }
 }
@@ -315,6 +326,11 @@ impl Changes {
     /// if the feed has never been read.
     pub const fn read_at(&self) -> Option<Instant> {
         self.read_at
+    }
+
+    /// Returns the changed dedicated ports, if the view has read them already.
+    pub fn prefetched_ports(&self) -> Option<Vec<PortRecord>> {
+        self.prefetched.as_ref().map(|rows| rows.ports.clone())
     }
 
     /// Marks the changes as applied.

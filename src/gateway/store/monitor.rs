@@ -127,7 +127,10 @@ struct UnloggedRows {
 impl Follower for Arc<Mutex<UnloggedRows>> {
     fn apply<'a>(&'a self, store: &'a Store, changes: &'a Changes) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let added = store.copy_rows(Some(changes)).await?;
+            let added = match &changes.prefetched {
+                Some(rows) => rows.copy.clone(),
+                None => store.copy_rows(Some(changes)).await?,
+            };
             let mut unlogged = self.lock();
             match &mut unlogged.rows {
                 Some(rows) if !changes.is_reset() && rows.len() < MAX_UNLOGGED_BYTES => {

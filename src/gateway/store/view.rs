@@ -26,7 +26,7 @@ use warren_net::sampled;
 
 use crate::{
     ChangeFeed, Changes, Result, RevocationJournal, Store, StoreError, Subscription, Table,
-    with_cached_reads,
+    change_feed::PrefetchedRows, clock::now_s, with_cached_reads,
 };
 pub use records::{Records, TokenOwner};
 
@@ -231,10 +231,10 @@ impl View<'_> {
     fn apply_changes(&self) -> BoxFuture<'_, Result<()>> {
         let Self { store, state } = *self;
         Box::pin(async move {
-            let changes = state.changes.take();
+            let mut changes = state.changes.take();
             // Without a read of the feed, the rows are from the local copy, which has no revocations.
             if changes.read_at().is_some() {
-                store.revocations().read_changes(&changes).await?;
+                changes.prefetched = Box::pin(read_revocations(store, &changes)).await?;
                 if let Some(repair) = state.repair.get() {
                     repair.apply(store, &changes).await?;
                 }
@@ -250,6 +250,34 @@ impl View<'_> {
             Ok(())
         })
     }
+}
+
+/// Reads the new revocations. Each lease waits for the view twice, so the other rows that leases
+/// change are read during the same round trip.
+async fn read_revocations(store: &Store, changes: &Changes) -> Result<Option<PrefetchedRows>> {
+    let revocations = store.revocations().read_changes(changes);
+    if !store.is_shared() || changes.is_reset() || !changes.affects(Table::Callers) {
+        return revocations.await.map(|()| None);
+    }
+    let ids = changes.keys(Table::Callers);
+    let numbers = changes.keys(Table::Ports);
+    // `try_join!` would close the connections of the reads that it cancels.
+    let (revocations, callers, ports, copy) = tokio::join!(
+        revocations,
+        store.callers().list_changed(&ids),
+        store.dedicated_ports().list_changed(&numbers),
+        store.copy_rows(Some(changes)),
+    );
+    revocations?;
+    let rows = PrefetchedRows {
+        callers: callers?,
+        ports: ports?,
+        copy: copy?,
+    };
+    // If the store has lost a revocation, its rows must be read after the repair.
+    let journal = store.revocations().journal();
+    let missing = journal.list_missing(changes.read_at(), now_s(), 1);
+    Ok(missing.is_empty().then_some(rows))
 }
 
 /// Counts a failed lookup when it is dropped.

@@ -111,7 +111,10 @@ impl Records {
         changes: &Changes,
     ) -> Result<()> {
         let ids = changes.keys(Table::Callers);
-        let mut callers = store.callers().list_changed(&ids).await?;
+        let mut callers = match &changes.prefetched {
+            Some(rows) => rows.callers.clone(),
+            None => store.callers().list_changed(&ids).await?,
+        };
         let journal = store.revocations().journal();
         journal.correct_callers(&mut callers, changes.read_at());
         records.write().replace_callers(&ids, callers);

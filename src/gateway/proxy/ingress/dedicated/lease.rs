@@ -62,7 +62,7 @@ impl Ingress {
     /// it names. It keeps the ports that it has, unless its token has changed. Before each attempt
     /// to save it, `before_save` gets the new ports, ordered by resource.
     ///
-    /// Returns all of its ports, which by then accept connections here.
+    /// Returns all of its ports, which are bound here, and served once the view has them.
     ///
     /// # Errors
     ///
@@ -156,12 +156,16 @@ impl Ingress {
                 .await?
             {
                 PortSaveOutcome::Saved(records) => {
-                    // The view opens the ports, with the sockets that are reserved until then. If it is
-                    // late, the caller exists all the same.
-                    let _ = self.store.view().refresh().await;
-                    for _ in reservations {
+                    for _ in &reservations {
                         count_dedicated_port_event(DedicatedPortEvent::Leased);
                     }
+                    // The view opens the ports, with the sockets that are reserved until then. The
+                    // API waits for all gateways' views at once, so this does not wait for its own.
+                    let store = self.store.clone();
+                    self.tasks.spawn(async move {
+                        let _reservations = reservations;
+                        let _ = store.view().refresh().await;
+                    });
                     return Ok(records);
                 }
                 PortSaveOutcome::PortTaken(port) => {

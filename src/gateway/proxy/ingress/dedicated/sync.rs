@@ -40,7 +40,10 @@ impl Follower for PortFollower {
             };
             ingress.load_suspension().await?;
             let ports = changes.keys(Table::Ports);
-            let records = store.dedicated_ports().list_changed(&ports).await?;
+            let records = match changes.prefetched_ports() {
+                Some(records) => records,
+                None => store.dedicated_ports().list_changed(&ports).await?,
+            };
             let mut state = ingress.dedicated.state.lock();
             state.allocator.now_s = now_s();
             state.replace(&records, &ports);
